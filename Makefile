@@ -101,11 +101,15 @@ fmt: $(DEV) ## format, and fix what ruff can fix
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-pins: $(DEV) ## generate requirements/*.txt from pyproject.toml
-	$(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-emit-find-links --no-header --no-annotate --extra embedded -o requirements/embedded.txt pyproject.toml requirements/build.in
-	$(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-emit-find-links --no-header --no-annotate --extra postgres --extra telemetry -c requirements/embedded.txt -o requirements/image.txt pyproject.toml requirements/build.in requirements/image.in
-	$(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-emit-find-links --no-header --no-annotate --all-extras --group dev -c requirements/embedded.txt -o requirements/dev.txt pyproject.toml requirements/build.in
-	$(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url --no-emit-find-links --no-header --no-annotate --group docs -c requirements/dev.txt -o requirements/docs.txt
+COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url \
+	--no-emit-find-links --no-header --no-annotate $(if $(UPGRADE),--upgrade)
+
+# The largest set comes first, so that the others get versions that work with every extra.
+pins: $(DEV) ## generate requirements/*.txt from pyproject.toml; UPGRADE=1 takes the newest versions
+	$(COMPILE) --all-extras --group dev -o requirements/dev.txt pyproject.toml requirements/build.in
+	$(COMPILE) --extra embedded -c requirements/dev.txt -o requirements/embedded.txt pyproject.toml requirements/build.in
+	$(COMPILE) --extra postgres --extra telemetry -c requirements/dev.txt -o requirements/image.txt pyproject.toml requirements/build.in requirements/image.in
+	$(COMPILE) --group docs -c requirements/dev.txt -o requirements/docs.txt
 
 clean: ## remove .venv and caches
 	rm -rf .venv build dist .cache .pytest_cache .ruff_cache
