@@ -70,7 +70,7 @@ vm: $(DEV) ## run scripts in virtual machines (installs Debian packages)
 	$(BIN)/python -m pytest -q tests/sandbox/microvm_jobs.py
 
 proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and generate its tables
-	$(BIN)/python -m countermand.proofs --full --write docs/protocol.md
+	$(BIN)/python -m countermand.testing.proofs --full --write docs/protocol.md
 
 bundles: $(DEV) ## record the golden bundles of tests/replay again
 	$(BIN)/python -m tests.replay.make_bundles

@@ -9,7 +9,7 @@ import httpx2
 from pydantic import JsonValue
 
 from countermand.saga import Plan, PlannedStep, SagaOptions, ToolCall, ToolRefused
-from countermand.saga.types import Frozen, ProbeAnswer, Probed, Undone
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.tools.decorator import tool
 
 TAKEN = "taken.example.com"

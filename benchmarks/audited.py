@@ -24,17 +24,17 @@ from article import bench_pay, bench_provision, bench_route, plan, world_at
 from cyclopts import App, Parameter
 from temporalio.client import Client
 
-from countermand.embedded import servers
-from countermand.embedded.process import run_servers
-from countermand.embedded.servers import Ports
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.embedded import servers
+from countermand.runtime.embedded.process import run_servers
+from countermand.runtime.embedded.servers import Ports
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga, SagaOptions
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.queries.requests import if_found
-from countermand.saga.workflow_ids import AUDIT
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.workflow_ids import AUDIT
 from countermand.settings import Settings
-from countermand.worker import build_worker
 
 ROUNDS = 5
 CONCURRENCY = 20

@@ -10,8 +10,8 @@ with workflow.unsafe.imports_passed_through():
     from article import Made, pay, provision, route, terminate, unregister, void
     from pydantic import BaseModel
 
-    from countermand.saga.errors import ToolRefused
-    from countermand.saga.retries import FORWARD_POLICY, UNDO_POLICY, CallPolicy
+    from countermand.saga.model.errors import ToolRefused
+    from countermand.saga.model.retries import FORWARD_POLICY, UNDO_POLICY, CallPolicy
 
 
 class Step(BaseModel):

@@ -15,15 +15,15 @@ with workflow.unsafe.imports_passed_through():
     from langgraph.graph import START, StateGraph  # pyright: ignore[reportMissingTypeStubs] - typed, without py.typed
     from pydantic import BaseModel
 
-    from countermand.agents.conversation.messages import Message
+    from countermand.agents.context.messages import Message
     from countermand.agents.models.resolve import resolve_model
     from countermand.agents.team.definition import CONFIRMED
     from countermand.agents.turn.thinker import tool_schemas
     from countermand.demo.teams import ORDER_TEAM
     from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT, heartbeats
-    from countermand.saga.retries import FORWARD_POLICY
-    from countermand.saga.tool import declared
-    from countermand.saga.types import JsonObject, ToolCall
+    from countermand.saga.model.retries import FORWARD_POLICY
+    from countermand.saga.model.tool import declared
+    from countermand.saga.model.types import JsonObject, ToolCall
 
 PLAIN_GRAPH = "plain-agent"
 

@@ -32,14 +32,14 @@ from temporalio.plugin import SimplePlugin
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 
-from countermand.embedded import servers
-from countermand.embedded.process import run_servers
-from countermand.embedded.servers import Ports
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.embedded import servers
+from countermand.runtime.embedded.process import run_servers
+from countermand.runtime.embedded.servers import Ports
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga
 from countermand.settings import Settings
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 
 ROUNDS = 5
 CONCURRENCY = 50

@@ -33,18 +33,18 @@ from countermand.agents.swarm.state import SwarmState
 from countermand.agents.turn.think import queue_of_models
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
-from countermand.embedded import servers
-from countermand.embedded.process import Server, run_servers
-from countermand.embedded.servers import READY_PREFIX, Ports
-from countermand.plugin import CountermandPlugin
-from countermand.queues import Queues
+from countermand.runtime.embedded import servers
+from countermand.runtime.embedded.process import Server, run_servers
+from countermand.runtime.embedded.servers import READY_PREFIX, Ports
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.queues import Queues
+from countermand.runtime.worker import run_workers
 from countermand.saga import SagaOptions, SagaState
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.settings import Settings
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.registry import load_tools
-from countermand.worker import run_workers
 
 QUEUE, PLAIN_QUEUE = "bench", "bench-plain"
 ORDER = "a small environment in eu-west for ada@example.com at"

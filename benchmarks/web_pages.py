@@ -19,10 +19,10 @@ import httpx2
 
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
-from countermand.agents.packs import default_team
+from countermand.agents.team.packs import default_team
 from countermand.agents.turn.think import queue_of_models
-from countermand.client import connect
-from countermand.embedded import use_servers
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
 from countermand.saga import SagaOptions
 from countermand.settings import Settings
 from countermand.tools.registry import load_tools

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue
 
-from countermand.ijson import canonical
+from countermand.saga.model.ijson import canonical
 
 JsonObject = dict[str, JsonValue]
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")]

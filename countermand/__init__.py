@@ -10,15 +10,13 @@ from countermand._lazy import exports
 
 if TYPE_CHECKING:
     from countermand.agents.conversation.client import Chat
-    from countermand.agents.packs import BatchRecord, Pack, declare_pack
     from countermand.agents.team.definition import Agent, Team
-    from countermand.plugin import CountermandPlugin
-    from countermand.saga.errors import CountermandError, SagaRolledBack, ToolRefused, ToolUnavailable
+    from countermand.agents.team.packs import BatchRecord, Pack, declare_pack
+    from countermand.runtime.plugin import CountermandPlugin
     from countermand.saga.execution.executor import Saga
-    from countermand.saga.planned import Plan, PlannedSaga, PlannedStep
-    from countermand.saga.tool import Tool
-    from countermand.saga.transaction import transaction
-    from countermand.saga.types import (
+    from countermand.saga.model.errors import CountermandError, SagaRolledBack, ToolRefused, ToolUnavailable
+    from countermand.saga.model.tool import Tool
+    from countermand.saga.model.types import (
         Cause,
         CauseKind,
         Compensation,
@@ -36,6 +34,8 @@ if TYPE_CHECKING:
         ToolCall,
         Undone,
     )
+    from countermand.saga.planned import Plan, PlannedSaga, PlannedStep
+    from countermand.saga.transaction import transaction
     from countermand.tools.adapters import from_langchain, from_mcp, tool_for
     from countermand.tools.decorator import tool
 
@@ -83,15 +83,15 @@ __getattr__ = exports(
     __name__,
     {
         "countermand.agents.conversation.client": ("Chat",),
-        "countermand.agents.packs": ("BatchRecord", "Pack", "declare_pack"),
+        "countermand.agents.team.packs": ("BatchRecord", "Pack", "declare_pack"),
         "countermand.agents.team.definition": ("Agent", "Team"),
-        "countermand.plugin": ("CountermandPlugin",),
-        "countermand.saga.errors": ("CountermandError", "SagaRolledBack", "ToolRefused", "ToolUnavailable"),
+        "countermand.runtime.plugin": ("CountermandPlugin",),
+        "countermand.saga.model.errors": ("CountermandError", "SagaRolledBack", "ToolRefused", "ToolUnavailable"),
         "countermand.saga.execution.executor": ("Saga",),
         "countermand.saga.planned": ("Plan", "PlannedSaga", "PlannedStep"),
         "countermand.saga.transaction": ("transaction",),
-        "countermand.saga.tool": ("Tool",),
-        "countermand.saga.types": (
+        "countermand.saga.model.tool": ("Tool",),
+        "countermand.saga.model.types": (
             "Cause",
             "CauseKind",
             "Compensation",

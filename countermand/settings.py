@@ -10,8 +10,8 @@ from pydantic import AfterValidator, Field, ModelWrapValidatorHandler, Validatio
 from pydantic_core import ErrorDetails
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
-from countermand.saga.errors import CountermandError
-from countermand.sandbox.job import SandboxName
+from countermand.saga.model.errors import CountermandError
+from countermand.tools.sandbox.job import SandboxName
 
 WORLD_TOKEN = "COUNTERMAND_WORLD_TOKEN"  # noqa: S105 - the name of a variable
 """The variable with the simulator's token. Its clients have it as the password in ``world_url``."""

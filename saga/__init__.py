@@ -1,6 +1,7 @@
 """The guarantees: sagas and their steps, compensation, recovery, governance and audit."""
 
-from countermand.saga.errors import (
+from countermand.saga.execution.executor import Saga
+from countermand.saga.model.errors import (
     CountermandError,
     SagaFailed,
     SagaRolledBack,
@@ -9,12 +10,9 @@ from countermand.saga.errors import (
     ToolRefused,
     ToolUnavailable,
 )
-from countermand.saga.execution.executor import Saga
-from countermand.saga.plan import Plan, PlannedStep
-from countermand.saga.planned import PlannedSaga
-from countermand.saga.tool import Tool
-from countermand.saga.transaction import transaction
-from countermand.saga.types import (
+from countermand.saga.model.plan import Plan, PlannedStep
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.types import (
     Cause,
     CauseKind,
     ProbeAnswer,
@@ -25,6 +23,8 @@ from countermand.saga.types import (
     ToolCall,
     Undone,
 )
+from countermand.saga.planned import PlannedSaga
+from countermand.saga.transaction import transaction
 
 __all__ = [
     "Cause",

@@ -4,11 +4,11 @@ import asyncio
 
 from temporalio import workflow
 
-from countermand.saga.errors import SagaRolledBack
-from countermand.saga.plan import PLANNED_SAGA, Plan, PlannedStep, filled_args, invalid_plan, validate_plan
-from countermand.saga.tool import AnyTool, declared
+from countermand.saga.model.errors import SagaRolledBack
+from countermand.saga.model.plan import PLANNED_SAGA, Plan, PlannedStep, filled_args, invalid_plan, validate_plan
+from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.types import Effect, SagaReport
 from countermand.saga.transaction import transaction
-from countermand.saga.types import Effect, SagaReport
 
 
 @workflow.defn(name=PLANNED_SAGA)

@@ -8,10 +8,10 @@ from contextvars import ContextVar
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError, is_cancelled_exception
 
-from countermand.saga.errors import SagaFailed, SagaRolledBack, ToolRefused, ToolUnavailable
 from countermand.saga.execution.executor import Saga
-from countermand.saga.types import Cause, CauseKind, SagaOptions, SagaState
-from countermand.saga.wording import as_one_line
+from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolRefused, ToolUnavailable
+from countermand.saga.model.types import Cause, CauseKind, SagaOptions, SagaState
+from countermand.saga.model.wording import as_one_line
 
 _current: ContextVar[Saga] = ContextVar("saga")
 

@@ -9,11 +9,11 @@ from typing import Literal, TypeVar, get_args, get_type_hints, overload
 from pydantic import BaseModel
 
 from countermand.saga.drills.plan import drill_of
-from countermand.saga.errors import SagaFailed, ToolDeclarationError
-from countermand.saga.plan import validate_plan
-from countermand.saga.retries import CallPolicy
-from countermand.saga.sizes import MAX_BYTES
-from countermand.saga.tool import (
+from countermand.saga.model.errors import SagaFailed, ToolDeclarationError
+from countermand.saga.model.plan import validate_plan
+from countermand.saga.model.retries import CallPolicy
+from countermand.saga.model.sizes import MAX_BYTES
+from countermand.saga.model.tool import (
     AnyTool,
     Approval,
     Canary,
@@ -24,7 +24,7 @@ from countermand.saga.tool import (
     declare,
     tool_named,
 )
-from countermand.saga.types import Effect, ListedEffect, Money, Probed, SagaOptions, ToolCall, Undone
+from countermand.saga.model.types import Effect, ListedEffect, Money, Probed, SagaOptions, ToolCall, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)

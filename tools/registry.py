@@ -6,8 +6,8 @@ from importlib import import_module
 from importlib.metadata import entry_points
 from pathlib import Path
 
-from countermand.saga.errors import CountermandError, ToolDeclarationError
-from countermand.saga.tool import AnyTool, declared
+from countermand.saga.model.errors import CountermandError, ToolDeclarationError
+from countermand.saga.model.tool import AnyTool, declared
 
 BUILTIN = ("revoke_order", "daily_limit", "plan_script", "run_script", "model_budget")
 """Modules of the tools that are always loaded."""

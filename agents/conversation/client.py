@@ -16,8 +16,8 @@ from temporalio.common import Priority, WorkflowIDConflictPolicy, WorkflowIDReus
 from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.agents.context.step_feed import TEXT
 from countermand.agents.conversation.state import Say, SessionInput, TurnTicket
-from countermand.agents.conversation.step_feed import TEXT
 from countermand.agents.conversation.workflow import BUSY, ChatSession
 from countermand.agents.start_input import read_start_input
 from countermand.agents.team.definition import Team
@@ -26,9 +26,9 @@ from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
 from countermand.saga import CountermandError, SagaOptions, SagaReport
-from countermand.saga.queries.requests import if_found
-from countermand.saga.queries.sagas import read_report
-from countermand.saga.wording import as_one_line
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.recovery.sagas import read_report
 
 POLL_INTERVAL = timedelta(milliseconds=100)
 """The time between two queries for the ledger of a running saga."""

@@ -8,16 +8,16 @@ from typing import Annotated
 
 from pydantic import Field
 
-from countermand.agents.conversation.messages import Message
+from countermand.agents.context.messages import Message
 from countermand.agents.guard.ownership import OwnedIds
 from countermand.agents.guard.spending import Spent
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.request import BudgetUsed, ModelQueue
 from countermand.cache.values import Fact
 from countermand.saga import SagaOptions
-from countermand.saga.governance.masking import Masked
-from countermand.saga.governance.model_budgets import Used
-from countermand.saga.types import ID_PATTERN, Frozen, Sender
+from countermand.saga.model.masking import Masked
+from countermand.saga.model.types import ID_PATTERN, Frozen, Sender
+from countermand.saga.policy.model_budgets import Used
 
 MAX_TEXT = 16_000
 """Characters of one user message."""

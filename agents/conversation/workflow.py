@@ -9,22 +9,22 @@ from temporalio import workflow
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, ChildWorkflowError, WorkflowAlreadyStartedError
 
-from countermand.agents.conversation.history import drop_oldest_turns, instruction_messages, with_instruction_digests
-from countermand.agents.conversation.messages import as_json
+from countermand.agents.context.history import drop_oldest_turns, instruction_messages, with_instruction_digests
+from countermand.agents.context.messages import as_json
 from countermand.agents.conversation.state import Say, SessionInput, SessionStatus, TurnState, TurnTicket
 from countermand.agents.guard.ownership import ids_in_conversation
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import TOOL_MISSING
 from countermand.agents.turn.workflow import AgentSaga, TurnResult, result_of_turn
 from countermand.cache.values import Context, ContextRef, Fact, FactConflict, Facts, PutFact
-from countermand.ijson import violation
-from countermand.saga.errors import ToolMissing
 from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
 from countermand.saga.execution.cancel_workflow import cancel_workflow
-from countermand.saga.execution.search_attributes import initial_state
 from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.sizes import json_bytes
-from countermand.saga.tool import declared
+from countermand.saga.history.search_attributes import initial_state
+from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.ijson import violation
+from countermand.saga.model.sizes import json_bytes
+from countermand.saga.model.tool import declared
 
 MAX_FACTS = 100
 MAX_FACT_BYTES = 8_000

@@ -10,9 +10,9 @@ from countermand.agents.guard.guard import Guard, Judgement
 from countermand.agents.team.definition import Agent, Team
 from countermand.saga import Saga, ToolRefused, ToolUnavailable
 from countermand.saga.execution.step import Step
-from countermand.saga.governance.approvals import ApprovalStatus
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import Compensation, Effect, Limit, Money, Outcome
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Compensation, Effect, Limit, Money, Outcome
+from countermand.saga.policy.approvals import ApprovalStatus
 from countermand.tools.builtin.daily_limit import ReserveLimit, reserve_limit
 
 _OUTCOMES = {ApprovalStatus.REFUSED: "was refused", ApprovalStatus.EXPIRED: "expired"}

@@ -8,9 +8,9 @@ from countermand.agents.guard.guard import Verdict
 from countermand.agents.guard.simulated_values import simulated_result
 from countermand.saga import ToolRefused
 from countermand.saga.execution.activity_calls import call_price
-from countermand.saga.governance.approvals import describe_undo
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import Effect, Frozen, JsonObject, Money
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Effect, Frozen, JsonObject, Money
+from countermand.saga.policy.approvals import describe_undo
 
 
 class PlanLine(Frozen):

@@ -10,7 +10,7 @@ from langchain_core.messages import ToolCall as ModelCall
 from pydantic import BaseModel, JsonValue, ValidationError
 from temporalio import workflow
 
-from countermand.agents.conversation.messages import describe_invalid_arguments
+from countermand.agents.context.messages import describe_invalid_arguments
 from countermand.agents.guard.ownership import MAX_OWNED, foreign_id, owned_ids
 from countermand.agents.guard.simulated_values import UncheckedArgs, is_simulated, rejects_only_simulated
 from countermand.agents.guard.spending import Expense, Spent, expense_of, orders_in
@@ -21,8 +21,8 @@ from countermand.saga import Saga, SagaState, ToolRefused
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.activity_calls import call_price
 from countermand.saga.execution.step import Step
-from countermand.saga.tool import AnyTool, declared
-from countermand.saga.types import Compensation, Effect, Frozen, JsonObject, Limit, Money, Outcome
+from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.types import Compensation, Effect, Frozen, JsonObject, Limit, Money, Outcome
 from countermand.tools.idempotency_keys import find_idempotency_key
 
 MAX_CALLS = 16

@@ -15,7 +15,7 @@ from typing import Annotated
 from langchain_core.messages import AnyMessage, ToolMessage
 from pydantic import BaseModel, Field, JsonValue, TypeAdapter
 
-from countermand.saga.tool import AnyTool, declared
+from countermand.saga.model.tool import AnyTool, declared
 
 MAX_OWNED = 1_000
 MAX_ID = 100

@@ -5,7 +5,7 @@ import re
 
 from pydantic import BaseModel, JsonValue, RootModel, ValidationError
 
-from countermand.saga.types import JsonObject
+from countermand.saga.model.types import JsonObject
 
 _SIMULATED = re.compile(r"\bplanned-\d+\b")
 _WRONG_FIELDS = {"missing", "extra_forbidden"}

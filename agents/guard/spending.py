@@ -5,8 +5,8 @@ from typing import Annotated
 
 from pydantic import Field
 
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import Frozen, JsonObject, Money
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Frozen, JsonObject, Money
 
 Label = Annotated[str, Field(exclude_if=lambda label: not label)]
 """Not serialised if empty, as in older histories."""

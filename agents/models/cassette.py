@@ -21,14 +21,14 @@ from pydantic import ConfigDict, JsonValue, ValidationError
 from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
-from countermand.agents.conversation.messages import as_json
+from countermand.agents.context.messages import as_json
 from countermand.agents.models.finish_reasons import FINISH_REASONS, finish_of, refusal_of
 from countermand.agents.models.generated_ids import find_generated_ids, replace_ids
 from countermand.agents.models.offline import OfflineModel
-from countermand.ijson import well_formed_texts
 from countermand.saga.audit.entries import digest
-from countermand.saga.errors import CountermandError
-from countermand.saga.types import JSON_OBJECT, Frozen, JsonObject
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ijson import well_formed_texts
+from countermand.saga.model.types import JSON_OBJECT, Frozen, JsonObject
 
 _REQUEST_FIELDS = ("type", "content", "name", "tool_calls", "invalid_tool_calls", "tool_call_id", "status")
 """The fields of a message that a model reads. The others (ids, usage, metadata) change with every run."""

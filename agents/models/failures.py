@@ -5,8 +5,8 @@ from datetime import timedelta
 
 from temporalio.exceptions import ApplicationError
 
-from countermand.saga.errors import CountermandError
-from countermand.saga.wording import as_one_line
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.wording import as_one_line
 
 MAX_WAIT = timedelta(minutes=1)
 """The longest delay that a provider can request with Retry-After (RFC 9110, section 10.2.3)."""

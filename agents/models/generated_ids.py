@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 
 from pydantic import JsonValue
 
-from countermand.saga.types import JsonObject
+from countermand.saga.model.types import JsonObject
 
 _TOKEN = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_:/.+-]*[A-Za-z0-9])?")
 _NUMBER = re.compile(r"\d+(\.\d+)?")

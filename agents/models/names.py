@@ -8,7 +8,7 @@ from typing import NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.agents.packs import model_factories
+from countermand.agents.team.packs import model_factories
 
 ALLOW_REQUESTS = "COUNTERMAND_ALLOW_MODEL_REQUESTS"
 """The variable that forbids requests to real models if it is 0, as in tests."""

@@ -14,7 +14,7 @@ from langchain_core.runnables import Runnable
 from langchain_core.utils.function_calling import convert_to_openai_tool
 from typing_extensions import override
 
-from countermand.agents.conversation.messages import split_words
+from countermand.agents.context.messages import split_words
 
 
 class OfflineModel(BaseChatModel):

@@ -13,8 +13,8 @@ from countermand.agents.models.cassette import Cassette, CassetteInvalid, Casset
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import check_model_name, check_provider
 from countermand.agents.models.scripted import ScriptedModel, ScriptInvalid, load_script
-from countermand.agents.packs import model_factories
-from countermand.saga.wording import as_one_line
+from countermand.agents.team.packs import model_factories
+from countermand.saga.model.wording import as_one_line
 
 TIMEOUT = "COUNTERMAND_MODEL_TIMEOUT"
 """The variable for the timeout of a provider in seconds, by default 60; Temporal retries."""

@@ -27,10 +27,10 @@ from pydantic import Field, JsonValue, TypeAdapter, ValidationError, model_valid
 from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
-from countermand.agents.conversation.messages import Notice, is_notice
+from countermand.agents.context.messages import Notice, is_notice
 from countermand.agents.models.offline import OfflineModel
-from countermand.saga.errors import CountermandError
-from countermand.saga.types import Frozen, JsonObject
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import Frozen, JsonObject
 
 _REFERENCE = re.compile(r"\{\{\s*(\w+)(?:\[(\d+)\])?((?:\.\w+)+)\s*\}\}")
 

@@ -10,8 +10,8 @@ from langchain_core.messages import AIMessage
 from pydantic import Field, TypeAdapter, ValidationError
 from temporalio import activity
 
-from countermand.saga.errors import CountermandError
-from countermand.saga.types import Frozen
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import Frozen
 
 _MILLION = 1_000_000
 

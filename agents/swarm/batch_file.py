@@ -17,12 +17,12 @@ from countermand.agents.conversation.state import MAX_TEXT
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import uses_file
 from countermand.agents.models.names import check_model_name
-from countermand.agents.packs import BatchRecord, batch_record
 from countermand.agents.swarm.batch_json import InvalidJsonLine, Record, find_invalid_character, parse_object
 from countermand.agents.swarm.line import Line
-from countermand.saga.errors import CountermandError
-from countermand.saga.governance.masking import masked
-from countermand.saga.types import ID_PATTERN, Frozen
+from countermand.agents.team.packs import BatchRecord, batch_record
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.masking import masked
+from countermand.saga.model.types import ID_PATTERN, Frozen
 
 MAX_LINES = 100_000
 MAX_LINE_BYTES = 65_536

@@ -14,8 +14,8 @@ from temporalio.common import RetryPolicy
 from temporalio.exceptions import ApplicationError
 
 from countermand.agents.swarm.line import Line
-from countermand.saga.queries.requests import if_found
-from countermand.saga.types import ID_PATTERN, Frozen
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.types import ID_PATTERN, Frozen
 
 PAGE = "page/"
 """``page/<digest>`` holds a page of a batch."""

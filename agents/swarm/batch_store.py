@@ -8,7 +8,7 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.agents.swarm.batch_pages import BatchPage, BatchRef, Page, PageRef
 from countermand.agents.swarm.line import Line
-from countermand.saga.queries.requests import bounded_gather
+from countermand.saga.history.requests import bounded_gather
 
 PAGE_LINES = 200
 PAGE_BYTES = 256_000

@@ -31,9 +31,9 @@ from countermand.agents.swarm.status import (
     read_swarm_with_retries,
 )
 from countermand.agents.swarm.workflow import Swarm
-from countermand.saga.errors import CountermandError
-from countermand.saga.queries.requests import if_found
-from countermand.saga.workflow_ids import AUDIT, RECOVER, RESIDUALS, REVOKE
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.workflow_ids import AUDIT, RECOVER, RESIDUALS, REVOKE
 
 _RESERVED = {prefix.rstrip("/") for prefix in (SWARM, RECOVER, REVOKE, RESIDUALS, AUDIT)} | {"page"}
 

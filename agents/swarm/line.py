@@ -2,8 +2,8 @@
 
 from pydantic import Field
 
-from countermand.saga.governance.masking import Masked
-from countermand.saga.types import ID_PATTERN, Frozen
+from countermand.saga.model.masking import Masked
+from countermand.saga.model.types import ID_PATTERN, Frozen
 
 
 class Line(Frozen):

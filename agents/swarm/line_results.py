@@ -13,8 +13,8 @@ from temporalio.exceptions import ApplicationError
 
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.saga.tool import declared
-from countermand.saga.types import Compensation, Frozen, Money, Outcome
+from countermand.saga.model.tool import declared
+from countermand.saga.model.types import Compensation, Frozen, Money, Outcome
 
 Amounts = dict[str, int]
 """Minor units by currency."""

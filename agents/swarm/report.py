@@ -15,10 +15,10 @@ from countermand.agents.swarm.status import NoSuchSwarm, read_ended_attempts, re
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga import SagaReport
-from countermand.saga.queries.ledgers import quoted
-from countermand.saga.queries.requests import bounded_gather
-from countermand.saga.queries.sagas import read_saga
-from countermand.saga.types import Cause, CauseKind, Frozen, Outcome, Residual
+from countermand.saga.history.ledgers import quoted
+from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.types import Cause, CauseKind, Frozen, Outcome, Residual
+from countermand.saga.recovery.sagas import read_saga
 
 
 class LineReport(Frozen):

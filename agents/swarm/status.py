@@ -10,8 +10,8 @@ from countermand.agents.start_input import read_start_input
 from countermand.agents.swarm.ended_attempts import EndedAttempts
 from countermand.agents.swarm.state import SwarmState, SwarmStatus
 from countermand.agents.swarm.workflow import Swarm
-from countermand.saga.errors import CountermandError
-from countermand.saga.queries.ledgers import describe_workflow
+from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.model.errors import CountermandError
 
 SWARM = "swarm/"
 """``swarm/<batch>`` runs a batch."""

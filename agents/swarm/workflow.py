@@ -20,8 +20,8 @@ from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.saga.execution.cancel_workflow import cancel_workflow
-from countermand.saga.execution.search_attributes import initial_state
 from countermand.saga.execution.uninterrupted import uninterrupted
+from countermand.saga.history.search_attributes import initial_state
 
 ENDED_PER_QUERY = 5_000
 """How many attempts a query returns at most."""

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pydantic import BaseModel, Field
 
 from countermand.agents.team.definition import Agent, Team
-from countermand.saga.types import Frozen
+from countermand.saga.model.types import Frozen
 
 TRANSFER = "transfer_to_"
 """``transfer_to_<agent>`` hands the conversation over."""

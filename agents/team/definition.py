@@ -5,8 +5,8 @@ from typing import Annotated, Self
 
 from pydantic import Field, StringConstraints, model_validator
 
-from countermand.saga.governance.model_budgets import Budget
-from countermand.saga.types import Frozen, Limit
+from countermand.saga.model.types import Frozen, Limit
+from countermand.saga.policy.model_budgets import Budget
 
 CONFIRMED = "The customer has confirmed in advance."
 """The line of the instructions that allows an agent to place an order without another confirmation."""

@@ -6,9 +6,9 @@ from pathlib import Path
 import yaml
 from pydantic import ValidationError
 
-from countermand.agents.packs import default_team, teams
 from countermand.agents.team.definition import Team
-from countermand.saga.errors import CountermandError
+from countermand.agents.team.packs import default_team, teams
+from countermand.saga.model.errors import CountermandError
 
 
 class TeamInvalid(CountermandError):

@@ -13,9 +13,9 @@ from countermand.agents.models.usage import Usage
 from countermand.agents.team.definition import Agent, ModelBudgets
 from countermand.saga import Cause, CauseKind, Saga, SagaFailed, SagaState, ToolRefused, ToolUnavailable
 from countermand.saga.audit.entries import digest
-from countermand.saga.governance.daily_limits import LimitsInput
-from countermand.saga.governance.model_budgets import Budget, Used
-from countermand.saga.types import in_minor_units
+from countermand.saga.model.types import in_minor_units
+from countermand.saga.policy.daily_limits import LimitsInput
+from countermand.saga.policy.model_budgets import Budget, Used
 from countermand.tools.builtin.model_budget import ExtendModelBudget, count_in_day, extend_model_budget
 
 

@@ -12,9 +12,9 @@ from countermand.agents.start_input import read_start_input
 from countermand.agents.team.definition import Team
 from countermand.cache.values import ContextRef
 from countermand.saga import SagaOptions
-from countermand.saga.governance.masking import Masked
-from countermand.saga.governance.model_budgets import Used
-from countermand.saga.types import ID_PATTERN, Frozen, Sender
+from countermand.saga.model.masking import Masked
+from countermand.saga.model.types import ID_PATTERN, Frozen, Sender
+from countermand.saga.policy.model_budgets import Used
 
 ModelQueue = Annotated[
     str | None, Field(description="The task queue for model calls; the workflow's own task queue if None.")

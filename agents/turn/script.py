@@ -16,8 +16,8 @@ from countermand.agents.guard.guard import Guard, Judgement
 from countermand.agents.guard.simulated_values import is_simulated
 from countermand.agents.team.definition import Agent
 from countermand.saga import Cause, CauseKind, Saga, SagaFailed, ToolRefused, ToolUnavailable
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import Effect, Frozen, Money
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Effect, Frozen, Money
 from countermand.tools.builtin.plan_script import Continuation, PlanScript, continue_script, run_plan_script
 from countermand.tools.scripts.progress import MAX_CALLS, AnsweredCall, HostCall, ScriptProgress
 

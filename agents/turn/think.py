@@ -5,12 +5,12 @@ from datetime import timedelta
 from temporalio import activity, workflow
 from temporalio.common import RetryPolicy
 
-from countermand.agents.conversation.messages import Message
+from countermand.agents.context.messages import Message
 from countermand.agents.models.normalize import Thought
 from countermand.agents.team.definition import AgentName
 from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
-from countermand.saga.execution.activity_inputs import LocalResult
-from countermand.saga.types import Frozen
+from countermand.saga.model.activity_inputs import LocalResult
+from countermand.saga.model.types import Frozen
 
 THINK = "think"
 """The activity's name."""

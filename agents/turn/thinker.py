@@ -13,10 +13,10 @@ from pydantic import BaseModel
 from temporalio import activity
 from temporalio.exceptions import ApplicationError
 
-from countermand.agents.conversation.context import ContextReader
-from countermand.agents.conversation.history import drop_oldest_turns, find_instructions
-from countermand.agents.conversation.messages import as_json, call_ids, provider_messages
-from countermand.agents.conversation.step_feed import TEXT
+from countermand.agents.context.history import drop_oldest_turns, find_instructions
+from countermand.agents.context.messages import as_json, call_ids, provider_messages
+from countermand.agents.context.reader import ContextReader
+from countermand.agents.context.step_feed import TEXT
 from countermand.agents.models.failures import as_failure
 from countermand.agents.models.files import check_model_files
 from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS
@@ -31,12 +31,12 @@ from countermand.agents.turn.request import read_turn_input
 from countermand.agents.turn.think import THINK, TOOL_MISSING, LocalThought, ThinkRequest, output_of
 from countermand.cache.feed import Feed
 from countermand.cache.values import ContextRef
-from countermand.ijson import well_formed
 from countermand.saga.audit.entries import digest
-from countermand.saga.errors import ToolMissing
 from countermand.saga.execution.activities import heartbeats
-from countermand.saga.tool import declared
-from countermand.saga.types import JsonObject
+from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.ijson import well_formed
+from countermand.saga.model.tool import declared
+from countermand.saga.model.types import JsonObject
 
 _EMPTY_ANSWER_DELAY = timedelta(milliseconds=100)
 """The delay before the retry of a model that returned no answer."""

@@ -9,7 +9,7 @@ from langchain_core.messages import ToolCall as ModelCall
 from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError
 
-from countermand.agents.conversation.messages import Messages, Notice, as_notice, refusal_message, result_message
+from countermand.agents.context.messages import Messages, Notice, as_notice, refusal_message, result_message
 from countermand.agents.guard.admission import Admission, Admitted
 from countermand.agents.guard.dry_run import DryRun
 from countermand.agents.guard.guard import Guard, Judgement
@@ -25,7 +25,7 @@ from countermand.agents.turn.script import ScriptRunner
 from countermand.agents.turn.think import THINK, TOOL_MISSING, LocalThought, ThinkRequest, think
 from countermand.saga import Cause, CauseKind, Saga, SagaFailed, SagaState, ToolRefused, ToolUnavailable
 from countermand.saga.execution.step import Step
-from countermand.saga.types import Effect
+from countermand.saga.model.types import Effect
 from countermand.tools.builtin.plan_script import PlanScript, run_plan_script
 
 MAX_THOUGHTS = 40

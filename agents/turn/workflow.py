@@ -5,7 +5,7 @@ from pydantic import Field
 from temporalio import activity, workflow
 from temporalio.client import WorkflowFailureError
 
-from countermand.agents.conversation.messages import Message, Notice, as_notice, open_calls, refuse_open_calls
+from countermand.agents.context.messages import Message, Notice, as_notice, open_calls, refuse_open_calls
 from countermand.agents.guard.dry_run import PlanLine
 from countermand.agents.guard.guard import Verdict
 from countermand.agents.guard.ownership import OwnedIds
@@ -16,9 +16,9 @@ from countermand.agents.turn.request import BudgetUsed, TurnInput
 from countermand.agents.turn.turn import COMMITTED_BEFORE, MAX_THOUGHTS, Turn
 from countermand.saga import SagaReport, SagaRolledBack, SagaState, transaction
 from countermand.saga.execution.activities import heartbeats
-from countermand.saga.governance.model_budgets import Used
-from countermand.saga.types import Frozen
-from countermand.saga.wording import as_one_line
+from countermand.saga.model.types import Frozen
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.model_budgets import Used
 
 GRAPH = "countermand-team"
 """The name of ``build_graph``'s graph in the LangGraph plugin."""

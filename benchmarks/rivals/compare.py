@@ -20,9 +20,9 @@ from results import Result, tables, write_page
 from speed import Speed, measure_speed
 from verdict import Verdict, judge
 
-from countermand.embedded import servers
-from countermand.embedded.process import run_servers
-from countermand.embedded.servers import Ports
+from countermand.runtime.embedded import servers
+from countermand.runtime.embedded.process import run_servers
+from countermand.runtime.embedded.servers import Ports
 from countermand.settings import Settings
 from countermand.testing.worlds import WorldUnderTest
 

@@ -11,9 +11,9 @@ from countermand.agents.team.definition import Agent, Team, TeamLimits
 from countermand.agents.turn.graph import draw
 from countermand.cli.console import COMMITTED, print_json, stderr, stdout
 from countermand.cli.teams import TeamChoice, resolve_team
-from countermand.saga.governance.model_budgets import Budget
-from countermand.saga.tool import declared, tool_named
-from countermand.saga.types import JsonObject, Limit
+from countermand.saga.model.tool import declared, tool_named
+from countermand.saga.model.types import JsonObject, Limit
+from countermand.saga.policy.model_budgets import Budget
 from countermand.settings import Settings
 
 agents = App(name="agents")

@@ -10,7 +10,7 @@ from countermand.agents.guard.dry_run import PlanLine
 from countermand.cli.dry_run import plan_table
 from countermand.cli.escaping import one_line
 from countermand.cli.interruption import exit_requested
-from countermand.saga.types import ID_PATTERN, ApprovalRequest
+from countermand.saga.model.types import ID_PATTERN, ApprovalRequest
 from countermand.tools.builtin.plan_script import PlanScript, run_plan_script
 
 

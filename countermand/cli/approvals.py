@@ -7,11 +7,11 @@ from typing import Annotated
 from cyclopts import App, Parameter
 from rich.table import Table
 
-from countermand.approver import load_approver
 from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, print_json, stdout
 from countermand.cli.saga import Json, temporal_client
-from countermand.saga.governance.approvals import ApprovalStatus, decide_approval, pending_approvals
-from countermand.saga.types import ID_PATTERN
+from countermand.runtime.approver import load_approver
+from countermand.saga.model.types import ID_PATTERN
+from countermand.saga.policy.approvals import ApprovalStatus, decide_approval, pending_approvals
 from countermand.settings import Settings
 
 approvals = App(name="approvals")

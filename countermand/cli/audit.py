@@ -9,10 +9,10 @@ from cyclopts import App, Parameter
 from pydantic import JsonValue
 
 from countermand.agents.turn.ending import Ending, ending_of
-from countermand.audit_log import log_place, salts_place
 from countermand.cli import interruption
 from countermand.cli.console import ERROR, print_json, stdout
 from countermand.cli.saga import SagaId, temporal_client
+from countermand.runtime.audit_log import log_place, salts_place
 from countermand.saga.audit.entries import CloseEntry, DecisionEntry, Entry, OutcomeEntry, StepEntry, UndoEntry
 from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.export import export as export_log
@@ -28,8 +28,8 @@ from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.salts import Salts
 from countermand.saga.audit.verify import reconcile
 from countermand.saga.audit.verify import verify as verify_log
-from countermand.saga.queries.sagas import final_states
-from countermand.saga.types import Compensation, Effect, JsonObject, Outcome, SagaState
+from countermand.saga.model.types import Compensation, Effect, JsonObject, Outcome, SagaState
+from countermand.saga.recovery.sagas import final_states
 from countermand.settings import Settings
 
 audit = App(name="audit")

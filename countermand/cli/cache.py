@@ -14,10 +14,10 @@ from countermand.cli.console import USAGE, CommandError
 from countermand.cli.listening import listen_on
 from countermand.cli.mcp_http import serve_mcp
 from countermand.cli.signals import on_signals
-from countermand.client import connect
-from countermand.embedded import use_servers
-from countermand.encryption import load_cipher
-from countermand.sessions import TemporalSessions
+from countermand.payloads.encryption import load_cipher
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
+from countermand.servers.sessions import TemporalSessions
 from countermand.settings import Settings
 
 TOKEN_VARIABLE = "COUNTERMAND_TOKEN"  # noqa: S105 - the variable's name, not the token

@@ -24,11 +24,10 @@ from countermand.agents.conversation.client import (
 )
 from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
 from countermand.agents.guard.guard import Verdict
-from countermand.agents.packs import examples
 from countermand.agents.team.definition import Team
+from countermand.agents.team.packs import examples
 from countermand.agents.turn.think import queue_of_models
 from countermand.agents.turn.workflow import TurnResult
-from countermand.approver import load_approver, options_of
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli import interruption
@@ -55,11 +54,12 @@ from countermand.cli.models import check_team, choose_model
 from countermand.cli.streams import OutputBroken
 from countermand.cli.teams import resolve_team
 from countermand.cli.utf8_input import check_text
-from countermand.client import connect
-from countermand.embedded import use_servers
-from countermand.encryption import load_cipher
-from countermand.saga.governance.approvals import NotApprovable, decide_approval
-from countermand.saga.types import ID_PATTERN, ApprovalRequest
+from countermand.payloads.encryption import load_cipher
+from countermand.runtime.approver import load_approver, options_of
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
+from countermand.saga.model.types import ID_PATTERN, ApprovalRequest
+from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.settings import Settings
 
 _KEYS = "Ctrl-C stops and undoes the current turn; Ctrl-D exits."

@@ -10,12 +10,12 @@ from temporalio.client import WorkflowHistory
 
 from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, print_json, stderr, stdout
 from countermand.cli.saga import Json, SagaId, temporal_client
-from countermand.client import configured_converter
-from countermand.proofs.history import Checked
-from countermand.proofs.history import check_history as check
-from countermand.replay.bundle import load, record
-from countermand.saga.types import JSON_OBJECT
+from countermand.runtime.client import configured_converter
+from countermand.saga.model.types import JSON_OBJECT
 from countermand.settings import Settings
+from countermand.testing.proofs.history import Checked
+from countermand.testing.proofs.history import check_history as check
+from countermand.testing.replay.bundle import load, record
 from countermand.tools.registry import load_tools
 
 

@@ -9,11 +9,11 @@ from cyclopts import Parameter
 
 from countermand.cli.console import USAGE, CommandError, print_json, print_progress, stderr
 from countermand.cli.listening import listen_on, serve_http
-from countermand.codec_server import codec_app
-from countermand.embedded import use_servers
-from countermand.embedded.state_folder import access_secret, make_folder
-from countermand.encryption import KEY_VARIABLE, EncryptingCodec, load_cipher
-from countermand.http_server import url_of
+from countermand.payloads.encryption import KEY_VARIABLE, EncryptingCodec, load_cipher
+from countermand.runtime.embedded import use_servers
+from countermand.runtime.embedded.state_folder import access_secret, make_folder
+from countermand.runtime.http_server import url_of
+from countermand.servers.codec import codec_app
 from countermand.settings import Settings
 
 TOKEN_VARIABLE = "COUNTERMAND_CODEC_TOKEN"  # noqa: S105 - the variable's name, not the token

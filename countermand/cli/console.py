@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # keeps --help fast
     from rich.text import Text
 
     from countermand.agents.turn.ending import Ending
-    from countermand.saga.types import SagaState
+    from countermand.saga.model.types import SagaState
 
 COMMITTED = 0
 ERROR = 1

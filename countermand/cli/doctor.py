@@ -5,11 +5,11 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from countermand.cli.console import COMMITTED, ERROR, print_json, print_progress, stdout
-from countermand.doctor.checks import Finding, Status, diagnose, from_message
-from countermand.doctor.collect import collect
-from countermand.embedded import use_servers
-from countermand.encryption import EncryptionError, load_cipher
-from countermand.saga.errors import ToolDeclarationError
+from countermand.payloads.encryption import EncryptionError, load_cipher
+from countermand.runtime.doctor.checks import Finding, Status, diagnose, from_message
+from countermand.runtime.doctor.collect import collect
+from countermand.runtime.embedded import use_servers
+from countermand.saga.model.errors import ToolDeclarationError
 from countermand.settings import Settings, SettingsInvalid
 from countermand.tools.registry import load_tools
 

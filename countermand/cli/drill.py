@@ -7,14 +7,14 @@ from typing import Annotated
 from cyclopts import Parameter
 from rich.table import Table
 
-from countermand.approver import options_of
 from countermand.cli.console import COMMITTED, NEEDS_ATTENTION, USAGE, CommandError, print_json, print_progress, stdout
-from countermand.client import connect
-from countermand.embedded import use_servers
+from countermand.runtime.approver import options_of
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
 from countermand.saga.drills.proofs import UndoProof, last_proofs, run_drills, schedule_drills
 from countermand.saga.drills.workflows import Drilled
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import JsonObject
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import JsonObject
 from countermand.settings import Settings
 from countermand.tools.registry import load_tools
 

@@ -18,15 +18,15 @@ from countermand.cli.console import ERROR, USAGE, CommandError, print_json
 from countermand.cli.listening import listen_on
 from countermand.cli.logs import log_to_stderr
 from countermand.cli.mcp_http import serve_mcp
-from countermand.client import connect
-from countermand.embedded import use_servers
-from countermand.gateway.config import ServerConfig, load_config
-from countermand.gateway.foreign import START_TIMEOUT
-from countermand.gateway.keeper import Keeper
-from countermand.gateway.negotiation import serve_stdio
-from countermand.gateway.server import GatewayServer
-from countermand.gateway.suggest import as_yaml, propose
-from countermand.gateway.worker import queue_of, run_worker
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
+from countermand.servers.gateway.config import ServerConfig, load_config
+from countermand.servers.gateway.foreign import START_TIMEOUT
+from countermand.servers.gateway.keeper import Keeper
+from countermand.servers.gateway.negotiation import serve_stdio
+from countermand.servers.gateway.server import GatewayServer
+from countermand.servers.gateway.suggest import as_yaml, propose
+from countermand.servers.gateway.worker import queue_of, run_worker
 from countermand.settings import Settings
 
 TOKEN_VARIABLE = "COUNTERMAND_TOKEN"  # noqa: S105 - the variable's name, not the token

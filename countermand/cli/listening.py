@@ -7,7 +7,7 @@ import uvicorn
 
 from countermand.cli import interruption
 from countermand.cli.console import CommandError
-from countermand.http_server import listen, serve_app
+from countermand.runtime.http_server import listen, serve_app
 
 
 def listen_on(host: str, port: int) -> socket.socket:

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from countermand.cli.escaping import visible
 from countermand.saga import SagaReport
-from countermand.saga.types import Compensation, Outcome
+from countermand.saga.model.types import Compensation, Outcome
 
 _OUTCOMES = {
     None: ("running …", "yellow"),

@@ -9,7 +9,7 @@ import structlog
 from structlog.typing import EventDict, ExcInfo, Processor, WrappedLogger
 
 from countermand.cli.escaping import visible
-from countermand.saga.governance.masking import masked_for_log
+from countermand.saga.model.masking import masked_for_log
 
 
 def log_to_stderr() -> None:

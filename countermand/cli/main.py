@@ -276,8 +276,8 @@ def _describe(error: Exception) -> tuple[int, *tuple[str, ...]]:
     from pydantic import ValidationError  # noqa: PLC0415
     from temporalio.service import RPCError  # noqa: PLC0415
 
-    from countermand.saga.errors import CountermandError  # noqa: PLC0415
-    from countermand.saga.wording import as_one_line  # noqa: PLC0415
+    from countermand.saga.model.errors import CountermandError  # noqa: PLC0415
+    from countermand.saga.model.wording import as_one_line  # noqa: PLC0415
     from countermand.settings import SettingsInvalid  # noqa: PLC0415
 
     if isinstance(error, CountermandError):

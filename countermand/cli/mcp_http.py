@@ -7,7 +7,7 @@ from fastmcp import FastMCP
 from countermand.cache.mcp_server import http_config
 from countermand.cli.console import print_json, stderr
 from countermand.cli.listening import serve_http
-from countermand.http_server import url_of
+from countermand.runtime.http_server import url_of
 
 
 async def serve_mcp(

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import grant_model
 from countermand.agents.models.names import check_model_name, check_provider, with_absolute_paths
-from countermand.agents.packs import model_factories
 from countermand.agents.swarm.line import Line
 from countermand.agents.team.definition import Team
+from countermand.agents.team.packs import model_factories
 from countermand.cli.console import USAGE, CommandError
 from countermand.settings import Settings
 from countermand.tools.registry import load_tools

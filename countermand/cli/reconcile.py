@@ -5,16 +5,16 @@ from typing import Annotated
 from cyclopts import App, Parameter
 from rich.table import Table
 
-from countermand.approver import options_of
 from countermand.cli.console import COMMITTED, NEEDS_ATTENTION, print_json, print_progress, stdout
-from countermand.client import connect
 from countermand.demo.client import providers_at
-from countermand.embedded import use_servers
+from countermand.runtime.approver import options_of
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
+from countermand.saga.model.types import JsonObject, in_major_units
+from countermand.saga.model.wording import counted
 from countermand.saga.recovery.reconcile import Reconciliation
 from countermand.saga.recovery.reconcile import reconcile as compare
 from countermand.saga.recovery.repair import Repairs, repair
-from countermand.saga.types import JsonObject, in_major_units
-from countermand.saga.wording import counted
 from countermand.settings import Settings
 from countermand.tools.registry import load_tools
 

@@ -8,12 +8,12 @@ from temporalio.client import Client
 
 from countermand.cli.console import ERROR, NEEDS_ATTENTION, CommandError, print_json, stderr, stdout
 from countermand.cli.saga import temporal_client
+from countermand.saga.model.types import JsonObject, SagaOptions
+from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.janitor_schedule import janitor_health
 from countermand.saga.recovery.stuck import stuck_workflows
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.saga.types import JsonObject, SagaOptions
-from countermand.saga.workflow_ids import RECOVER
 
 
 async def recover(

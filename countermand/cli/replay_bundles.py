@@ -9,11 +9,11 @@ from cyclopts import Parameter
 
 from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, print_json, stderr, stdout
 from countermand.cli.saga import Json, SagaId, temporal_client
-from countermand.replay import bundle as bundles
-from countermand.replay.check import ADVICE
-from countermand.replay.check import check as check_bundle
-from countermand.saga.wording import counted
+from countermand.saga.model.wording import counted
 from countermand.settings import Settings
+from countermand.testing.replay import bundle as bundles
+from countermand.testing.replay.check import ADVICE
+from countermand.testing.replay.check import check as check_bundle
 from countermand.tools.registry import load_tools
 
 Workflows = Annotated[

@@ -13,10 +13,10 @@ from countermand.cli.replay_bundles import Workflows, workflow_named
 from countermand.cli.saga import Json
 from countermand.demo.world.control import list_operations
 from countermand.demo.world.faults import FaultRequest
-from countermand.replay.bundle import load
-from countermand.replay.run import RerunResult, run
-from countermand.saga.types import Money
+from countermand.saga.model.types import Money
 from countermand.settings import Settings
+from countermand.testing.replay.bundle import load
+from countermand.testing.replay.run import RerunResult, run
 from countermand.tools.registry import load_tools
 
 

@@ -6,7 +6,6 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from countermand.approver import load_approver
 from countermand.cli.console import (
     COMMITTED,
     NEEDS_ATTENTION,
@@ -20,12 +19,13 @@ from countermand.cli.console import (
 from countermand.cli.escaping import one_line
 from countermand.cli.hints import with_hint
 from countermand.cli.saga import Json, SagaId, saga, temporal_client
-from countermand.saga.queries.ledgers import all_steps
+from countermand.runtime.approver import load_approver
+from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.history.ledgers import all_steps
+from countermand.saga.model.tool import tool_named
+from countermand.saga.model.types import ID_PATTERN
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke as revoke_saga
-from countermand.saga.recovery.workflows.residuals import Choice, Decision
-from countermand.saga.tool import tool_named
-from countermand.saga.types import ID_PATTERN
 from countermand.settings import Settings
 
 _WAITING = (

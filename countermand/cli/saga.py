@@ -9,15 +9,15 @@ from cyclopts import App, Parameter
 from rich.table import Table
 from temporalio.client import Client
 
-from countermand.agents.models.saga_usage import usage_in
+from countermand.agents.turn.saga_usage import usage_in
 from countermand.cli.console import COMMITTED, exit_code_of, print_json, print_progress, stderr, stdout
 from countermand.cli.escaping import one_line
-from countermand.client import connect
-from countermand.embedded import use_servers
-from countermand.saga.queries.history import RecordedStep
-from countermand.saga.queries.sagas import list_sagas, read_saga
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, SagaState, in_major_units
 from countermand.saga.recovery.janitor_schedule import janitor_health
-from countermand.saga.types import JsonObject, Outcome, ProbeAnswer, SagaState, in_major_units
+from countermand.saga.recovery.sagas import list_sagas, read_saga
 from countermand.settings import Settings
 from countermand.tools.registry import load_tools
 

@@ -7,11 +7,11 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand.cli.console import USAGE, CommandError, print_json, stderr, stdout
-from countermand.client import connect
-from countermand.embedded import use_servers
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
+from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.recovery.janitor_schedule import SWEEP_EVERY, schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_saga_state, retention
-from countermand.saga.types import Frozen, SagaOptions
 from countermand.settings import Settings
 
 setup = App(name="setup")

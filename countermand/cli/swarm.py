@@ -21,7 +21,6 @@ from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.report import LineReport, read_line, read_report
 from countermand.agents.swarm.state import MAX_CONCURRENCY, StopAfter, SwarmState, SwarmStatus
 from countermand.agents.turn.think import queue_of_models
-from countermand.approver import options_of
 from countermand.cli.approval_prompt import customer
 from countermand.cli.console import (
     COMMITTED,
@@ -40,9 +39,10 @@ from countermand.cli.saga import temporal_client
 from countermand.cli.swarm_progress import SwarmProgress, status_line
 from countermand.cli.swarm_report_files import as_csv, as_html
 from countermand.cli.teams import TeamChoice, resolve_team
-from countermand.saga.queries.requests import bounded_gather
-from countermand.saga.types import ID_PATTERN
-from countermand.saga.wording import counted
+from countermand.runtime.approver import options_of
+from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.types import ID_PATTERN
+from countermand.saga.model.wording import counted
 from countermand.settings import Settings
 
 swarm = App(name="swarm")

@@ -10,10 +10,10 @@ from pydantic import BaseModel, ValidationError
 
 from countermand.cli.console import ERROR, USAGE, CommandError, print_json, print_progress, stdout
 from countermand.demo.client import providers_at
-from countermand.embedded import use_servers
-from countermand.saga.errors import ToolError
-from countermand.saga.tool import AnyTool
-from countermand.saga.wording import as_one_line
+from countermand.runtime.embedded import use_servers
+from countermand.saga.model.errors import ToolError
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.wording import as_one_line
 from countermand.settings import Settings
 from countermand.testing.contract import check_tool
 from countermand.testing.listed import ListedEffects

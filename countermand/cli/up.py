@@ -12,13 +12,13 @@ from cyclopts import Parameter
 
 from countermand.cli.console import CommandError, print_json, stdout
 from countermand.cli.logs import log_to_stderr
-from countermand.embedded.connect import find_servers, wait_until_stopped
-from countermand.embedded.endpoints import SupervisorReply
-from countermand.embedded.servers import Ports
-from countermand.embedded.state_folder import supervisor_pid
-from countermand.embedded.supervisor import STAY, Supervisor
+from countermand.runtime.embedded.connect import find_servers, wait_until_stopped
+from countermand.runtime.embedded.endpoints import SupervisorReply
+from countermand.runtime.embedded.servers import Ports
+from countermand.runtime.embedded.state_folder import supervisor_pid
+from countermand.runtime.embedded.supervisor import STAY, Supervisor
+from countermand.servers.web import PORT
 from countermand.settings import Settings, without_password
-from countermand.web import PORT
 
 Port = Annotated[int, Parameter(help="Port to serve on; 0 selects a free one.")]
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]

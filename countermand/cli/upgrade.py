@@ -5,9 +5,9 @@ from typing import Annotated
 from cyclopts import App, Parameter
 
 from countermand.cli.console import COMMITTED, NEEDS_ATTENTION, CommandError, print_json, print_progress, stdout
-from countermand.client import connect
-from countermand.deployment import activate as activate_build
-from countermand.embedded import use_servers
+from countermand.runtime.client import connect
+from countermand.runtime.deployment import activate as activate_build
+from countermand.runtime.embedded import use_servers
 from countermand.saga.recovery.stranded import StrandedStep, stranded_steps
 from countermand.settings import Settings
 from countermand.tools.registry import load_tools

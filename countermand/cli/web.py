@@ -12,7 +12,6 @@ from sse_starlette.sse import AppStatus
 
 from countermand.agents.conversation.client import Chat
 from countermand.agents.turn.think import queue_of_models
-from countermand.approver import load_approver, options_of
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.console import USAGE, CommandError, print_json, print_progress, stderr
@@ -20,16 +19,17 @@ from countermand.cli.listening import listen_on, serve_http
 from countermand.cli.logs import log_to_stderr
 from countermand.cli.models import check_team, choose_model
 from countermand.cli.teams import resolve_team
-from countermand.client import connect
-from countermand.embedded import use_servers
-from countermand.embedded.endpoints import Endpoints
-from countermand.embedded.state_folder import access_secret, make_folder
-from countermand.encryption import load_cipher
-from countermand.http_server import url_of
+from countermand.payloads.encryption import load_cipher
+from countermand.runtime.approver import load_approver, options_of
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
+from countermand.runtime.embedded.endpoints import Endpoints
+from countermand.runtime.embedded.state_folder import access_secret, make_folder
+from countermand.runtime.http_server import url_of
+from countermand.servers.web import PORT
+from countermand.servers.web.access import load_users, owner_account
+from countermand.servers.web.app import Site
 from countermand.settings import Settings
-from countermand.web import PORT
-from countermand.web.access import load_users, owner_account
-from countermand.web.app import Site
 
 _LOOPBACK = frozenset({"127.0.0.1", "localhost"})
 

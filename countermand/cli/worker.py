@@ -10,27 +10,27 @@ from temporalio.runtime import Runtime
 
 from countermand.agents.models.files import model_grants_in
 from countermand.agents.models.usage import load_prices
-from countermand.audit_log import open_audit_log
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cli.console import USAGE, CommandError, print_json, stdout
 from countermand.cli.logs import log_to_stderr
-from countermand.client import connect
 from countermand.demo.client import providers_at
-from countermand.embedded import use_servers
-from countermand.embedded.servers import READY_PREFIX
-from countermand.encryption import load_cipher
-from countermand.plugin import CountermandPlugin
-from countermand.provider_queues import providers_of
-from countermand.queues import Queues
-from countermand.sandbox.backends import BACKENDS
+from countermand.payloads.encryption import load_cipher
+from countermand.runtime.audit_log import open_audit_log
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
+from countermand.runtime.embedded.servers import READY_PREFIX
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.provider_queues import providers_of
+from countermand.runtime.queues import Queues
+from countermand.runtime.worker import run_workers
 from countermand.settings import Settings, rates_in
 from countermand.telemetry.runtimes import create_runtime
 from countermand.tools.builtin.facts import publish_facts_to
 from countermand.tools.builtin.run_script import run_scripts_in
 from countermand.tools.registry import load_tools
-from countermand.worker import run_workers
+from countermand.tools.sandbox.backends import BACKENDS
 
 _CONNECT_TIMEOUT = 30.0
 """Seconds to wait for the Temporal server, which is often started at the same time."""

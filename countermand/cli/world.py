@@ -21,8 +21,8 @@ from countermand.demo.world.errors import ErrorBody
 from countermand.demo.world.faults import Fault, FaultRequest
 from countermand.demo.world.operations import OperationInfo
 from countermand.demo.world.server import serve_world
-from countermand.http_server import url_of
-from countermand.saga.types import in_major_units
+from countermand.runtime.http_server import url_of
+from countermand.saga.model.types import in_major_units
 from countermand.settings import WORLD_TOKEN, Settings, server_url, without_password
 
 AsJson = Annotated[bool, Parameter("--json", help="Print JSON.")]
@@ -193,7 +193,7 @@ async def _base(url: str | None) -> AsyncGenerator[str]:
         yield base
         return
     # Imported only if no URL is given: it is slow.
-    from countermand.embedded import use_servers  # noqa: PLC0415 - see above
+    from countermand.runtime.embedded import use_servers  # noqa: PLC0415 - see above
 
     async with use_servers(Settings(), notify=print_progress) as endpoints:
         yield endpoints.world_url

@@ -20,8 +20,8 @@ from pydantic import BaseModel, ValidationError
 
 from countermand.demo.world.errors import ErrorBody, ErrorDetail
 from countermand.demo.world.models import common
-from countermand.saga.errors import ToolRefused, ToolUnavailable
-from countermand.saga.types import ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.types import ProbeAnswer, Probed, ToolCall, Undone
 
 ResponseT = TypeVar("ResponseT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)

@@ -10,8 +10,8 @@ from countermand.demo.fields import Identifier
 from countermand.demo.inventory import find_quote, quote_order, quote_total
 from countermand.demo.world.models import cloud as wire
 from countermand.demo.world.models.common import Page, UndoResult
-from countermand.saga.errors import ToolUnavailable
-from countermand.saga.types import Frozen, ListedEffect, Probed, ToolCall, Undone
+from countermand.saga.model.errors import ToolUnavailable
+from countermand.saga.model.types import Frozen, ListedEffect, Probed, ToolCall, Undone
 from countermand.tools.decorator import tool
 
 _ACTIVE = {"provisioning", "ready"}

@@ -10,7 +10,7 @@ from countermand.demo.fields import HostName, Identifier
 from countermand.demo.world.models import dns as wire
 from countermand.demo.world.models.cloud import LoadBalancer
 from countermand.demo.world.models.common import Page, UndoResult
-from countermand.saga.types import Frozen, ListedEffect, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, ListedEffect, Probed, ToolCall, Undone
 from countermand.tools.decorator import tool
 
 

@@ -8,7 +8,7 @@ from countermand.demo import client
 from countermand.demo.fields import HostName, Identifier
 from countermand.demo.world.models import inventory as wire
 from countermand.demo.world.models.common import Page, UndoResult
-from countermand.saga.types import Frozen, ListedEffect, Money, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, ListedEffect, Money, Probed, ToolCall, Undone
 from countermand.tools.decorator import tool
 
 Plan = Literal["small", "medium", "large"]

@@ -7,7 +7,7 @@ from countermand.demo.fields import Identifier
 from countermand.demo.inventory import Quote, find_quote
 from countermand.demo.world.models import mail as wire
 from countermand.demo.world.models.common import Page
-from countermand.saga.types import Frozen, ListedEffect, Probed, ToolCall
+from countermand.saga.model.types import Frozen, ListedEffect, Probed, ToolCall
 from countermand.tools.decorator import tool
 
 

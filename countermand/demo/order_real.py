@@ -9,24 +9,24 @@ from typing import Annotated
 from pydantic import Field, StringConstraints
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
-from countermand.agents.packs import Pack, declare_pack
 from countermand.agents.team.definition import SAGA_RULES, Agent, Team
+from countermand.agents.team.packs import Pack, declare_pack
 from countermand.demo.fields import Identifier
 from countermand.demo.inventory import Plan, find_quote, quote_total
 from countermand.demo.mail import confirmation_of
 from countermand.demo.pack import OrderLine
-from countermand.providers.aws import instances
-from countermand.providers.aws.instances import Instances, Launch
-from countermand.providers.aws.tools import LATEST
-from countermand.providers.mail import smtp
-from countermand.providers.mail.smtp import SentMail
-from countermand.providers.mail.tools import SENT_WITHIN
-from countermand.providers.stripe import payments
-from countermand.providers.stripe.effects import list_holds
-from countermand.providers.stripe.payments import CardPayment, Charge
-from countermand.providers.stripe.tools import SLOWEST, PaymentMethod
-from countermand.saga.types import Frozen, Limit, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, Limit, Probed, ToolCall, Undone
 from countermand.tools.decorator import tool
+from countermand.tools.providers.aws import instances
+from countermand.tools.providers.aws.instances import Instances, Launch
+from countermand.tools.providers.aws.tools import LATEST
+from countermand.tools.providers.mail import smtp
+from countermand.tools.providers.mail.smtp import SentMail
+from countermand.tools.providers.mail.tools import SENT_WITHIN
+from countermand.tools.providers.stripe import payments
+from countermand.tools.providers.stripe.effects import list_holds
+from countermand.tools.providers.stripe.payments import CardPayment, Charge
+from countermand.tools.providers.stripe.tools import SLOWEST, PaymentMethod
 
 INSTANCE_TYPES: dict[Plan, str] = {"small": "t3.small", "medium": "t3.medium", "large": "t3.large"}
 

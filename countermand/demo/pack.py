@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from countermand.agents.packs import BatchRecord, Pack, declare_pack
+from countermand.agents.team.packs import BatchRecord, Pack, declare_pack
 from countermand.demo import cloud, dns, inventory, mail, payments
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
 

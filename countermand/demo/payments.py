@@ -7,7 +7,7 @@ from countermand.demo.fields import Identifier
 from countermand.demo.inventory import find_quote, quote_order, quote_total
 from countermand.demo.world.models import payments as wire
 from countermand.demo.world.models.common import Page, UndoResult
-from countermand.saga.types import EffectStatus, Frozen, ListedEffect, Money, Probed, ToolCall, Undone
+from countermand.saga.model.types import EffectStatus, Frozen, ListedEffect, Money, Probed, ToolCall, Undone
 from countermand.tools.decorator import tool
 
 

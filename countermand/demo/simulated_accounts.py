@@ -11,13 +11,13 @@ from pydantic import SecretStr
 from countermand.demo.client import providers_url
 from countermand.demo.world.wires.routes import AWS, SMTP_PORT, STRIPE
 from countermand.demo.world.wires.smtp import PASSWORD
-from countermand.providers.aws.connection import AwsAccount
-from countermand.providers.aws.connection import use_account as use_aws
-from countermand.providers.mail.smtp import MailAccount
-from countermand.providers.mail.smtp import use_account as use_mail
-from countermand.providers.stripe.connection import StripeAccount
-from countermand.providers.stripe.connection import use_account as use_stripe
-from countermand.saga.errors import ToolRefused
+from countermand.saga.model.errors import ToolRefused
+from countermand.tools.providers.aws.connection import AwsAccount
+from countermand.tools.providers.aws.connection import use_account as use_aws
+from countermand.tools.providers.mail.smtp import MailAccount
+from countermand.tools.providers.mail.smtp import use_account as use_mail
+from countermand.tools.providers.stripe.connection import StripeAccount
+from countermand.tools.providers.stripe.connection import use_account as use_stripe
 
 API_KEY = "sk_test_countermand_4eC39HqLyjWDarjtT1"
 SECRET_KEY = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"  # noqa: S105 - AWS's example of one

@@ -5,7 +5,7 @@ from importlib.util import find_spec
 
 from temporalio.client import Plugin
 
-from countermand.saga.errors import CountermandError
+from countermand.saga.model.errors import CountermandError
 
 _ENDPOINTS = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 

@@ -5,7 +5,7 @@ from functools import cache
 
 from temporalio.runtime import LogForwardingConfig, LoggingConfig, PrometheusConfig, Runtime, TelemetryConfig
 
-from countermand.saga.errors import CountermandError
+from countermand.saga.model.errors import CountermandError
 
 _FORWARDED = LoggingConfig(
     LoggingConfig.default.filter, forwarding=LogForwardingConfig(logging.getLogger("temporalio.core"))

@@ -31,9 +31,9 @@ from countermand.agents.models.normalize import Thought
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import ThinkRequest
 from countermand.agents.turn.workflow import TurnResult
-from countermand.saga.execution.activity_inputs import StepInput, UndoInput
-from countermand.saga.types import SagaReport, SagaState, ToolCall
-from countermand.saga.workflow_ids import saga_id_of
+from countermand.saga.model.activity_inputs import StepInput, UndoInput
+from countermand.saga.model.types import SagaReport, SagaState, ToolCall
+from countermand.saga.model.workflow_ids import saga_id_of
 
 _TRACER = "countermand"
 

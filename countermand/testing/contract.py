@@ -10,9 +10,9 @@ from typing import Generic, Literal, NamedTuple, Protocol, TypeVar
 from pydantic import BaseModel
 from typing_extensions import override
 
-from countermand.saga.errors import ToolError, ToolUnavailable
-from countermand.saga.tool import Tool
-from countermand.saga.types import Effect, Frozen, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.errors import ToolError, ToolUnavailable
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, ToolCall, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)

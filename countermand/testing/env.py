@@ -13,13 +13,13 @@ from temporalio.worker import Replayer
 
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.packs import default_team
 from countermand.agents.team.definition import Team
+from countermand.agents.team.packs import default_team
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.plugin import CountermandPlugin
-from countermand.proofs.history import check_history
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport
+from countermand.testing.proofs.history import check_history
 from countermand.testing.worlds import WorldUnderTest
 
 Steps = PlannedStep | tuple[PlannedStep, ...]

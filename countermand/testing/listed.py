@@ -6,9 +6,9 @@ from dataclasses import dataclass, field
 
 from pydantic import BaseModel
 
-from countermand.saga.errors import CountermandError
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import EffectStatus, ToolCall
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import EffectStatus, ToolCall
 from countermand.testing.contract import Happened
 
 

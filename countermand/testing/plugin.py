@@ -20,12 +20,12 @@ from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.models.scripted import ScriptStep
 from countermand.demo.client import providers_at
 from countermand.demo.world.server import serve_world
+from countermand.runtime.worker import build_worker
 from countermand.settings import Settings
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv, replay_all
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.registry import load_tools
-from countermand.worker import build_worker
 
 
 @pytest.fixture(scope="session", autouse=True)

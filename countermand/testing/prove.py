@@ -14,15 +14,15 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor, Worker
 from typing_extensions import override
 
-from countermand.agents.packs import default_team
 from countermand.agents.team.definition import Team
+from countermand.agents.team.packs import default_team
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.saga import Plan, PlannedSaga, SagaReport, SagaState
-from countermand.saga.execution.activity_inputs import UNAVAILABLE, StepInput, probe_name
-from countermand.saga.queries.unrecorded import STEP
-from countermand.saga.tool import declared
-from countermand.saga.types import Effect, Frozen, Outcome
+from countermand.saga.history.unrecorded import STEP
+from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput, probe_name
+from countermand.saga.model.tool import declared
+from countermand.saga.model.types import Effect, Frozen, Outcome
 from countermand.testing.env import SagaEnv
 
 Stage = Callable[[], Awaitable[None]]

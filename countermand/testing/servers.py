@@ -16,11 +16,11 @@ from pathlib import Path
 from temporalio.client import Client
 from temporalio.testing import WorkflowEnvironment
 
-from countermand.embedded.errors import EmbeddedError
-from countermand.embedded.process import START_DEADLINE, watched_group
-from countermand.embedded.servers import LOW_LATENCY
-from countermand.plugin import CountermandPlugin
-from countermand.saga.execution.search_attributes import SAGA_STATE
+from countermand.runtime.embedded.errors import EmbeddedError
+from countermand.runtime.embedded.process import START_DEADLINE, watched_group
+from countermand.runtime.embedded.servers import LOW_LATENCY
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.saga.history.search_attributes import SAGA_STATE
 
 _START_TIMEOUT = timedelta(seconds=START_DEADLINE)
 """The SDK's 5 seconds are too short on a busy machine."""

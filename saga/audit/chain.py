@@ -9,7 +9,7 @@ import rfc8785
 from pydantic import AwareDatetime, BaseModel, Field
 
 from countermand.saga.audit.entries import Entry
-from countermand.saga.types import Frozen
+from countermand.saga.model.types import Frozen
 
 SignatureText = str
 """Base64 of an Ed25519 signature over the canonical JSON of all other fields."""

@@ -15,8 +15,8 @@ from pydantic import (
     model_validator,
 )
 
-from countermand.ijson import canonical
-from countermand.saga.types import CauseKind, Compensation, Effect, Frozen, Outcome, SagaState
+from countermand.saga.model.ijson import canonical
+from countermand.saga.model.types import CauseKind, Compensation, Effect, Frozen, Outcome, SagaState
 
 
 def digest(value: BaseModel | JsonValue) -> str:

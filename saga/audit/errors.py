@@ -1,6 +1,6 @@
 """The audit log's error."""
 
-from countermand.saga.errors import CountermandError
+from countermand.saga.model.errors import CountermandError
 
 
 class AuditError(CountermandError):

@@ -2,7 +2,7 @@
 
 from enum import StrEnum
 
-from countermand.saga.types import Frozen
+from countermand.saga.model.types import Frozen
 
 
 class FindingKind(StrEnum):

@@ -18,7 +18,7 @@ from pydantic import Field, ValidationError
 
 from countermand.saga.audit.chain import Signer
 from countermand.saga.audit.errors import AuditError
-from countermand.saga.types import Frozen
+from countermand.saga.model.types import Frozen
 
 KEY_VARIABLE = "COUNTERMAND_AUDIT_KEY"
 KEY_FILE = "audit.key"

@@ -12,7 +12,7 @@ from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.findings import Finding, FindingKind
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.reader import Leaf, StoredReceipt
-from countermand.saga.types import Outcome
+from countermand.saga.model.types import Outcome
 
 _ENTRY: TypeAdapter[Entry] = TypeAdapter(Entry)
 

@@ -19,7 +19,7 @@ from countermand.saga.audit.entries import (
 )
 from countermand.saga.audit.leaf_checks import read_leaf
 from countermand.saga.audit.reader import LogReader
-from countermand.saga.types import Compensation, Effect, JsonObject, Outcome, SagaState
+from countermand.saga.model.types import Compensation, Effect, JsonObject, Outcome, SagaState
 
 VERSION = "1.3.0"
 

@@ -4,9 +4,9 @@ from typing import cast
 
 from pydantic import JsonValue
 
-from countermand.saga.plan import Plan, PlannedStep
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import SagaOptions
+from countermand.saga.model.plan import Plan, PlannedStep
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import SagaOptions
 
 
 def drill_of(tool: AnyTool, options: SagaOptions) -> Plan:

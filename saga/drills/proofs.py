@@ -17,10 +17,10 @@ from temporalio.client import (
 
 from countermand.saga.drills.plan import drill_of
 from countermand.saga.drills.workflows import Drilled, UndoDrills
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Frozen, SagaOptions
+from countermand.saga.model.workflow_ids import DRILL
 from countermand.saga.schedules import put_schedule
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import Frozen, SagaOptions
-from countermand.saga.workflow_ids import DRILL
 
 PROOF_LASTS = timedelta(days=7)
 """How old an undo's last proof may be. The namespace's retention has to be as long, since the history is the proof."""

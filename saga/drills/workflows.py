@@ -6,14 +6,14 @@ from pydantic import Field
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError, ChildWorkflowError
 
-from countermand.saga.errors import SagaFailed, SagaRolledBack
 from countermand.saga.execution.activity_calls import call_probe
 from countermand.saga.execution.step import Step
-from countermand.saga.plan import Plan, filled_args
-from countermand.saga.tool import tool_named
+from countermand.saga.model.errors import SagaFailed, SagaRolledBack
+from countermand.saga.model.plan import Plan, filled_args
+from countermand.saga.model.tool import tool_named
+from countermand.saga.model.types import Cause, CauseKind, Compensation, Frozen, ProbeAnswer, SagaReport, Text
+from countermand.saga.model.workflow_ids import DRILL
 from countermand.saga.transaction import transaction
-from countermand.saga.types import Cause, CauseKind, Compensation, Frozen, ProbeAnswer, SagaReport, Text
-from countermand.saga.workflow_ids import DRILL
 
 
 class Drilled(Frozen):

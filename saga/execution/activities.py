@@ -10,9 +10,8 @@ from pydantic import BaseModel, ValidationError
 from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
-from countermand.ijson import well_formed, well_formed_texts
-from countermand.saga.errors import ToolRefused, ToolUnavailable
-from countermand.saga.execution.activity_inputs import (
+from countermand.saga.history.ledgers import read_left_out
+from countermand.saga.model.activity_inputs import (
     REFUSED,
     RESULT_INVALID,
     RESULT_TOO_LARGE,
@@ -27,11 +26,12 @@ from countermand.saga.execution.activity_inputs import (
     price_name,
     probe_name,
 )
-from countermand.saga.queries.ledgers import read_left_out
-from countermand.saga.sizes import LARGEST_MAX_BYTES, json_bytes, over_limit, truncated
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import JSON_OBJECT, JsonObject, Money, ProbeAnswer, ToolCall, Undone
-from countermand.saga.wording import as_one_line
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.ijson import well_formed, well_formed_texts
+from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, over_limit, truncated
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import JSON_OBJECT, JsonObject, Money, ProbeAnswer, ToolCall, Undone
+from countermand.saga.model.wording import as_one_line
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
 HEARTBEAT_TIMEOUT = timedelta(seconds=3)

@@ -6,9 +6,11 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, ApplicationError
 
-from countermand.saga.errors import ToolRefused
 from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
-from countermand.saga.execution.activity_inputs import (
+from countermand.saga.execution.slim_steps import slim
+from countermand.saga.execution.step import Step
+from countermand.saga.history.unrecorded import STEP
+from countermand.saga.model.activity_inputs import (
     PriceInput,
     ProbeOutput,
     StepInput,
@@ -17,13 +19,11 @@ from countermand.saga.execution.activity_inputs import (
     price_name,
     probe_name,
 )
-from countermand.saga.execution.step import Step
-from countermand.saga.queries.slim_steps import slim
-from countermand.saga.queries.unrecorded import STEP
-from countermand.saga.retries import PROBE_POLICY, CallPolicy
-from countermand.saga.sizes import INLINE_BYTES
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import JsonObject, Money, ProbeAnswer
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.retries import PROBE_POLICY, CallPolicy
+from countermand.saga.model.sizes import INLINE_BYTES
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import JsonObject, Money, ProbeAnswer
 
 _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 """The workflow waits for a cancelled call, which may still have its effect."""

@@ -7,18 +7,17 @@ from typing import TypeVar, cast
 from pydantic import BaseModel
 from temporalio import workflow
 
-from countermand.saga.errors import SagaFailed, ToolRefused, ToolUnavailable
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
 from countermand.saga.execution.rollback import hold_residuals, roll_back, undo_all_steps, undo_steps_after
-from countermand.saga.execution.search_attributes import SAGA_STATE
 from countermand.saga.execution.size_limits import limit_reached
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_runner import StepRunner
 from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.governance.approvals import Approvals
-from countermand.saga.tool import Tool
-from countermand.saga.types import (
+from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.types import (
     Cause,
     CauseKind,
     Compensation,
@@ -28,6 +27,7 @@ from countermand.saga.types import (
     SagaState,
     ToolCall,
 )
+from countermand.saga.policy.approvals import Approvals
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)

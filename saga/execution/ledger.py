@@ -4,14 +4,14 @@ from datetime import datetime
 
 from temporalio import workflow
 
-from countermand.saga.audit.journal import Journal
-from countermand.saga.errors import SagaFailed
+from countermand.saga.execution.journal import Journal
 from countermand.saga.execution.local_calls import LocalCalls, current_task
 from countermand.saga.execution.metrics import measure_ending
-from countermand.saga.execution.search_attributes import publish_state
 from countermand.saga.execution.step import Step
-from countermand.saga.plan import PLANNED_SAGA
-from countermand.saga.types import UNFINISHED, Cause, Outcome, SagaOptions, SagaState
+from countermand.saga.history.search_attributes import publish_state
+from countermand.saga.model.errors import SagaFailed
+from countermand.saga.model.plan import PLANNED_SAGA
+from countermand.saga.model.types import UNFINISHED, Cause, Outcome, SagaOptions, SagaState
 
 
 class Ledger:

@@ -16,7 +16,10 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, ApplicationError, FailureError
 
-from countermand.saga.execution.activity_inputs import (
+from countermand.saga.execution.recorded_answers import recorded_answer
+from countermand.saga.execution.step import Step
+from countermand.saga.history.unrecorded import STEP
+from countermand.saga.model.activity_inputs import (
     REFUSED,
     UNAVAILABLE,
     Earlier,
@@ -24,11 +27,8 @@ from countermand.saga.execution.activity_inputs import (
     LocalResult,
     StepInput,
 )
-from countermand.saga.execution.recorded_answers import recorded_answer
-from countermand.saga.execution.step import Step
-from countermand.saga.queries.unrecorded import STEP
-from countermand.saga.sizes import IN_FLIGHT_BYTES, json_bytes
-from countermand.saga.types import CauseKind, Effect, Outcome, SagaOptions
+from countermand.saga.model.sizes import IN_FLIGHT_BYTES, json_bytes
+from countermand.saga.model.types import CauseKind, Effect, Outcome, SagaOptions
 
 ResultT = TypeVar("ResultT", bound=LocalResult)
 

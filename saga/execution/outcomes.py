@@ -7,15 +7,15 @@ from temporalio.exceptions import ActivityError, ApplicationError, CancelledErro
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.activity_calls import call_probe
-from countermand.saga.execution.activity_inputs import (
+from countermand.saga.execution.step import Step
+from countermand.saga.model.activity_inputs import (
     REFUSED,
     RESULT_INVALID,
     RESULT_TOO_LARGE,
     UNAVAILABLE,
     Earlier,
 )
-from countermand.saga.execution.step import Step
-from countermand.saga.types import CauseKind, Effect, Outcome, ProbeAnswer
+from countermand.saga.model.types import CauseKind, Effect, Outcome, ProbeAnswer
 
 
 async def find_outcome(step: Step, error: ActivityError, *, took_long: bool) -> None:

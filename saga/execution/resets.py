@@ -6,16 +6,16 @@ from temporalio import activity, workflow
 from temporalio.client import WorkflowExecutionStatus
 
 from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT, heartbeats
-from countermand.saga.execution.activity_inputs import Earlier
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.recorded_answers import recorded_answer
+from countermand.saga.execution.slim_steps import same_call, slim
 from countermand.saga.execution.step import Step
-from countermand.saga.queries.history import RecordedStep
-from countermand.saga.queries.ledgers import all_steps, describe_workflow
-from countermand.saga.queries.slim_steps import same_call, slim
-from countermand.saga.retries import PROBE_POLICY
-from countermand.saga.types import Cause, CauseKind, Compensation, Outcome
-from countermand.saga.workflow_ids import RECOVER
+from countermand.saga.history.ledgers import all_steps, describe_workflow
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.activity_inputs import Earlier
+from countermand.saga.model.retries import PROBE_POLICY
+from countermand.saga.model.types import Cause, CauseKind, Compensation, Outcome
+from countermand.saga.model.workflow_ids import RECOVER
 
 
 def first_reached_after_reset(point: str) -> bool:

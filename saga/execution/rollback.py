@@ -11,12 +11,12 @@ from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.metrics import count_undo
 from countermand.saga.execution.outcomes import ask_probe
 from countermand.saga.execution.resets import first_reached_after_reset, orphaned_steps
+from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
+from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
-from countermand.saga.queries.slim_steps import slim
-from countermand.saga.recovery.workflows.residuals import ResidualsInput, ResidualsWorkflow
-from countermand.saga.sizes import INLINE_BYTES, json_bytes, truncated
-from countermand.saga.types import CauseKind, Compensation, Outcome, SagaState
-from countermand.saga.workflow_ids import RESIDUALS
+from countermand.saga.model.sizes import INLINE_BYTES, json_bytes, truncated
+from countermand.saga.model.types import CauseKind, Compensation, Outcome, SagaState
+from countermand.saga.model.workflow_ids import RESIDUALS
 
 
 async def roll_back(ledger: Ledger) -> None:

@@ -3,7 +3,7 @@
 from temporalio import workflow
 
 from countermand.saga.execution.step import Step
-from countermand.saga.sizes import (
+from countermand.saga.model.sizes import (
     HISTORY_BYTES,
     HISTORY_EVENTS,
     IN_FLIGHT_BYTES,

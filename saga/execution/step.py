@@ -8,10 +8,10 @@ from typing import Self
 from pydantic import BaseModel
 from temporalio import workflow
 
-from countermand.saga.execution.activity_inputs import Earlier
-from countermand.saga.queries.history import RecordedStep
-from countermand.saga.tool import AnyTool, tool_named
-from countermand.saga.types import (
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.activity_inputs import Earlier
+from countermand.saga.model.tool import AnyTool, tool_named
+from countermand.saga.model.types import (
     Cause,
     CauseKind,
     Compensation,
@@ -24,7 +24,7 @@ from countermand.saga.types import (
     ToolCall,
     Undone,
 )
-from countermand.saga.wording import as_one_line
+from countermand.saga.model.wording import as_one_line
 
 
 @dataclass(eq=False)

@@ -16,7 +16,7 @@ from countermand.saga.execution.resets import first_reached_after_reset, reset_c
 from countermand.saga.execution.rollback import undo_step
 from countermand.saga.execution.size_limits import InFlight, too_large
 from countermand.saga.execution.step import Step
-from countermand.saga.types import Cause, CauseKind, Outcome
+from countermand.saga.model.types import Cause, CauseKind, Outcome
 
 
 class StepRunner:

@@ -12,10 +12,10 @@ from temporalio.client import (
     ScheduleSpec,
 )
 
-from countermand.saga.queries.requests import if_found
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.recovery.workflows.janitor import Janitor
 from countermand.saga.schedules import put_schedule
-from countermand.saga.types import Frozen, SagaOptions
 
 SWEEP_EVERY = timedelta(seconds=10)
 

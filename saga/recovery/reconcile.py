@@ -7,12 +7,11 @@ from enum import StrEnum
 from pydantic import Field, JsonValue
 from temporalio.client import Client
 
-from countermand.saga.errors import ToolMissing
-from countermand.saga.queries.history import RecordedStep
-from countermand.saga.queries.requests import bounded_gather
-from countermand.saga.queries.sagas import RecordedSaga, list_saga_ids, read_recorded_saga
-from countermand.saga.tool import declared
-from countermand.saga.types import (
+from countermand.saga.history.requests import bounded_gather
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.tool import declared
+from countermand.saga.model.types import (
     UNFINISHED,
     Compensation,
     Effect,
@@ -23,6 +22,7 @@ from countermand.saga.types import (
     Outcome,
     SagaState,
 )
+from countermand.saga.recovery.sagas import RecordedSaga, list_saga_ids, read_recorded_saga
 
 
 class FindingKind(StrEnum):

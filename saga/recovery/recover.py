@@ -8,18 +8,18 @@ from temporalio.client import Client, WorkflowExecutionStatus
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
-from countermand.saga.errors import ToolMissing
+from countermand.saga.execution.residuals import ResidualsInput
+from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
-from countermand.saga.queries.ledgers import all_steps, approver_of, describe_workflow
-from countermand.saga.queries.sagas import final_state
-from countermand.saga.queries.slim_steps import slim
+from countermand.saga.history.ledgers import all_steps, approver_of, describe_workflow
+from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.tool import declared
+from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, SagaOptions, SagaState
+from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals
 from countermand.saga.recovery.revoke import resume_revocation
+from countermand.saga.recovery.sagas import final_state
 from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
-from countermand.saga.recovery.workflows.residuals import ResidualsInput
-from countermand.saga.tool import declared
-from countermand.saga.types import UNFINISHED, Cause, CauseKind, SagaOptions, SagaState
-from countermand.saga.workflow_ids import RECOVER, RESIDUALS, REVOKE
 
 
 @dataclass(frozen=True, kw_only=True)

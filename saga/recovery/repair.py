@@ -5,13 +5,9 @@ from enum import Enum, auto
 
 from temporalio.client import Client
 
-from countermand.saga.queries.history import RecordedStep
-from countermand.saga.queries.sagas import RecordedSaga
-from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconciliation, read_recorded_sagas
-from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.residuals import hold
-from countermand.saga.recovery.workflows.residuals import ResidualsInput
-from countermand.saga.types import (
+from countermand.saga.execution.residuals import ResidualsInput
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.types import (
     UNFINISHED,
     Cause,
     CauseKind,
@@ -22,6 +18,10 @@ from countermand.saga.types import (
     SagaState,
     ToolCall,
 )
+from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconciliation, read_recorded_sagas
+from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.residuals import hold
+from countermand.saga.recovery.sagas import RecordedSaga
 
 
 class RepairAction(Enum):

@@ -8,14 +8,14 @@ from temporalio.api.workflowservice.v1 import ResetWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecutionStatus, WorkflowUpdateFailedError
 
 from countermand.saga.audit.chain import Signer
-from countermand.saga.errors import CountermandError
-from countermand.saga.governance.signatures import sign
-from countermand.saga.queries.ledgers import describe_workflow
-from countermand.saga.queries.requests import if_found
-from countermand.saga.queries.sagas import read_residuals
-from countermand.saga.queries.slim_steps import slim
-from countermand.saga.recovery.workflows.residuals import Decided, Decision, ResidualsInput, ResidualsWorkflow
-from countermand.saga.workflow_ids import RESIDUALS
+from countermand.saga.execution.residuals import Decided, Decision, ResidualsInput, ResidualsWorkflow
+from countermand.saga.execution.slim_steps import slim
+from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.signatures import sign
+from countermand.saga.model.workflow_ids import RESIDUALS
+from countermand.saga.recovery.sagas import read_residuals
 
 CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT}
 """How a workflow closes without running any more of its code."""

@@ -5,15 +5,15 @@ from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.audit.append_workflow import APPEND
-from countermand.saga.errors import CountermandError
+from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
-from countermand.saga.queries.history import RecordedStep
-from countermand.saga.queries.ledgers import all_steps, approver_of, describe_workflow
-from countermand.saga.queries.sagas import final_state
-from countermand.saga.queries.slim_steps import slim
+from countermand.saga.history.ledgers import all_steps, approver_of, describe_workflow
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import Effect, Frozen, SagaOptions, SagaReport, SagaState
+from countermand.saga.model.workflow_ids import AUDIT, RECOVER, REVOKE
+from countermand.saga.recovery.sagas import final_state
 from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSaga
-from countermand.saga.types import Effect, Frozen, SagaOptions, SagaReport, SagaState
-from countermand.saga.workflow_ids import AUDIT, RECOVER, REVOKE
 
 
 class NotRevocable(CountermandError):

@@ -3,12 +3,12 @@
 from pydantic import ValidationError
 from temporalio.client import Client
 
-from countermand.saga.queries.history import RecordedStep
-from countermand.saga.queries.requests import bounded_gather
-from countermand.saga.queries.sagas import list_saga_ids, read_recorded_saga
-from countermand.saga.tool import declared
-from countermand.saga.types import Compensation, Effect, Frozen, Outcome, Text
-from countermand.saga.wording import as_one_line
+from countermand.saga.history.requests import bounded_gather
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.tool import declared
+from countermand.saga.model.types import Compensation, Effect, Frozen, Outcome, Text
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.recovery.sagas import list_saga_ids, read_recorded_saga
 
 
 class StrandedStep(Frozen):

@@ -10,11 +10,11 @@ from temporalio.api.workflowservice.v1 import GetWorkflowExecutionHistoryReverse
 from temporalio.client import Client
 from temporalio.client import WorkflowExecution as Listed
 
-from countermand.saga.errors import ToolMissing
-from countermand.saga.queries.history import failure_message
-from countermand.saga.queries.ledgers import quoted
-from countermand.saga.queries.requests import bounded_gather, if_found
-from countermand.saga.types import UNFINISHED, Frozen, Text
+from countermand.saga.history.ledgers import quoted
+from countermand.saga.history.requests import bounded_gather, if_found
+from countermand.saga.history.steps import failure_message
+from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.types import UNFINISHED, Frozen, Text
 
 STUCK_AT_ATTEMPT = 3
 """A workflow task at its third attempt fails for a reason that another attempt does not fix."""

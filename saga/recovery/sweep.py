@@ -7,13 +7,13 @@ from temporalio import activity
 from temporalio.client import Client
 
 from countermand.saga.execution.activities import heartbeats
-from countermand.saga.plan import PLANNED_SAGA
-from countermand.saga.queries.ledgers import quoted
-from countermand.saga.queries.sagas import NOT_OF_THE_GATEWAY
+from countermand.saga.history.ledgers import quoted
+from countermand.saga.model.plan import PLANNED_SAGA
+from countermand.saga.model.types import UNFINISHED, Frozen, SagaOptions, SagaState
+from countermand.saga.model.workflow_ids import saga_id_of, workflow_ids_of
 from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.sagas import NOT_OF_THE_GATEWAY
 from countermand.saga.recovery.stuck import stuck_workflows
-from countermand.saga.types import UNFINISHED, Frozen, SagaOptions, SagaState
-from countermand.saga.workflow_ids import saga_id_of, workflow_ids_of
 
 
 class SweepInput(Frozen):

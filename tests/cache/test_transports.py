@@ -15,7 +15,7 @@ from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server, http_config
 from countermand.cache.values import JsonObject
-from countermand.http_server import listen
+from countermand.runtime.http_server import listen
 from countermand.testing.servers import servers_group
 from tests.support.contexts import context
 from tests.support.mcp_client import TOKEN

@@ -8,8 +8,8 @@ from starlette.testclient import TestClient
 from temporalio.api.common.v1 import Payloads
 from temporalio.converter import DataConverter
 
-from countermand.codec_server import codec_app
-from countermand.encryption import AesGcm, EncryptingCodec
+from countermand.payloads.encryption import AesGcm, EncryptingCodec
+from countermand.servers.codec import codec_app
 
 TOKEN, UI = "a token", "http://127.0.0.1:8233"
 CODEC = EncryptingCodec(AesGcm([os.urandom(32)]))

@@ -14,7 +14,7 @@ from temporalio.client import Client
 from temporalio.converter import DataConverter
 
 from countermand.demo.client import providers_at
-from countermand.encryption import (
+from countermand.payloads.encryption import (
     KEY_FILE,
     KEY_VARIABLE,
     AesGcm,
@@ -23,14 +23,14 @@ from countermand.encryption import (
     key_id_of,
     load_cipher,
 )
-from countermand.plugin import CountermandPlugin
-from countermand.replay.bundle import record
-from countermand.replay.check import check
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
-from countermand.saga.queries.sagas import read_saga
+from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.env import SagaEnv
+from countermand.testing.replay.bundle import record
+from countermand.testing.replay.check import check
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 from tests.support.namespaces import new_namespace
 from tests.support.planned_orders import ORDER_PLAN
 

@@ -11,15 +11,15 @@ from temporalio.client import Client, WorkflowHandle
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.demo.client import providers_at
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
-from countermand.plugin import CountermandPlugin
-from countermand.provider_queues import queue_of_provider
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.provider_queues import queue_of_provider
+from countermand.runtime.worker import run_workers
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaReport
+from countermand.saga.model.tool import declare
+from countermand.saga.model.types import SagaState, ToolCall
 from countermand.saga.recovery.revoke import revoke
-from countermand.saga.tool import declare
-from countermand.saga.types import SagaState, ToolCall
 from countermand.testing.env import SagaEnv, replay_all
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import run_workers
 
 RATE = 5
 ORDER: dict[str, JsonValue] = {

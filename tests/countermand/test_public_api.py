@@ -75,7 +75,7 @@ def test_documentation_and_examples_import_only_public_names(path: Path) -> None
         ("countermand", {"temporalio", "langgraph", "langchain_core", "sqlalchemy", "cryptography"}),
         ("countermand.saga", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
         ("countermand.tools.decorator", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
-        ("countermand.plugin", {"fastmcp", "mcp", "mcp_types"}),
+        ("countermand.runtime.plugin", {"fastmcp", "mcp", "mcp_types"}),
     ],
 )
 def test_an_import_does_not_load_unneeded_packages(imported: str, absent: set[str]) -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from countermand.client import load_profile
+from countermand.runtime.client import load_profile
 from countermand.settings import Settings
 
 PROFILES = """

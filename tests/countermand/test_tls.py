@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand.client import TemporalUnreachable, connect
-from countermand.embedded import Endpoints
+from countermand.runtime.client import TemporalUnreachable, connect
+from countermand.runtime.embedded import Endpoints
 from countermand.testing.proxy import tcp_proxy
 from tests.support.certificates import write_certificate
 

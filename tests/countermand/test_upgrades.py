@@ -12,16 +12,16 @@ from temporalio.worker import Worker
 
 from countermand.demo.client import providers_at
 from countermand.demo.payments import CapturePayment
-from countermand.deployment import NotActivated, activate, deployment_of
+from countermand.runtime.deployment import NotActivated, activate, deployment_of
+from countermand.runtime.worker import build_worker, run_workers
 from countermand.saga import SagaReport, SagaState
-from countermand.saga import tool as tool_module
+from countermand.saga.model import tool as tool_module
+from countermand.saga.model.tool import declared
 from countermand.saga.recovery.namespace import register_saga_state
 from countermand.saga.recovery.stranded import stranded_steps
-from countermand.saga.tool import declared
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker, run_workers
 from tests.support.namespaces import new_namespace
 from tests.support.planned_orders import ORDER_PLAN
 from tests.support.versioned_order import PayFirst, ReserveFirst

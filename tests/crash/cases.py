@@ -4,7 +4,7 @@ import zlib
 from collections.abc import Iterator
 from enum import StrEnum
 
-from countermand.saga.types import Frozen
+from countermand.saga.model.types import Frozen
 
 
 class Order(StrEnum):

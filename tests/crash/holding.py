@@ -14,7 +14,7 @@ from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.world.faults import Fault
 from countermand.saga import Plan, PlannedSaga
-from countermand.saga.workflow_ids import RECOVER
+from countermand.saga.model.workflow_ids import RECOVER
 from countermand.testing.waiting import DEADLINE, until
 from tests.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Order, Phase
 from tests.crash.testbed import CrashTestbed

@@ -4,10 +4,10 @@ from temporalio.client import WorkflowExecutionStatus
 
 from countermand.demo.world.control import State
 from countermand.demo.world.ledger import LedgerEntry
-from countermand.saga.execution.search_attributes import SAGA_STATE
-from countermand.saga.queries.sagas import read_saga
-from countermand.saga.types import SagaState
-from countermand.saga.workflow_ids import RECOVER
+from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.model.types import SagaState
+from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga.recovery.sagas import read_saga
 from tests.crash.cases import Disruption, Phase
 from tests.crash.holding import Held, described
 from tests.crash.testbed import CrashTestbed

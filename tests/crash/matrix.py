@@ -7,7 +7,7 @@ from contextlib import suppress
 from itertools import groupby
 from random import Random
 
-from countermand.saga.types import Frozen, SagaState
+from countermand.saga.model.types import Frozen, SagaState
 from countermand.testing.waiting import until
 from tests.crash.cases import SINGLE_ORDER, Case
 from tests.crash.disruptions import disrupt_all, disrupt_one

@@ -12,12 +12,12 @@ from pathlib import Path
 from temporalio.client import Client
 from temporalio.contrib.pydantic import pydantic_data_converter
 
-from countermand.embedded import servers
-from countermand.embedded.endpoints import Endpoints
-from countermand.embedded.process import Server, run_servers
+from countermand.runtime.embedded import servers
+from countermand.runtime.embedded.endpoints import Endpoints
+from countermand.runtime.embedded.process import Server, run_servers
 from countermand.saga.audit.keys import create_development_key
+from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor_schedule import schedule_janitor
-from countermand.saga.types import SagaOptions
 from countermand.settings import Settings
 from countermand.testing.proxy import TcpProxy, tcp_proxy
 from countermand.testing.waiting import until

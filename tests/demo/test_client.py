@@ -9,7 +9,7 @@ import pytest
 
 from countermand.demo import client
 from countermand.demo.world.models.inventory import Catalogue, Quote
-from countermand.saga.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.testing.worlds import WorldUnderTest
 
 

@@ -4,9 +4,9 @@ import pytest
 
 from countermand.demo.inventory import quote_order
 from countermand.demo.pack import TOOLS
-from countermand.saga.errors import ToolRefused, ToolUnavailable
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import Effect, ProbeAnswer, Probed
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Effect, ProbeAnswer, Probed
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.registry import load_tools
 from tests.support.demo_packs import COMPENSABLE, IRREVERSIBLE, Arguments, forward, probe, reservation_args, step, undo

@@ -21,7 +21,7 @@ from psycopg import sql
 from temporalio.client import Client
 
 from countermand.cli.main import app
-from countermand.embedded.servers import LOW_LATENCY
+from countermand.runtime.embedded.servers import LOW_LATENCY
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
 from tests.deploy.services import METRICS_PORT, ROOT, Machine, read_composition

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from countermand.doctor.variables import VARIABLES
+from countermand.runtime.doctor.variables import VARIABLES
 
 PAGE = Path(__file__).parents[2] / "docs" / "configuration.md"
 HEADING = "| variable | default | purpose |\n| --- | --- | --- |\n"

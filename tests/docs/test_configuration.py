@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from countermand.doctor.variables import VARIABLES
+from countermand.runtime.doctor.variables import VARIABLES
 from tests.docs.settings_table import PAGE, settings_table
 
 ROOT = Path(__file__).parents[2]

@@ -2,7 +2,7 @@
 
 import os
 
-from countermand.saga.types import Frozen, ToolCall
+from countermand.saga.model.types import Frozen, ToolCall
 from countermand.tools.decorator import tool
 
 CARD_TOKEN = "tok_1QxSeededAndNobodys42"  # noqa: S105 - not a real token

@@ -7,7 +7,7 @@ import pytest
 
 from countermand.cli import main
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
-from countermand.saga.types import ApprovalRequest
+from countermand.saga.model.types import ApprovalRequest
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
 from tests.e2e.test_chat import ORDER, kinds

@@ -14,15 +14,15 @@ from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, re
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE
 from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.verify import reconcile, verify
-from countermand.saga.governance.approvals import decide_approval
-from countermand.saga.queries.sagas import final_states
+from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
+from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconciliation
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.repair import repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
-from countermand.saga.recovery.workflows.residuals import Choice, Decision
-from countermand.saga.workflow_ids import RECOVER, RESIDUALS
+from countermand.saga.recovery.sagas import final_states
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest

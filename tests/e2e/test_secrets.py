@@ -18,11 +18,11 @@ from redis.asyncio import Redis
 from temporalio.client import Client
 
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
-from countermand.client import connect
-from countermand.converter import decode_payloads
 from countermand.demo.teams import ORDER_TEAM
-from countermand.encryption import KEY_FILE, load_cipher
-from countermand.plugin import CountermandPlugin
+from countermand.payloads.converter import decode_payloads
+from countermand.payloads.encryption import KEY_FILE, load_cipher
+from countermand.runtime.client import connect
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.testing.providers import Provider, serve_provider
 from countermand.testing.waiting import until
 from tests.e2e.leaky import CARD_TOKEN, CUSTOMER

@@ -10,7 +10,7 @@ from pathlib import Path
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.client import NoSuchSwarm, SwarmUnresponsive
 from countermand.agents.swarm.report import LineReport
-from countermand.client import connect
+from countermand.runtime.client import connect
 from countermand.saga import SagaState
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest

@@ -14,10 +14,10 @@ from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import Replayer, Worker
 
 from countermand.demo.client import providers_at
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga import SagaOptions
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import JsonObject
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import JsonObject
 from countermand.testing.contract import check_tool
 from countermand.testing.worlds import WorldUnderTest
 from examples import reference_article

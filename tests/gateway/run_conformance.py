@@ -11,7 +11,7 @@ from pathlib import Path
 
 import uvicorn
 
-from countermand.http_server import listen, serve_app, url_of
+from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.testing import temporal_local
 from tests.support.gateways import open_gateway
 

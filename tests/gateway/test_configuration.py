@@ -6,15 +6,15 @@ import mcp_types
 import pytest
 from mcp_types import ToolAnnotations
 
-from countermand.gateway.catalogue import join
-from countermand.gateway.config import ConfigInvalid, GatewayConfig, ServerConfig, load_config
-from countermand.gateway.contents import join_contents
-from countermand.gateway.expressions import Unresolved, fill, parse
-from countermand.gateway.rules import Template, ToolRule
-from countermand.gateway.steps import as_step
-from countermand.gateway.suggest import as_yaml, propose
-from countermand.saga.governance.approvals import describe_undo
-from countermand.saga.types import Effect, JsonObject
+from countermand.saga.model.types import Effect, JsonObject
+from countermand.saga.policy.approvals import describe_undo
+from countermand.servers.gateway.catalogue import join
+from countermand.servers.gateway.config import ConfigInvalid, GatewayConfig, ServerConfig, load_config
+from countermand.servers.gateway.contents import join_contents
+from countermand.servers.gateway.expressions import Unresolved, fill, parse
+from countermand.servers.gateway.rules import Template, ToolRule
+from countermand.servers.gateway.steps import as_step
+from countermand.servers.gateway.suggest import as_yaml, propose
 
 VALUES: JsonObject = {"args": {"path": "/a", "a-b": {"c": [1, {"d": 2}]}}, "key": "k"}
 

@@ -18,8 +18,8 @@ from pydantic import AnyUrl
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand.gateway.foreign import contents_of
-from countermand.saga.governance.approvals import pending_approvals
+from countermand.saga.policy.approvals import pending_approvals
+from countermand.servers.gateway.foreign import contents_of
 from countermand.testing.waiting import until
 from tests.support.gateways import Gateway, call, open_gateway, open_store, text_of
 from tests.support.mcp_store import PNG, Store

@@ -10,10 +10,10 @@ from temporalio.client import WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
 
 from countermand.cli.audit import audit
-from countermand.proofs.history import Checked, check_history
-from countermand.proofs.state import Call, Run, Step
-from countermand.proofs.trace import Trace
-from countermand.replay.bundle import load
+from countermand.testing.proofs.history import Checked, check_history
+from countermand.testing.proofs.state import Call, Run, Step
+from countermand.testing.proofs.trace import Trace
+from countermand.testing.replay.bundle import load
 from countermand.tools.registry import load_tools
 from tests.replay.make_bundles import FOLDER
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from countermand.proofs.rules import Rule
-from countermand.proofs.tables import SMALL, removals, searches
+from countermand.testing.proofs.rules import Rule
+from countermand.testing.proofs.tables import SMALL, removals, searches
 
 PAGE = (Path(__file__).parents[2] / "docs" / "protocol.md").read_text("utf-8").splitlines()
 

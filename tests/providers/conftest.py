@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 from countermand.demo import order_real, simulated_accounts
-from countermand.saga import tool as registry
+from countermand.saga.model import tool as registry
 
 PACKS = (order_real, simulated_accounts)
 """Importing these is enough."""
@@ -18,7 +18,10 @@ SHORT = timedelta(seconds=4)
 """Start-to-close in these tests. For a call of unknown outcome, an undo waits until this time is over."""
 
 for _name, _tool in registry.declared().items():
-    if _tool.forward.__module__.startswith("countermand.providers.") or _tool.forward.__module__ == order_real.__name__:
+    if (
+        _tool.forward.__module__.startswith("countermand.tools.providers.")
+        or _tool.forward.__module__ == order_real.__name__
+    ):
         short = _tool.policy.model_copy(update={"start_to_close": SHORT})
         registry._declared[_name] = replace(_tool, policy=short)  # pyright: ignore[reportPrivateUsage]
 

@@ -6,11 +6,11 @@ from countermand.agents.team.definition import TeamLimits
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.order_real import ORDER_REAL
-from countermand.providers.aws.load_balancers import Target
-from countermand.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
 from countermand.saga import Plan, PlannedStep, SagaState
-from countermand.saga.types import Limit, Money
+from countermand.saga.model.types import Limit, Money
 from countermand.testing import SagaEnv, prove_rollback, until
+from countermand.tools.providers.aws.load_balancers import Target
+from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
 from tests.support.tool_calls import a_call
 
 ORDER = "a small environment in eu-west for ada@example.com at ada.example.dev, two load balancers"

@@ -12,19 +12,19 @@ from temporalio.client import Client
 from countermand.demo import simulated_accounts as simulated
 from countermand.demo.world.wires.routes import AWS, STRIPE
 from countermand.demo.world.wires.smtp import PASSWORD
-from countermand.providers.aws.connection import AwsAccount
-from countermand.providers.aws.connection import use_account as use_aws
-from countermand.providers.mail.smtp import MailAccount
-from countermand.providers.mail.smtp import use_account as use_mail
-from countermand.providers.stripe.connection import StripeAccount
-from countermand.providers.stripe.connection import use_account as use_stripe
 from countermand.saga import PlannedStep, SagaState
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.errors import ToolRefused, ToolUnavailable
-from countermand.saga.tool import tool_named
-from countermand.saga.workflow_ids import AUDIT
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.tool import tool_named
+from countermand.saga.model.workflow_ids import AUDIT
 from countermand.testing import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
+from countermand.tools.providers.aws.connection import AwsAccount
+from countermand.tools.providers.aws.connection import use_account as use_aws
+from countermand.tools.providers.mail.smtp import MailAccount
+from countermand.tools.providers.mail.smtp import use_account as use_mail
+from countermand.tools.providers.stripe.connection import StripeAccount
+from countermand.tools.providers.stripe.connection import use_account as use_stripe
 from tests.support.audited_sagas import audited_sagas, in_the_log
 from tests.support.tool_calls import a_call
 

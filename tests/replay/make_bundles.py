@@ -13,16 +13,16 @@ from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.world.server import serve_world
-from countermand.replay.bundle import record, save
+from countermand.runtime.worker import build_worker
 from countermand.saga import Plan, PlannedSaga, PlannedStep
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing import servers
+from countermand.testing.replay.bundle import record, save
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.registry import load_tools
-from countermand.worker import build_worker
 
 FOLDER = Path(__file__).parent / "bundles"
 QUEUE = "golden"

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from countermand.replay.bundle import load
-from countermand.replay.check import check
+from countermand.testing.replay.bundle import load
+from countermand.testing.replay.check import check
 from countermand.tools.registry import load_tools
 from tests.replay.make_bundles import ENDINGS, FOLDER
 

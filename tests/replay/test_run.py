@@ -11,13 +11,13 @@ import pytest
 
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
 from countermand.demo.world.faults import FaultRequest
-from countermand.replay.bundle import Bundle, BundleInvalid, load, record
-from countermand.replay.check import check
-from countermand.replay.run import RerunResult, run
 from countermand.saga import CauseKind, SagaState, ToolCall
-from countermand.saga.errors import ToolMissing
-from countermand.saga.tool import declare
+from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.tool import declare
 from countermand.testing.env import SagaEnv
+from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, record
+from countermand.testing.replay.check import check
+from countermand.testing.replay.run import RerunResult, run
 from countermand.tools.registry import load_tools
 from tests.replay.make_bundles import FOLDER
 from tests.support.planned_orders import ORDER_PLAN

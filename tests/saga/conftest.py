@@ -7,10 +7,10 @@ import pytest
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
+from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.namespace import register_saga_state
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 from tests.support.namespaces import new_namespace
 from tests.support.saga_runner import SagaRunner, saga_runner
 

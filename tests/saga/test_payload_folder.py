@@ -10,16 +10,16 @@ from temporalio.client import Client
 from temporalio.converter import DataConverter
 from temporalio.worker import Worker
 
-from countermand.encryption import AesGcm
-from countermand.payload_folder import PayloadMissing, storage_in
-from countermand.plugin import CountermandPlugin
-from countermand.replay.bundle import record
+from countermand.payloads.encryption import AesGcm
+from countermand.payloads.folder import PayloadMissing, storage_in
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga import SagaReport, SagaState
-from countermand.saga.queries.sagas import read_saga
+from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.namespace import register_saga_state
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import revoke
-from countermand.saga.workflow_ids import RECOVER
+from countermand.saga.recovery.sagas import read_saga
+from countermand.testing.replay.bundle import record
 from countermand.testing.waiting import until
 from tests.support.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
 from tests.support.namespaces import new_namespace

@@ -11,16 +11,16 @@ import pytest
 from temporalio.client import Client, WorkflowHandle
 from temporalio.worker import Worker
 
-from countermand.encryption import AesGcm
-from countermand.plugin import CountermandPlugin
+from countermand.payloads.encryption import AesGcm
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga import SagaReport, SagaState
+from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.model.types import CauseKind, Outcome
+from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.namespace import register_saga_state
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
-from countermand.saga.recovery.workflows.residuals import Choice, Decision
-from countermand.saga.types import CauseKind, Outcome
-from countermand.saga.workflow_ids import RECOVER
 from countermand.testing.waiting import until
 from tests.support.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
 from tests.support.namespaces import new_namespace

@@ -2,7 +2,7 @@
 
 import pytest
 
-from countermand.saga.types import Money
+from countermand.saga.model.types import Money
 
 
 @pytest.mark.parametrize(

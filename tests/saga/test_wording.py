@@ -13,10 +13,10 @@ from countermand.agents.models.failures import as_failure
 from countermand.saga import ToolCall, ToolUnavailable
 from countermand.saga.execution.activities import StepInput, activities_of
 from countermand.saga.execution.step import Step
-from countermand.saga.sizes import truncated
-from countermand.saga.tool import Tool
-from countermand.saga.types import CauseKind, Effect, Frozen, Outcome
-from countermand.saga.wording import MAX_CHARACTERS, as_one_line
+from countermand.saga.model.sizes import truncated
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.types import CauseKind, Effect, Frozen, Outcome
+from countermand.saga.model.wording import MAX_CHARACTERS, as_one_line
 
 LONG = "HTTP 500 at the provider\n" + "<html>\n" * 1_000 + "the end of it; read https://provider.example/errors/500"
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from countermand.sandbox import microvm
-from countermand.sandbox.job import Limits, SandboxFailed, SandboxResult
+from countermand.tools.sandbox import microvm
+from countermand.tools.sandbox.job import Limits, SandboxFailed, SandboxResult
 from tests.sandbox.test_bwrap import ATTEMPTS, FORKS
 
 LIMITS = Limits(seconds=30, cpu_seconds=30)

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from countermand.sandbox import bwrap
-from countermand.sandbox.job import Limits, SandboxFailed, SandboxResult
+from countermand.tools.sandbox import bwrap
+from countermand.tools.sandbox.job import Limits, SandboxFailed, SandboxResult
 from tests.support.left_out import leave_out
 
 LIMITS = Limits()

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from countermand.sandbox import firecracker
-from countermand.sandbox.job import Limits, SandboxFailed
+from countermand.tools.sandbox import firecracker
+from countermand.tools.sandbox.job import Limits, SandboxFailed
 
 
 def test_the_machine_has_memory_for_the_job_and_no_device() -> None:

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from countermand.sandbox.job import Outcome, SandboxFailed, parse_outcome
+from countermand.tools.sandbox.job import Outcome, SandboxFailed, parse_outcome
 
 HONEST = {"exit_code": 0, "stdout": "", "stderr": "", "files": {"a/b": "eA=="}, "omitted": 0, "timed_out": False}
 

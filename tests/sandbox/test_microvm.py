@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from countermand.sandbox import microvm
-from countermand.sandbox.backends import BACKENDS
-from countermand.sandbox.job import Limits, SandboxFailed
 from countermand.settings import Settings
+from countermand.tools.sandbox import microvm
+from countermand.tools.sandbox.backends import BACKENDS
+from countermand.tools.sandbox.job import Limits, SandboxFailed
 
 
 async def test_without_virtual_machines_no_weaker_sandbox_runs_the_script(

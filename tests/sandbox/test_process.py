@@ -2,8 +2,8 @@
 
 import pytest
 
-from countermand.sandbox.job import SandboxFailed
-from countermand.sandbox.process import read_report
+from countermand.tools.sandbox.job import SandboxFailed
+from countermand.tools.sandbox.process import read_report
 
 
 async def test_a_sandbox_that_cannot_start_is_named() -> None:

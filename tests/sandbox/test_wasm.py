@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from countermand.sandbox import wasm
-from countermand.sandbox.job import Limits, SandboxFailed, SandboxResult
+from countermand.tools.sandbox import wasm
+from countermand.tools.sandbox.job import Limits, SandboxFailed, SandboxResult
 from tests.support.left_out import leave_out
 
 LIMITS = Limits(seconds=30, cpu_seconds=30)

@@ -15,7 +15,7 @@ from temporalio.client import Client
 from temporalio.exceptions import CancelledError
 from temporalio.testing import ActivityEnvironment
 
-from countermand.converter import data_converter
+from countermand.payloads.converter import data_converter
 from tests.simulation.clock import now
 
 CONVERTER = data_converter(None)

@@ -9,12 +9,12 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.bridge.proto.workflow_commands import ScheduleActivity, ScheduleLocalActivity
 from temporalio.client import Client
 
-from countermand.proofs.history import check_history
 from countermand.saga import Plan, SagaReport
 from countermand.saga.execution.activities import activities_of
-from countermand.saga.plan import PLANNED_SAGA
-from countermand.saga.queries.history import RecordedStep, recorded_steps
-from countermand.saga.queries.slim_steps import slim
+from countermand.saga.execution.slim_steps import slim
+from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.model.plan import PLANNED_SAGA
+from countermand.testing.proofs.history import check_history
 from tests.simulation.activities import RegularActivity
 from tests.simulation.attempts import CONVERTER, Attempt, by_name
 from tests.simulation.clock import VirtualTimeLoop, now

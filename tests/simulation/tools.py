@@ -4,9 +4,9 @@ import asyncio
 from datetime import timedelta
 
 from countermand.saga import ProbeAnswer, Probed, ToolCall, ToolUnavailable, Undone
-from countermand.saga.retries import FORWARD_POLICY
-from countermand.saga.tool import Tool, declare
-from countermand.saga.types import Effect, Frozen
+from countermand.saga.model.retries import FORWARD_POLICY
+from countermand.saga.model.tool import Tool, declare
+from countermand.saga.model.types import Effect, Frozen
 from tests.simulation.providers import providers
 
 CLIENT_TIMEOUT = 5.0

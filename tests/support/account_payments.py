@@ -7,7 +7,7 @@ from pydantic import Field
 
 from countermand.agents.team.definition import Agent, Team
 from countermand.saga import ProbeAnswer, Probed, ToolCall, Undone
-from countermand.saga.types import Frozen, JsonObject, Money
+from countermand.saga.model.types import Frozen, JsonObject, Money
 from countermand.tools.decorator import tool
 
 CLERK = Team(agents=(Agent(name="clerk", instructions="Pay.", tools=("pay_out",)),), approvals={"pay_out": "never"})

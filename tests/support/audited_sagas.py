@@ -7,7 +7,8 @@ from pathlib import Path
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
 from countermand.saga.audit.entries import Entry
 from countermand.saga.audit.leaf_checks import read_leaf
@@ -16,7 +17,6 @@ from countermand.saga.audit.reader import read_log
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 
 
 @asynccontextmanager

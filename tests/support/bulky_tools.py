@@ -17,8 +17,8 @@ from countermand.saga import (
     Undone,
     transaction,
 )
-from countermand.saga.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
-from countermand.saga.types import Frozen, SagaOptions
+from countermand.saga.model.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
+from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.tools.decorator import tool
 
 

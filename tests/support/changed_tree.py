@@ -13,7 +13,7 @@ import pytest
 from tests.support.shared_cases import FOLDER
 
 ROOT = Path(__file__).parents[2]
-COPIED = ("agents", "saga", "tools", "cache", "proofs", "countermand", "tests", "pyproject.toml")
+COPIED = ("agents", "saga", "tools", "cache", "countermand", "tests", "pyproject.toml")
 
 
 class Change(NamedTuple):

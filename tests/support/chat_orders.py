@@ -1,7 +1,7 @@
 """An order in plain words, and its tool calls as script steps, for tests of turns with scripted models."""
 
 from countermand.agents.models.scripted import Expect, ScriptCall, ScriptStep
-from countermand.saga.types import JsonObject
+from countermand.saga.model.types import JsonObject
 
 TEXT = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 ORDER: JsonObject = {

@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from countermand.embedded.connect import wait_until_stopped
-from countermand.embedded.endpoints import Endpoints, SupervisorReply
+from countermand.runtime.embedded.connect import wait_until_stopped
+from countermand.runtime.embedded.endpoints import Endpoints, SupervisorReply
 from countermand.testing.servers import servers_group
 from countermand.testing.waiting import until
 

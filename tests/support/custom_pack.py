@@ -3,7 +3,7 @@
 from pydantic import Field
 
 from countermand.saga import ProbeAnswer, Probed, ToolCall, Undone
-from countermand.saga.types import Frozen
+from countermand.saga.model.types import Frozen
 from countermand.tools.decorator import tool
 
 paid_keys: set[str] = set()

@@ -9,8 +9,8 @@ from countermand.demo.dns import RegisterDomainRoute, register_domain_route
 from countermand.demo.inventory import Quote, QuoteOrder, ReserveStock, quote_order, reserve_stock
 from countermand.demo.mail import SendConfirmation, send_confirmation
 from countermand.demo.payments import AuthorizePayment, CapturePayment, authorize_payment, capture_payment
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import Probed, ToolCall, Undone
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Probed, ToolCall, Undone
 
 ORDER = QuoteOrder(
     plan="medium", region="eu-west", email="ada@example.com", hostname="ada.example.dev", load_balancers=2, quantity=3

@@ -13,9 +13,9 @@ from countermand.demo import client
 from countermand.demo.world.models import cloud, dns, inventory, mail, payments
 from countermand.demo.world.models.common import UndoResult
 from countermand.saga import Probed, ToolCall, ToolRefused, ToolUnavailable, Undone
-from countermand.saga.retries import CallPolicy
-from countermand.saga.tool import OnFailure, Tool, declare
-from countermand.saga.types import Effect, Frozen
+from countermand.saga.model.retries import CallPolicy
+from countermand.saga.model.tool import OnFailure, Tool, declare
+from countermand.saga.model.types import Effect, Frozen
 from tests.support.moments import moments_of
 
 WireT = TypeVar("WireT", bound=BaseModel)

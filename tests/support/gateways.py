@@ -14,18 +14,18 @@ from fastmcp import Client as McpClient
 from fastmcp.client.transports import FastMCPTransport
 from temporalio.client import Client
 
-from countermand.approver import load_approver
-from countermand.embedded.state_folder import lock_folder, make_folder
-from countermand.gateway.config import GatewayConfig
-from countermand.gateway.foreign import pass_on
-from countermand.gateway.keeper import Keeper
-from countermand.gateway.link import Hub, open_hub
-from countermand.gateway.server import GatewayServer
-from countermand.gateway.worker import GatewayPlugin, Steps, folder_of, serving
-from countermand.http_server import listen, url_of
+from countermand.runtime.approver import load_approver
+from countermand.runtime.embedded.state_folder import lock_folder, make_folder
+from countermand.runtime.http_server import listen, url_of
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.governance.approvals import decide_approval
+from countermand.saga.policy.approvals import decide_approval
+from countermand.servers.gateway.config import GatewayConfig
+from countermand.servers.gateway.foreign import pass_on
+from countermand.servers.gateway.keeper import Keeper
+from countermand.servers.gateway.link import Hub, open_hub
+from countermand.servers.gateway.server import GatewayServer
+from countermand.servers.gateway.worker import GatewayPlugin, Steps, folder_of, serving
 from countermand.settings import Settings
 from countermand.testing.env import replay_all
 from tests.support.mcp_store import Store, server_of

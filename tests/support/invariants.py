@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from countermand.demo.world.control import State
 from countermand.demo.world.ledger import LedgerEntry
 from countermand.saga import SagaReport, SagaState
-from countermand.saga.tool import AnyTool, declared
-from countermand.saga.types import Compensation, Effect, Outcome, StepReport
+from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.types import Compensation, Effect, Outcome, StepReport
 from countermand.testing.waiting import DEADLINE
 from tests.support.scripted_saga import Script, UndoTo
 

@@ -8,7 +8,7 @@ from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server, http_config
-from countermand.http_server import serve_app
+from countermand.runtime.http_server import serve_app
 from tests.support.redis_servers import PATIENT
 from tests.support.sessions import Sessions
 

@@ -11,7 +11,7 @@ from fastmcp import FastMCP
 from fastmcp.exceptions import ToolError
 from pydantic import BaseModel
 
-from countermand.http_server import listen, url_of
+from countermand.runtime.http_server import listen, url_of
 from countermand.testing.contract import Happened
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from temporalio.client import Client
 from temporalio.testing import WorkflowEnvironment
 
-from countermand.embedded.process import run_servers
-from countermand.embedded.servers import Ports, valkey
+from countermand.runtime.embedded.process import run_servers
+from countermand.runtime.embedded.servers import Ports, valkey
 from tests.support.commands import Commands
 from tests.support.postgres import serve_postgresql
 from tests.support.redis_servers import RedisServer, redis_program

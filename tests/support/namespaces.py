@@ -9,7 +9,7 @@ from temporalio.api.workflowservice.v1 import RegisterNamespaceRequest
 from temporalio.client import Client
 from temporalio.service import RPCError
 
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.testing.waiting import until
 
 

@@ -1,7 +1,7 @@
 """The stub's order as a fixed plan, for tests without a model."""
 
 from countermand.saga import PlannedStep
-from countermand.saga.types import JsonObject
+from countermand.saga.model.types import JsonObject
 from countermand.testing.env import SagaEnv, Steps
 
 QUOTE, RESERVE, AUTHORIZE, CLUSTER, BALANCER, BALANCER_2, ROUTE, CAPTURE, MAIL = range(1, 10)

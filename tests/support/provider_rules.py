@@ -12,7 +12,7 @@ from langchain_ollama import ChatOllama
 from langchain_openai import ChatOpenAI
 from pydantic import SecretStr, TypeAdapter
 
-from countermand.ijson import violation
+from countermand.saga.model.ijson import violation
 
 _MESSAGES = TypeAdapter(list[dict[str, Any]])
 _NO_KEY = SecretStr("no-key")

@@ -4,7 +4,7 @@ import asyncio
 from typing import Literal
 
 from countermand.saga import ProbeAnswer, Probed, ToolCall, ToolRefused, ToolUnavailable, Undone
-from countermand.saga.types import Frozen
+from countermand.saga.model.types import Frozen
 from countermand.tools.decorator import tool
 
 

@@ -13,7 +13,7 @@ from temporalio.worker import Worker
 
 from countermand.demo.client import providers_at
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport
-from countermand.saga.types import Frozen
+from countermand.saga.model.types import Frozen
 from countermand.testing.env import replay_workflows
 from countermand.testing.worlds import WorldUnderTest
 from tests.support import hand_written

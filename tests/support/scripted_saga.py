@@ -5,8 +5,8 @@ import asyncio
 from temporalio import workflow
 
 from countermand.saga import SagaReport, SagaRolledBack, transaction
-from countermand.saga.tool import declared
-from countermand.saga.types import Frozen, JsonObject
+from countermand.saga.model.tool import declared
+from countermand.saga.model.types import Frozen, JsonObject
 
 
 class Do(Frozen):

@@ -7,10 +7,10 @@ from contextlib import asynccontextmanager
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import build_worker
 from countermand.testing.env import SagaEnv, replay_all
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 
 
 @asynccontextmanager

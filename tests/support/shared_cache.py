@@ -10,11 +10,11 @@ from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.demo.client import providers_at
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import build_worker
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.builtin.facts import publish_facts_to
-from countermand.worker import build_worker
 from tests.support.redis_servers import PATIENT
 
 

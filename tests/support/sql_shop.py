@@ -23,8 +23,8 @@ from sqlalchemy import (
     create_engine,
 )
 
-from countermand.saga.errors import ToolRefused
-from countermand.saga.types import Frozen
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.types import Frozen
 from countermand.tools.sql import Database, Rows, sql_tool
 
 DATABASE = Database("SQL_SHOP_DATABASE")

@@ -2,7 +2,7 @@
 
 import uuid
 
-from countermand.saga.types import ToolCall
+from countermand.saga.model.types import ToolCall
 
 
 def a_call() -> ToolCall:

@@ -6,9 +6,9 @@ from countermand.demo import client
 from countermand.demo.world.models import inventory
 from countermand.demo.world.models.common import Page, Undo, UndoResult
 from countermand.saga import ProbeAnswer, Probed, ToolCall, Undone
-from countermand.saga.retries import CallPolicy
-from countermand.saga.tool import Tool, declare
-from countermand.saga.types import Effect
+from countermand.saga.model.retries import CallPolicy
+from countermand.saga.model.tool import Tool, declare
+from countermand.saga.model.types import Effect
 from tests.support.faulty_tools import STOCK, CallFaults, Made
 from tests.support.moments import moments_of
 

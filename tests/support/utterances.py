@@ -1,6 +1,6 @@
 """Messages for tests of the stub: off-topic ones, and messages about an order with their meaning."""
 
-from countermand.saga.types import JsonObject
+from countermand.saga.model.types import JsonObject
 
 OFF_TOPIC: tuple[str, ...] = tuple(
     """

@@ -5,7 +5,7 @@ from dataclasses import replace
 from temporalio import workflow
 
 from countermand.saga import SagaReport, transaction
-from countermand.saga.retries import FORWARD_POLICY
+from countermand.saga.model.retries import FORWARD_POLICY
 
 with workflow.unsafe.imports_passed_through():
     from tests.support import faulty_tools

@@ -13,8 +13,8 @@ from countermand.demo.inventory import QuoteOrder, ReserveStock, quote_order
 from countermand.demo.mail import ReadMail, SendConfirmation
 from countermand.demo.pack import TOOLS
 from countermand.demo.payments import AuthorizePayment, CapturePayment, authorize_payment
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import ToolCall
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import ToolCall
 from countermand.testing.contract import check_tool
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.registry import load_tools

@@ -10,7 +10,7 @@ from textwrap import dedent
 import pytest
 
 MODULE = """
-    from countermand.saga.types import Frozen, ToolCall
+    from countermand.saga.model.types import Frozen, ToolCall
     from countermand.tools.decorator import tool
 
 

@@ -4,7 +4,7 @@ import pytest
 from pydantic import BaseModel
 
 from countermand.saga import PlannedStep, SagaState, ToolDeclarationError, ToolRefused
-from countermand.saga.types import Frozen, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, ToolCall, Undone
 from countermand.testing.env import SagaEnv
 from countermand.tools.decorator import tool
 

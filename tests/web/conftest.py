@@ -13,21 +13,21 @@ from temporalio.client import Client
 
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.packs import default_team
 from countermand.agents.team.definition import Team
+from countermand.agents.team.packs import default_team
 from countermand.agents.turn.think import queue_of_models
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.demo.client import providers_at
-from countermand.http_server import listen, serve_app, url_of
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.http_server import listen, serve_app, url_of
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import run_workers
 from countermand.saga import SagaOptions
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
+from countermand.servers.web.access import Account, Role
+from countermand.servers.web.app import Site
 from countermand.testing.worlds import WorldUnderTest
-from countermand.web.access import Account, Role
-from countermand.web.app import Site
-from countermand.worker import run_workers
 from tests.support.chromium import HOW, find_chromium
 from tests.support.left_out import leave_out
 from tests.support.redis_servers import RedisServer, valkey_program

@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from countermand.web.access import Account, Guard, Role, UsersInvalid, load_users, user_of
+from countermand.servers.web.access import Account, Guard, Role, UsersInvalid, load_users, user_of
 
 ADA = "a-long-random-secret-of-ada"
 

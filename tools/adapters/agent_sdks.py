@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 
 from pydantic import ValidationError
 
-from countermand.saga.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
-from countermand.saga.tool import AnyTool
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import JSON_OBJECT, JsonObject
+from countermand.saga.model.wording import as_one_line
 from countermand.saga.transaction import current_saga
-from countermand.saga.types import JSON_OBJECT, JsonObject
-from countermand.saga.wording import as_one_line
 
 if TYPE_CHECKING:
     import pydantic_ai

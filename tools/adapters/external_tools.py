@@ -18,10 +18,10 @@ from jsonschema_rs import Validator
 from pydantic import AfterValidator, BaseModel, ConfigDict, JsonValue, RootModel
 from typing_extensions import override
 
-from countermand.saga.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
-from countermand.saga.retries import CallPolicy
-from countermand.saga.tool import Tool, check_costs, declare
-from countermand.saga.types import Effect, JsonObject, Money, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.retries import CallPolicy
+from countermand.saga.model.tool import Tool, check_costs, declare
+from countermand.saga.model.types import Effect, JsonObject, Money, ProbeAnswer, Probed, ToolCall, Undone
 from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.decorator import Ids
 from countermand.tools.idempotency_keys import KEY, ORIGINAL_KEY, is_key, is_original_key

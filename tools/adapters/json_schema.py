@@ -13,8 +13,8 @@ from pydantic import JsonValue
 from pydantic_core import InitErrorDetails, PydanticCustomError
 from pydantic_core import ValidationError as PydanticValidationError
 
-from countermand.saga.errors import ToolDeclarationError
-from countermand.saga.types import JsonObject
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.types import JsonObject
 
 Path = tuple[str | int, ...]
 

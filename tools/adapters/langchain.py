@@ -8,8 +8,8 @@ from langchain_core.tools import BaseTool, ToolException
 from langchain_core.tools.base import ArgsSchema
 from pydantic import BaseModel
 
-from countermand.saga.tool import Tool
-from countermand.saga.types import JSON_OBJECT, JsonObject
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.types import JSON_OBJECT, JsonObject
 from countermand.tools.adapters.external_tools import (
     Args,
     EffectName,

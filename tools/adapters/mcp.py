@@ -12,9 +12,9 @@ from mcp.types import TextContent
 from mcp.types import Tool as McpTool
 from pydantic import TypeAdapter
 
-from countermand.saga.errors import ToolDeclarationError
-from countermand.saga.tool import Tool
-from countermand.saga.types import JSON_OBJECT, JsonObject
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.types import JSON_OBJECT, JsonObject
 from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.adapters.external_tools import (
     Args,

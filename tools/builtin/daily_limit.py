@@ -8,8 +8,9 @@ from datetime import date
 from pydantic import Field
 from temporalio import activity
 
-from countermand.saga.errors import ToolRefused
-from countermand.saga.governance.daily_limits import (
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.types import ID_PATTERN, Frozen, Limit, Money, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.policy.daily_limits import (
     LimitsInput,
     Reservation,
     ReservationState,
@@ -17,7 +18,6 @@ from countermand.saga.governance.daily_limits import (
     release,
     reserve,
 )
-from countermand.saga.types import ID_PATTERN, Frozen, Limit, Money, ProbeAnswer, Probed, ToolCall, Undone
 from countermand.tools.decorator import tool
 
 

@@ -10,8 +10,8 @@ from temporalio.client import WorkflowUpdateFailedError
 
 from countermand.cache.context import ContextCache
 from countermand.cache.values import Fact, FactConflict, Facts, PutFact
-from countermand.saga.errors import ToolRefused
-from countermand.saga.types import ToolCall
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.types import ToolCall
 
 ValueT = TypeVar("ValueT", bound=BaseModel)
 

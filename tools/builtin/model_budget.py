@@ -8,9 +8,9 @@ from datetime import date
 from pydantic import Field
 from temporalio import activity
 
-from countermand.saga.governance.daily_limits import LimitsInput, ModelUse, count_model_use, restart_model_use
-from countermand.saga.governance.model_budgets import Used
-from countermand.saga.types import ID_PATTERN, Frozen, ToolCall
+from countermand.saga.model.types import ID_PATTERN, Frozen, ToolCall
+from countermand.saga.policy.daily_limits import LimitsInput, ModelUse, count_model_use, restart_model_use
+from countermand.saga.policy.model_budgets import Used
 from countermand.tools.decorator import tool
 
 

@@ -10,7 +10,7 @@ from pydantic import Field
 from pydantic.json_schema import SkipJsonSchema
 from temporalio import activity
 
-from countermand.saga.types import Frozen, JsonObject, ToolCall
+from countermand.saga.model.types import Frozen, JsonObject, ToolCall
 from countermand.tools.decorator import tool
 from countermand.tools.scripts.progress import AnsweredCall, ScriptProgress
 

@@ -6,9 +6,9 @@ from datetime import timedelta
 from pydantic import Field
 from temporalio import activity
 
-from countermand.saga.errors import ToolRefused
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Residual, SagaReport, SagaState, ToolCall
 from countermand.saga.recovery.revoke import NotRevocable, revocable, revocation, revoke
-from countermand.saga.types import Frozen, ProbeAnswer, Probed, Residual, SagaReport, SagaState, ToolCall
 from countermand.tools.decorator import tool
 
 _TURN = re.compile(r"^(?P<session>[^/]+)/t(?P<turn>\d+)$")

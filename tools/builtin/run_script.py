@@ -10,10 +10,10 @@ from typing import Literal
 
 from pydantic import Field
 
-from countermand.saga.errors import ToolRefused
-from countermand.saga.types import Frozen, ToolCall
-from countermand.sandbox.job import FilePath, IsolationLevel, Limits, Sandbox, SandboxFailed
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.types import Frozen, ToolCall
 from countermand.tools.decorator import tool
+from countermand.tools.sandbox.job import FilePath, IsolationLevel, Limits, Sandbox, SandboxFailed
 
 LIMITS = Limits()
 

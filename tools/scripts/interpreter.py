@@ -25,7 +25,7 @@ from pydantic_monty import (
     ResourceLimits,
 )
 
-from countermand.saga.types import JSON_OBJECT
+from countermand.saga.model.types import JSON_OBJECT
 from countermand.tools.scripts.progress import MAX_CALLS, AnsweredCall, HostCall, ScriptProgress
 
 MAX_PRINTED = 10_000

@@ -2,7 +2,7 @@
 
 from pydantic import Field, JsonValue
 
-from countermand.saga.types import Frozen, JsonObject
+from countermand.saga.model.types import Frozen, JsonObject
 
 MAX_CALLS = 50
 """Tool calls of one script."""

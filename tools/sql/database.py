@@ -17,9 +17,9 @@ from sqlalchemy.engine import make_url
 from sqlalchemy.exc import ArgumentError, DataError, DBAPIError, IntegrityError
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from countermand.saga.errors import ToolRefused, ToolUnavailable
-from countermand.saga.types import ToolCall, Undone
-from countermand.saga.wording import as_one_line
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.types import ToolCall, Undone
+from countermand.saga.model.wording import as_one_line
 from countermand.tools.sql.images import BOOKKEEPING
 from countermand.tools.sql.journal import Conflict, undo_once
 from countermand.tools.sql.rows import Rows

@@ -8,9 +8,9 @@ from typing import Literal, TypedDict, TypeVar, get_type_hints, overload
 from pydantic import BaseModel
 from typing_extensions import Unpack
 
-from countermand.saga.errors import ToolDeclarationError
-from countermand.saga.tool import Approval, Canary, MoneyMove, OnFailure, Tool
-from countermand.saga.types import Probed, ToolCall
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.tool import Approval, Canary, MoneyMove, OnFailure, Tool
+from countermand.saga.model.types import Probed, ToolCall
 from countermand.tools.decorator import Ids, Price, tool
 from countermand.tools.sql.database import Database
 from countermand.tools.sql.journal import find_by_key, write_once

@@ -25,8 +25,8 @@ from sqlalchemy import (
 from sqlalchemy.types import String, UserDefinedType
 from typing_extensions import override
 
-from countermand.saga.errors import ToolRefused
-from countermand.saga.types import Frozen
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.types import Frozen
 
 MAX_KEY = 400
 """Characters of an idempotency key, and of a row's primary key as JSON. MySQL limits an index to 3,072 bytes."""

@@ -12,8 +12,8 @@ from sqlalchemy import Boolean, Column, Connection, DateTime, Integer, RowMappin
 from sqlalchemy.dialects.mysql import LONGTEXT
 from sqlalchemy.exc import IntegrityError
 
-from countermand.saga.errors import ToolRefused
-from countermand.saga.types import ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.types import ProbeAnswer, Probed, ToolCall, Undone
 from countermand.tools.sql.images import BOOKKEEPING, RowImage, key_text, restore
 from countermand.tools.sql.rows import Rows
 

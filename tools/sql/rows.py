@@ -6,7 +6,7 @@ from typing import Any, TypeVar
 from pydantic import BaseModel
 from sqlalchemy import ColumnElement, Connection, Select, Table, and_, inspect, select
 
-from countermand.saga.errors import ToolRefused
+from countermand.saga.model.errors import ToolRefused
 from countermand.tools.sql.images import RowImage, read_image, record_change
 from countermand.tools.sql.tables import Tables
 

@@ -7,7 +7,7 @@ from sqlalchemy.engine import Inspector
 from sqlalchemy.engine.interfaces import ReflectedColumn
 from sqlalchemy.exc import NoSuchTableError
 
-from countermand.saga.errors import ToolRefused
+from countermand.saga.model.errors import ToolRefused
 from countermand.tools.sql.images import AsStored
 
 

@@ -9,13 +9,13 @@ from pathlib import Path
 import providers
 from temporalio.client import Client, WorkflowFailureError
 
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import build_worker
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, ToolCall, ToolRefused, ToolUnavailable
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
+from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
-from countermand.saga.types import Frozen, ProbeAnswer, Probed, Undone
-from countermand.saga.workflow_ids import RECOVER
 from countermand.tools.decorator import tool
-from countermand.worker import build_worker
 
 QUEUE = "countermand"
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage
 from pydantic import JsonValue
 
-from countermand.agents.conversation.messages import Notice, is_notice
+from countermand.agents.context.messages import Notice, is_notice
 from countermand.agents.team.definition import CONFIRMED
 from countermand.demo.inventory import Quote
 from countermand.demo.stub.details import Details, extract_details

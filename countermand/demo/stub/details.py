@@ -9,7 +9,7 @@ from typing import NamedTuple, get_args
 
 from countermand.demo.inventory import Plan, Region
 from countermand.demo.stub.words import ANY_NUMBER, NUMBER, corrects, nearest, number, pattern, vocabulary
-from countermand.saga.governance.masking import CARD_NUMBER
+from countermand.saga.model.masking import CARD_NUMBER
 
 PLANS: tuple[str, ...] = get_args(Plan)
 REGIONS: tuple[str, ...] = get_args(Region)

@@ -7,7 +7,7 @@ from pydantic import ValidationError
 from countermand.demo.inventory import QuoteOrder
 from countermand.demo.stub.details import PLANS, REGIONS, Details, Value
 from countermand.demo.stub.words import bare_number, corrects, stray_number
-from countermand.saga.types import Frozen
+from countermand.saga.model.types import Frozen
 
 _QUESTIONS = {
     "plan": f"a plan ({', '.join(PLANS)})",

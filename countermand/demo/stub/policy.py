@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from langchain_core.messages import ToolMessage
 
-from countermand.agents.conversation.messages import Notice, is_notice
+from countermand.agents.context.messages import Notice, is_notice
 from countermand.agents.team.builtin_tools import TRANSFER
 from countermand.demo.inventory import Quote
 from countermand.demo.stub.desk import Args, Desk, Reply, Result
@@ -26,7 +26,7 @@ from countermand.demo.stub.words import (
     retries,
     vocabulary,
 )
-from countermand.saga.governance.masking import CARD_NUMBER
+from countermand.saga.model.masking import CARD_NUMBER
 
 _INTRODUCTION = (
     "I'm Countermand's stub model. I'm not a language model, but I can take your order for a hosted environment. Tell "

@@ -12,7 +12,7 @@ from typing_extensions import override
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
 from countermand.demo.world.app import create_app
-from countermand.http_server import listen, serve_app, url_of
+from countermand.runtime.http_server import listen, serve_app, url_of
 
 
 @dataclass(frozen=True)

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage
 from pydantic import BaseModel, JsonValue
 
-from countermand.agents.conversation.messages import split_words
-from countermand.saga.types import JsonObject
+from countermand.agents.context.messages import split_words
+from countermand.saga.model.types import JsonObject
 from countermand.testing.providers.protocol import (
     INPUT_TOKENS,
     OUTPUT_TOKENS,

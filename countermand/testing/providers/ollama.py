@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from langchain_core.messages import AIMessage, BaseMessage, ToolCall, ToolMessage, convert_to_messages
 from pydantic import BaseModel
 
-from countermand.agents.conversation.messages import split_words
-from countermand.saga.types import JsonObject
+from countermand.agents.context.messages import split_words
+from countermand.saga.model.types import JsonObject
 from countermand.testing.providers.protocol import (
     INPUT_TOKENS,
     OUTPUT_TOKENS,

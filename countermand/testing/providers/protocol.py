@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from langchain_core.messages import AIMessage, BaseMessage
 from pydantic import BaseModel, JsonValue
 
-from countermand.saga.types import JsonObject
+from countermand.saga.model.types import JsonObject
 
 Body = dict[str, object]
 """A JSON object to send."""

@@ -12,7 +12,7 @@ from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 
 from countermand.demo.stub.model import StubModel
-from countermand.http_server import listen, serve_app, url_of
+from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.testing.providers.anthropic import ANTHROPIC
 from countermand.testing.providers.ollama import OLLAMA
 from countermand.testing.providers.openai import OPENAI

@@ -6,8 +6,8 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 
 from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
+from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.sweep import Sweep, SweepInput, sweep_activity
-from countermand.saga.types import SagaOptions
 
 VISIBILITY_LAG = timedelta(minutes=1)
 """How late a closed workflow may appear in a listing."""

@@ -7,8 +7,8 @@ from temporalio.exceptions import ApplicationError
 from countermand.saga.execution.executor import Saga
 from countermand.saga.execution.resets import reset_since
 from countermand.saga.execution.step import Step
-from countermand.saga.queries.history import RecordedStep
-from countermand.saga.types import Cause, CauseKind, Frozen, SagaOptions, SagaReport, SagaState
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.types import Cause, CauseKind, Frozen, SagaOptions, SagaReport, SagaState
 
 
 class RecoveryInput(Frozen):

@@ -5,8 +5,8 @@ from temporalio import workflow
 
 from countermand.saga.execution.executor import Saga
 from countermand.saga.execution.step import Step
-from countermand.saga.queries.history import RecordedStep
-from countermand.saga.types import Cause, CauseKind, Frozen, SagaOptions, SagaReport
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.types import Cause, CauseKind, Frozen, SagaOptions, SagaReport
 
 
 class RevokeInput(Frozen):

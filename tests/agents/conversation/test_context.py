@@ -8,9 +8,9 @@ import pytest
 from redis.asyncio import Redis
 from temporalio.client import Client
 
-from countermand.agents.conversation.history import MAX_CONVERSATION_BYTES
+from countermand.agents.context.history import MAX_CONVERSATION_BYTES
+from countermand.agents.context.step_feed import STEP, TEXT
 from countermand.agents.conversation.state import MAX_TEXT
-from countermand.agents.conversation.step_feed import STEP, TEXT
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.workflow import TurnResult
 from countermand.cache.connection import ConnectionOptions

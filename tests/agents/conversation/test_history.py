@@ -2,14 +2,14 @@ import pytest
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolCall
 from pydantic import BaseModel
 
-from countermand.agents.conversation.history import (
+from countermand.agents.context.history import (
     MAX_CONVERSATION_BYTES,
     drop_oldest_turns,
     find_instructions,
     instruction_messages,
     with_instruction_digests,
 )
-from countermand.agents.conversation.messages import (
+from countermand.agents.context.messages import (
     MAX_RESULT,
     Messages,
     Notice,

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import WorkflowHandle
 
-from countermand.agents.conversation.messages import as_json
+from countermand.agents.context.messages import as_json
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.turn.thinker import cached_model

@@ -7,8 +7,8 @@ from langchain_core.messages import AIMessage
 from temporalio.client import WorkflowHandle
 from temporalio.service import RPCError
 
+from countermand.agents.context.messages import open_calls
 from countermand.agents.conversation.client import SessionClosed
-from countermand.agents.conversation.messages import open_calls
 from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.workflow import AgentSaga, TurnResult

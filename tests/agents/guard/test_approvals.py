@@ -15,13 +15,13 @@ from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
+from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
 from countermand.saga.audit.keys import LocalSigner
-from countermand.saga.governance.approvals import ApprovalStatus, NotApprovable, decide_approval, pending_approvals
-from countermand.saga.types import JsonObject
+from countermand.saga.model.types import JsonObject
+from countermand.saga.policy.approvals import ApprovalStatus, NotApprovable, decide_approval, pending_approvals
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, KINDS, ORDER, QUOTE, QUOTED, RESERVE, TEXT, calls
 from tests.support.planned_orders import active_kinds

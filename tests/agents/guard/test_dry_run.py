@@ -5,7 +5,7 @@ from countermand.agents.team.definition import Team
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.teams import FOUR_AGENTS
-from countermand.saga.types import Frozen
+from countermand.saga.model.types import Frozen
 from countermand.testing.env import SagaEnv
 from tests.support.chat_orders import TEXT
 

@@ -11,11 +11,11 @@ from countermand.agents.team.definition import Agent, Team, TeamLimits
 from countermand.agents.turn.ending import Ending
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga import SagaState
-from countermand.saga.governance.approvals import decide_approval
-from countermand.saga.governance.daily_limits import LimitsInput, LimitsWorkflow, Reservation, ReservationState, reserve
+from countermand.saga.model.types import JsonObject, Limit, Money, Outcome
+from countermand.saga.model.workflow_ids import LIMITS, RECOVER
+from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.policy.daily_limits import LimitsInput, LimitsWorkflow, Reservation, ReservationState, reserve
 from countermand.saga.recovery.recover import recover
-from countermand.saga.types import JsonObject, Limit, Money, Outcome
-from countermand.saga.workflow_ids import LIMITS, RECOVER
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.approvals import wait_for_approvals

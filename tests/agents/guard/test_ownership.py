@@ -21,7 +21,7 @@ from countermand.demo.world import catalogue
 from countermand.demo.world.control import State
 from countermand.demo.world.models.inventory import QuoteRequest
 from countermand.saga import SagaState, ToolRefused
-from countermand.saga.types import JsonObject, ToolCall
+from countermand.saga.model.types import JsonObject, ToolCall
 from countermand.testing.env import SagaEnv, Talk
 from countermand.tools.registry import load_tools
 from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, ORDER, QUOTE, RESERVE, calls

@@ -11,7 +11,7 @@ from langchain_core.messages import AIMessage, AIMessageChunk, AnyMessage, Human
 from langchain_core.messages.tool import tool_call_chunk
 from temporalio.contrib.pydantic import pydantic_data_converter
 
-from countermand.agents.conversation.messages import (
+from countermand.agents.context.messages import (
     Notice,
     as_json,
     as_notice,

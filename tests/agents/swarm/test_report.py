@@ -21,7 +21,7 @@ from countermand.cli.swarm_report_files import as_csv, as_html
 from countermand.demo.payments import authorize_payment, capture_payment
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga import Cause, CauseKind, SagaReport, SagaState
-from countermand.saga.types import Compensation, Outcome, Residual, StepReport
+from countermand.saga.model.types import Compensation, Outcome, Residual, StepReport
 from countermand.testing.env import SagaEnv
 
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev"

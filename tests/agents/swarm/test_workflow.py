@@ -25,11 +25,11 @@ from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
+from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 
 
 def orders(count: int, *, declined: tuple[int, ...] = ()) -> list[Line]:

@@ -13,9 +13,9 @@ import pytest
 from countermand.agents.team.definition import ModelBudgets, Team
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga import CauseKind, SagaState
-from countermand.saga.governance.approvals import decide_approval
-from countermand.saga.governance.model_budgets import Budget, Used
-from countermand.saga.types import Money
+from countermand.saga.model.types import Money
+from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.policy.model_budgets import Budget, Used
 from countermand.testing.env import SagaEnv, Talk
 from countermand.testing.providers import Provider, serve_provider
 from tests.support.approvals import wait_for_approvals

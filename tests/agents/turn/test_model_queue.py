@@ -10,9 +10,9 @@ from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
+from countermand.runtime.worker import run_workers
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import run_workers
 
 RATE = 10
 

@@ -6,14 +6,14 @@ from collections.abc import Callable
 import pytest
 from temporalio.client import WorkflowHandle
 
-from countermand.agents.models.saga_usage import usage_in
 from countermand.agents.models.scripted import ScriptStep
+from countermand.agents.turn.saga_usage import usage_in
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.replay.bundle import record
-from countermand.replay.run import run
 from countermand.saga import SagaState
-from countermand.saga.queries.local_markers import local_marker
+from countermand.saga.history.local_markers import local_marker
 from countermand.testing.env import SagaEnv
+from countermand.testing.replay.bundle import record
+from countermand.testing.replay.run import run
 from tests.support.chat_orders import BYE, CHARGE, CLUSTER, KINDS, QUOTE, RESERVE, TEXT
 
 Script = Callable[..., str]

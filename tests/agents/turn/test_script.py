@@ -13,11 +13,11 @@ from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
+from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
-from countermand.saga.governance.approvals import NotApprovable, decide_approval
+from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import BYE, COMMIT, KINDS, ORDER, TEXT, calls
 from tests.support.planned_orders import active_kinds

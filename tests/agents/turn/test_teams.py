@@ -10,8 +10,8 @@ from countermand.agents.team.definition import Team
 from countermand.agents.turn.workflow import TurnResult
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
 from countermand.saga import SagaState
-from countermand.saga.governance.approvals import decide_approval
-from countermand.saga.types import JsonObject
+from countermand.saga.model.types import JsonObject
+from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.env import SagaEnv
 from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import BYE, CHARGE, KINDS, QUOTE, TEXT, calls

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from countermand.cli import main
-from countermand.saga.types import Frozen, ToolCall
+from countermand.saga.model.types import Frozen, ToolCall
 from countermand.tools.decorator import tool
 
 WITHOUT_LIMITS = "agents: [{name: clerk, instructions: Charge., tools: [quote_order, authorize_payment]}]\n"

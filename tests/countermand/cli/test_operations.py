@@ -10,10 +10,10 @@ from pydantic import JsonValue
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
+from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.reconcile import Reconciliation
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 from tests.support.namespaces import new_namespace
 
 

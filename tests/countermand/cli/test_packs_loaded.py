@@ -12,15 +12,15 @@ import pytest
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
-from countermand.replay import bundle as bundles
+from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedStep, SagaState
-from countermand.saga.queries.ledgers import all_steps
+from countermand.saga.history.ledgers import all_steps
+from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_saga_state
-from countermand.saga.types import Outcome
 from countermand.testing.env import SagaEnv
+from countermand.testing.replay import bundle as bundles
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 from tests.support import custom_pack
 from tests.support.commands import CommandResult
 from tests.support.namespaces import new_namespace

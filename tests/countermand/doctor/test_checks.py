@@ -4,8 +4,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from countermand.doctor.checks import Status, diagnose
-from countermand.doctor.facts import Facts, RedisFacts, TemporalFacts
+from countermand.runtime.doctor.checks import Status, diagnose
+from countermand.runtime.doctor.facts import Facts, RedisFacts, TemporalFacts
 from countermand.saga.recovery.janitor_schedule import JanitorHealth
 
 TEMPORAL = TemporalFacts(

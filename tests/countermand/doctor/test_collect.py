@@ -6,16 +6,16 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand.doctor.checks import Status, diagnose
-from countermand.doctor.collect import collect
-from countermand.embedded import use_servers
+from countermand.runtime.doctor.checks import Status, diagnose
+from countermand.runtime.doctor.collect import collect
+from countermand.runtime.embedded import use_servers
+from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import KEY_FILE
+from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor_schedule import schedule_janitor
 from countermand.saga.recovery.namespace import register_saga_state
-from countermand.saga.types import SagaOptions
 from countermand.settings import Settings
 from countermand.tools.registry import load_tools
-from countermand.worker import run_workers
 from tests.support.namespaces import new_namespace
 from tests.support.redis_servers import RedisServer, valkey_program
 

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 import countermand
-from countermand.embedded.connect import wait_until_stopped
-from countermand.embedded.endpoints import SupervisorReply
-from countermand.embedded.state_folder import supervisor_pid
+from countermand.runtime.embedded.connect import wait_until_stopped
+from countermand.runtime.embedded.endpoints import SupervisorReply
+from countermand.runtime.embedded.state_folder import supervisor_pid
 from countermand.testing.waiting import until
 from tests.support.commands import Commands, Running, alive
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from countermand.client import connect
-from countermand.embedded import use_servers
-from countermand.embedded.connect import wait_until_stopped
-from countermand.embedded.state_folder import socket_path, supervisor_pid
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
+from countermand.runtime.embedded.connect import wait_until_stopped
+from countermand.runtime.embedded.state_folder import socket_path, supervisor_pid
 from countermand.settings import Settings
 from tests.support.commands import Commands, Running
 

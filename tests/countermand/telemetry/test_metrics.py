@@ -9,16 +9,16 @@ import pytest
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
-from countermand.http_server import listen
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.http_server import listen
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
+from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor_schedule import JANITOR
 from countermand.saga.recovery.workflows.janitor import Janitor
-from countermand.saga.types import SagaOptions
 from countermand.telemetry.runtimes import MetricsUnavailable, create_runtime
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 
 DOCS = Path(__file__).parents[3] / "docs"
 ORDER = "a small environment in eu-west for ada@example.com at ada.example.dev"

@@ -13,12 +13,12 @@ from temporalio.contrib.opentelemetry import create_tracer_provider
 
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
 from countermand.telemetry.tracing import TracingPlugin
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 
 ORDER = "a small environment in eu-west for ada@example.com at ada.example.dev"
 

@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 import pytest
 from typing_extensions import override
 
-from countermand.saga.errors import ToolRefused, ToolUnavailable
-from countermand.saga.tool import Tool
-from countermand.saga.types import Effect, Frozen, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, ToolCall, Undone
 from countermand.testing.contract import Finding, Happened, Rule, check_tool
 
 

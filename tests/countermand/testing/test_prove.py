@@ -7,9 +7,9 @@ import pytest
 
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
 from countermand.saga import Plan, PlannedStep
-from countermand.saga.errors import ToolRefused
-from countermand.saga.tool import declare
-from countermand.saga.types import Frozen, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.tool import declare
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, ToolCall, Undone
 from countermand.testing.env import SagaEnv
 from countermand.testing.prove import Moment, prove_rollback
 from countermand.tools.decorator import tool

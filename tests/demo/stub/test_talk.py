@@ -11,8 +11,8 @@ from countermand.demo.inventory import QuoteOrder
 from countermand.demo.stub.desk import Desk, Reply, read_conversation
 from countermand.demo.stub.personas import PERSONAS
 from countermand.demo.stub.words import asks_price
-from countermand.saga.governance.masking import masked
-from countermand.saga.types import JsonObject
+from countermand.saga.model.masking import masked
+from countermand.saga.model.types import JsonObject
 from countermand.testing.env import SagaEnv
 from tests.support.chat_orders import KINDS
 from tests.support.planned_orders import active_kinds

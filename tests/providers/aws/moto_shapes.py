@@ -15,8 +15,11 @@ import pytest
 from pydantic import SecretStr
 
 from countermand.demo.simulated_accounts import aws_account
-from countermand.providers.aws.connection import AwsAccount, Response, call, use_account
-from countermand.providers.aws.tools import (
+from countermand.saga.model.types import ProbeAnswer
+from countermand.testing import until
+from countermand.testing.servers import servers_group
+from countermand.tools.providers.aws.connection import AwsAccount, Response, call, use_account
+from countermand.tools.providers.aws.tools import (
     AwaitLoadBalancer,
     BalanceInstances,
     LaunchInstances,
@@ -31,9 +34,6 @@ from countermand.providers.aws.tools import (
     route_host_name,
     terminate_instances,
 )
-from countermand.saga.types import ProbeAnswer
-from countermand.testing import until
-from countermand.testing.servers import servers_group
 from tests.support.redis_servers import free_port
 from tests.support.tool_calls import a_call, undo_of
 

@@ -2,7 +2,11 @@
 
 import pytest
 
-from countermand.providers.aws.tools import (
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.types import ProbeAnswer
+from countermand.testing.contract import check_tool
+from countermand.testing.worlds import WorldUnderTest
+from countermand.tools.providers.aws.tools import (
     AwaitLoadBalancer,
     BalanceInstances,
     LaunchInstances,
@@ -16,10 +20,6 @@ from countermand.providers.aws.tools import (
     route_host_name,
     terminate_instances,
 )
-from countermand.saga.errors import ToolRefused, ToolUnavailable
-from countermand.saga.types import ProbeAnswer
-from countermand.testing.contract import check_tool
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.tool_calls import a_call, again, undo_of
 from tests.support.wires import WiresUnderTest
 

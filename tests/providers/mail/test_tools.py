@@ -2,14 +2,14 @@
 
 import pytest
 
-from countermand.providers.mail.smtp import MailAccount
-from countermand.providers.mail.tools import SendMail, send_mail
 from countermand.saga import PlannedStep, SagaState
-from countermand.saga.errors import ToolRefused, ToolUnavailable
-from countermand.saga.types import Outcome
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.types import Outcome
 from countermand.testing import SagaEnv
 from countermand.testing.contract import check_tool
 from countermand.testing.worlds import WorldUnderTest
+from countermand.tools.providers.mail.smtp import MailAccount
+from countermand.tools.providers.mail.tools import SendMail, send_mail
 from tests.support.tool_calls import a_call, again
 from tests.support.wires import WiresUnderTest
 

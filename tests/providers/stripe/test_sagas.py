@@ -1,10 +1,10 @@
 """Sagas on the world's Stripe: nothing remains after a rollback, and strays are found."""
 
-from countermand.providers.stripe.tools import HoldCardPayment, hold_card_payment
 from countermand.saga import Plan, PlannedStep, SagaState
+from countermand.saga.model.types import ToolCall
 from countermand.saga.recovery.reconcile import FindingKind, reconcile
-from countermand.saga.types import ToolCall
 from countermand.testing import SagaEnv, prove_rollback
+from countermand.tools.providers.stripe.tools import HoldCardPayment, hold_card_payment
 
 HOLD = PlannedStep(
     tool="hold_card_payment",

@@ -4,7 +4,12 @@ import asyncio
 
 import pytest
 
-from countermand.providers.stripe.tools import (
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.types import Money, ProbeAnswer
+from countermand.testing.contract import check_tool
+from countermand.testing.waiting import until
+from countermand.testing.worlds import WorldUnderTest
+from countermand.tools.providers.stripe.tools import (
     CaptureCardPayment,
     HoldCardPayment,
     capture_card_payment,
@@ -12,11 +17,6 @@ from countermand.providers.stripe.tools import (
     refund_card_payment,
     release_card_payment,
 )
-from countermand.saga.errors import ToolRefused, ToolUnavailable
-from countermand.saga.types import Money, ProbeAnswer
-from countermand.testing.contract import check_tool
-from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.tool_calls import a_call, again, undo_of
 from tests.support.wires import WiresUnderTest
 

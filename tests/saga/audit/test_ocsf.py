@@ -11,7 +11,7 @@ from ocsf_json_schema import (  # pyright: ignore[reportMissingTypeStubs]
 
 from countermand.saga.audit.ocsf import VERSION, export_ocsf
 from countermand.saga.audit.reader import read_log
-from countermand.saga.types import JsonObject
+from countermand.saga.model.types import JsonObject
 from tests.saga.audit.conftest import Trail
 
 

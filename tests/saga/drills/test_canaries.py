@@ -5,10 +5,10 @@ import pytest
 from countermand.demo.dns import register_domain_route
 from countermand.demo.inventory import Reservation, ReserveStock, quote_order, release_stock, reserve_stock
 from countermand.saga.drills.plan import drill_of
-from countermand.saga.errors import ToolDeclarationError
-from countermand.saga.plan import PlannedStep
-from countermand.saga.tool import Canary
-from countermand.saga.types import ProbeAnswer, Probed, SagaOptions, ToolCall
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.plan import PlannedStep
+from countermand.saga.model.tool import Canary
+from countermand.saga.model.types import ProbeAnswer, Probed, SagaOptions, ToolCall
 from countermand.tools.decorator import tool
 
 

@@ -8,11 +8,11 @@ from countermand.demo.payments import authorize_payment, capture_payment
 from countermand.saga.drills.plan import drill_of
 from countermand.saga.drills.proofs import last_proofs, run_drills
 from countermand.saga.drills.workflows import UndoDrill
+from countermand.saga.model.tool import declare
+from countermand.saga.model.types import ToolCall, Undone
+from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.saga.tool import declare
-from countermand.saga.types import ToolCall, Undone
-from countermand.saga.workflow_ids import RECOVER
 from countermand.testing.env import SagaEnv, replay_all
 from countermand.testing.waiting import until
 from countermand.tools.registry import load_tools

@@ -10,8 +10,8 @@ from temporalio.client import Client
 
 from countermand.demo.client import providers_at
 from countermand.saga import SagaReport, SagaState
-from countermand.saga.queries.sagas import read_saga
-from countermand.saga.types import Compensation, Outcome
+from countermand.saga.model.types import Compensation, Outcome
+from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.worlds import WorldUnderTest
 from tests.support.faulty_tools import CallFault
 from tests.support.saga_runner import Call, SagaRunner, call

@@ -5,7 +5,7 @@ import asyncio
 from pydantic import BaseModel
 
 from countermand.saga import PlannedStep, SagaState
-from countermand.saga.types import JsonObject
+from countermand.saga.model.types import JsonObject
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.planned_orders import ORDER_PLAN, active_kinds

@@ -8,11 +8,11 @@ from temporalio.worker import Replayer
 from countermand import CountermandPlugin
 from countermand.saga import Plan, PlannedSaga, SagaOptions, SagaState
 from countermand.saga.execution.activity_calls import STEP
-from countermand.saga.queries.ledgers import all_steps
+from countermand.saga.history.ledgers import all_steps
+from countermand.saga.model.types import Compensation, Outcome
+from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.saga.types import Compensation, Outcome
-from countermand.saga.workflow_ids import RECOVER
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.moments import recorded_moments

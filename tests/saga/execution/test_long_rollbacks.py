@@ -9,8 +9,8 @@ from temporalio.worker import Worker
 
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport, SagaState
 from countermand.saga.execution import activities
-from countermand.saga.execution.activity_inputs import UndoInput
-from countermand.saga.types import Compensation
+from countermand.saga.model.activity_inputs import UndoInput
+from countermand.saga.model.types import Compensation
 from tests.support.row_tools import DROPPED, Keep
 
 LARGE = 4_500

@@ -57,7 +57,7 @@ MUTATIONS = {
     ),
     "without deriving calls from the plan": Mutation(
         "test_local_calls.py::test_calls_are_derived_from_the_plan_if_the_saga_is_terminated_before_they_are_recorded[2]",
-        (Change("saga/queries/history.py", "    _add_unrecorded(steps, unrecorded)\n", ""),),
+        (Change("saga/history/steps.py", "    _add_unrecorded(steps, unrecorded)\n", ""),),
     ),
     "without counting lost tasks": Mutation(
         "test_local_calls.py::test_calls_of_a_task_that_a_cancel_discarded_are_undone",

@@ -8,7 +8,7 @@ from temporalio.testing import ActivityEnvironment
 
 from countermand.saga import SagaState, ToolCall
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
-from countermand.saga.execution.activity_inputs import UNAVAILABLE, StepInput
+from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput
 from tests.support.faulty_tools import hold_stock
 from tests.support.saga_runner import SagaRunner, call
 from tests.support.unfenced_tools import hold_unfenced

@@ -3,9 +3,9 @@
 import pytest
 from pydantic import SecretBytes, SecretStr
 
-from countermand.saga.errors import ToolDeclarationError
-from countermand.saga.governance.masking import ADDRESS, CARD_NUMBER, SECRET, masked, masked_for_log, secret_field
-from countermand.saga.types import Frozen, ToolCall
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.masking import ADDRESS, CARD_NUMBER, SECRET, masked, masked_for_log, secret_field
+from countermand.saga.model.types import Frozen, ToolCall
 from countermand.tools.decorator import tool
 
 CARDS = [

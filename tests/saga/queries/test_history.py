@@ -3,8 +3,8 @@
 from itertools import permutations
 
 from countermand.saga import ToolCall
-from countermand.saga.queries.history import RecordedStep, merge_runs
-from countermand.saga.types import Outcome
+from countermand.saga.history.steps import RecordedStep, merge_runs
+from countermand.saga.model.types import Outcome
 
 
 def test_a_step_done_in_any_run_is_done_after_merging() -> None:

@@ -5,10 +5,10 @@ from datetime import timedelta
 from temporalio.client import Client
 
 from countermand.saga import SagaOptions
-from countermand.saga.execution.search_attributes import initial_state
-from countermand.saga.queries.sagas import list_saga_ids
+from countermand.saga.history.search_attributes import initial_state
+from countermand.saga.model.workflow_ids import REVOKE
 from countermand.saga.recovery.namespace import register_saga_state
-from countermand.saga.workflow_ids import REVOKE
+from countermand.saga.recovery.sagas import list_saga_ids
 from countermand.testing.waiting import until
 from tests.support.namespaces import new_namespace
 

@@ -2,15 +2,15 @@ from collections.abc import Awaitable, Callable
 from itertools import cycle, islice
 
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaState
-from countermand.saga.queries.requests import bounded_gather
-from countermand.saga.queries.sagas import read_saga
+from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.reconcile import Finding, FindingKind, reconcile
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.repair import repair
 from countermand.saga.recovery.residuals import decide
+from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.saga.recovery.workflows.residuals import Choice, Decision
-from countermand.saga.workflow_ids import RECOVER
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan

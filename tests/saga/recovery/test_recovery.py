@@ -5,11 +5,11 @@ import pytest
 from temporalio.client import WorkflowFailureError, WorkflowHandle
 
 from countermand.saga import PlannedSaga, SagaReport, SagaState
-from countermand.saga.queries.sagas import read_saga
+from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.saga.workflow_ids import RECOVER
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.planned_orders import EFFECTS, ORDER_PLAN, active_kinds

@@ -11,14 +11,14 @@ from temporalio.client import WorkflowExecutionStatus, WorkflowHandle
 from temporalio.service import RPCError
 
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport, SagaState
-from countermand.saga.queries.ledgers import describe_workflow
-from countermand.saga.queries.requests import bounded_gather
+from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.types import Outcome
+from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.saga.recovery.workflows.residuals import ResidualsWorkflow
-from countermand.saga.types import Outcome
-from countermand.saga.workflow_ids import RECOVER, RESIDUALS
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.planned_orders import AUTHORIZE, CAPTURE, EFFECTS, QUOTE, ROUTE, order_plan

@@ -3,11 +3,11 @@ from datetime import UTC, datetime
 import pytest
 
 from countermand.saga import SagaState
-from countermand.saga.queries.history import RecordedStep
-from countermand.saga.queries.sagas import RecordedSaga
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.types import Compensation, Outcome, ToolCall
 from countermand.saga.recovery.reconcile import Finding, FindingKind
 from countermand.saga.recovery.repair import RepairAction, decide_repair, residuals_of
-from countermand.saga.types import Compensation, Outcome, ToolCall
+from countermand.saga.recovery.sagas import RecordedSaga
 
 UNDONE = datetime(2026, 11, 1, tzinfo=UTC)
 

@@ -1,4 +1,4 @@
-"""Resets at the worst moment. The model of the protocol (``proofs/``) found these cases."""
+"""Resets at the worst moment. The model of the protocol (``countermand/testing/proofs/``) found these cases."""
 
 import asyncio
 from typing import Any
@@ -15,9 +15,9 @@ from temporalio.client import (
 from typing_extensions import override
 
 from countermand.saga import PlannedSaga, SagaReport, SagaState, ToolRefused
-from countermand.saga.queries.sagas import read_saga
+from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
-from countermand.saga.workflow_ids import RECOVER
+from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.hand_written import ChangesItsMind

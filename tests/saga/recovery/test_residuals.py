@@ -7,20 +7,20 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
+from countermand.runtime.worker import build_worker
 from countermand.saga import Plan, PlannedSaga, SagaReport, SagaState
 from countermand.saga.audit.keys import LocalSigner
-from countermand.saga.queries.sagas import list_sagas, read_residuals, read_saga
+from countermand.saga.execution.residuals import Choice, Decision, ResidualsWorkflow
+from countermand.saga.model.types import Compensation
+from countermand.saga.model.workflow_ids import RESIDUALS
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import NoSuchResidual, ResidualsUnresponsive, decide
 from countermand.saga.recovery.revoke import revoke
+from countermand.saga.recovery.sagas import list_sagas, read_residuals, read_saga
 from countermand.saga.recovery.sweep import SweepInput, sweep
-from countermand.saga.recovery.workflows.residuals import Choice, Decision, ResidualsWorkflow
-from countermand.saga.types import Compensation
-from countermand.saga.workflow_ids import RESIDUALS
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
-from countermand.worker import build_worker
 from tests.support.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds
 
 

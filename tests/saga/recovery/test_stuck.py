@@ -5,13 +5,13 @@ from temporalio.client import Client
 from temporalio.contrib.pydantic import pydantic_data_converter
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
+from countermand.runtime.worker import build_worker
 from countermand.saga import Plan, SagaReport, SagaState
 from countermand.saga.execution.activities import activities_of
+from countermand.saga.model.tool import declared
 from countermand.saga.recovery.stuck import STUCK_AT_ATTEMPT, Stuck, StuckCause, stuck_workflows
-from countermand.saga.tool import declared
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from countermand.worker import build_worker
 from tests.support.planned_orders import ORDER_PLAN
 
 

@@ -8,7 +8,7 @@ from pydantic import BaseModel
 from temporalio.client import Client
 
 from countermand.saga import PlannedStep, SagaState, ToolDeclarationError
-from countermand.saga.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, ToolCall
+from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, ToolCall
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.adapters import from_langchain

@@ -8,7 +8,7 @@ from pydantic import ValidationError
 from temporalio.client import Client
 
 from countermand.saga import PlannedStep, SagaState, ToolDeclarationError
-from countermand.saga.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepReport, ToolCall
+from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepReport, ToolCall
 from countermand.testing.contract import check_tool
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from pydantic import TypeAdapter, ValidationError
 
-from countermand.saga.governance.masking import secret_field
-from countermand.saga.types import JSON_OBJECT, JsonObject
+from countermand.saga.model.masking import secret_field
+from countermand.saga.model.types import JSON_OBJECT, JsonObject
 from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.adapters.external_tools import Args, ExternalTool, args_model
 

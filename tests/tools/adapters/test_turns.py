@@ -13,16 +13,16 @@ from countermand.agents.conversation.client import TeamNotServed
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.workflow import TurnResult
 from countermand.demo.client import providers_at
-from countermand.plugin import CountermandPlugin
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import build_worker
 from countermand.saga import CauseKind, SagaState
-from countermand.saga.tool import declared
-from countermand.saga.types import JsonObject, ToolCall
+from countermand.saga.model.tool import declared
+from countermand.saga.model.types import JsonObject, ToolCall
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.adapters import ExternalResult
 from countermand.tools.adapters.external_tools import ExternalTool, adapt
 from countermand.tools.decorator import tool
-from countermand.worker import build_worker
 from tests.support.chat_orders import BYE, COMMIT, calls
 from tests.support.served_tools import served
 

@@ -11,7 +11,7 @@ from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.workflow import TurnResult
-from countermand.saga.types import Frozen, ToolCall
+from countermand.saga.model.types import Frozen, ToolCall
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.builtin.facts import get_fact, put_fact
 from countermand.tools.decorator import tool

@@ -9,11 +9,11 @@ from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga import SagaState, ToolRefused
-from countermand.saga.governance.approvals import decide_approval
-from countermand.saga.types import JsonObject, ToolCall
-from countermand.sandbox import bwrap
+from countermand.saga.model.types import JsonObject, ToolCall
+from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.env import SagaEnv
 from countermand.tools.builtin.run_script import Script, TextFile, run_script, run_scripts_in
+from countermand.tools.sandbox import bwrap
 from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import BYE, COMMIT, TEXT, calls
 from tests.support.planned_orders import active_kinds

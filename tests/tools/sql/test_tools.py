@@ -9,9 +9,9 @@ import pytest
 from pydantic import BaseModel
 from sqlalchemy import create_engine
 
-from countermand.saga.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
-from countermand.saga.tool import AnyTool
-from countermand.saga.types import ProbeAnswer, ToolCall
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import ProbeAnswer, ToolCall
 from countermand.testing.contract import check_tool
 from countermand.testing.databases import DatabaseUnderTest
 from countermand.tools.sql import Rows, sql_tool

@@ -1,0 +1,1 @@
+"""What a model reads: the messages of a conversation, and how workers share them."""

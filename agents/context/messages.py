@@ -1,0 +1,158 @@
+"""Conversations as langchain messages, in the form that the next model call accepts."""
+
+import json
+import re
+from collections import Counter
+from collections.abc import Sequence
+from enum import StrEnum
+from itertools import takewhile
+from typing import Annotated, TypeVar
+
+from langchain_core.messages import AIMessage, AnyMessage, BaseMessage, HumanMessage, ToolCall, ToolMessage
+from pydantic import BaseModel, JsonValue, PlainSerializer, TypeAdapter, ValidationError
+
+from countermand.saga.model.types import JsonObject
+
+MessageT = TypeVar("MessageT", bound=BaseMessage)
+
+
+def _without_defaults(message: AnyMessage) -> JsonObject:
+    return {"type": message.type, **message.model_dump(mode="json", exclude_defaults=True)}
+
+
+WithoutDefaults = PlainSerializer(_without_defaults)
+"""Omits the fields of a message that have their default values: histories and caches hold many messages."""
+
+Message = Annotated[AnyMessage, WithoutDefaults]
+
+MAX_RESULT = 20_000
+"""Characters of a call's result that the model receives: every model call carries the turn's messages."""
+
+Messages: TypeAdapter[list[AnyMessage]] = TypeAdapter(list[Message])
+
+
+class Notice(StrEnum):
+    """The kinds of messages that Countermand writes in the name of the customer or the model."""
+
+    REMINDER = "reminder"
+    ROLLBACK = "rollback"
+
+
+_NOTICE = "countermand_notice"
+"""The key in a message's ``additional_kwargs``; providers don't receive it."""
+
+
+def as_notice(message: MessageT, notice: Notice) -> MessageT:
+    """Mark a message as written by Countermand."""
+    return message.model_copy(update={"additional_kwargs": {**message.additional_kwargs, _NOTICE: notice.value}})
+
+
+def is_notice(message: BaseMessage, notice: Notice) -> bool:
+    """Whether a message is marked as this notice."""
+    return message.additional_kwargs.get(_NOTICE) == notice
+
+
+def as_json(messages: Sequence[AnyMessage]) -> tuple[JsonObject, ...]:
+    """Convert a conversation to JSON's types, as the context cache keeps it."""
+    return tuple(Messages.dump_python(list(messages), mode="json"))
+
+
+def from_json(messages: Sequence[JsonObject]) -> list[AnyMessage]:
+    """Convert a conversation from JSON's types."""
+    return Messages.validate_python(list(messages))
+
+
+def split_words(text: str) -> list[str]:
+    """Split a text into words with their spaces, as a model streams it."""
+    return re.findall(r"\s*\S+\s*", text)
+
+
+def open_calls(messages: Sequence[AnyMessage]) -> list[ToolCall]:
+    """The tool calls without a result; model providers reject a conversation that has one.
+
+    A call's result must be among the tool messages that directly follow its message. Comparing ids is not enough,
+    because some servers number the calls of every message from 0.
+    """
+    found: list[ToolCall] = []
+    for place, message in enumerate(messages):
+        if isinstance(message, AIMessage):
+            following = takewhile(lambda one: isinstance(one, ToolMessage), messages[place + 1 :])
+            results = Counter(one.tool_call_id for one in following if isinstance(one, ToolMessage))
+            for call in message.tool_calls:
+                if results[call["id"] or ""] == 0:
+                    found.append(call)
+                results[call["id"] or ""] -= 1
+    return found
+
+
+def refuse_open_calls(messages: Sequence[AnyMessage], reason: str) -> list[AnyMessage]:
+    """Add a refusal for each call without a result; only the last message can have such calls."""
+    return [*messages, *(refusal_message(call, reason) for call in open_calls(messages))]
+
+
+def call_ids(messages: Sequence[BaseMessage]) -> set[str]:
+    """The ids of all tool calls of a conversation."""
+    return {call["id"] or "" for message in messages if isinstance(message, AIMessage) for call in message.tool_calls}
+
+
+def provider_messages(messages: Sequence[AnyMessage]) -> list[AnyMessage]:
+    """A conversation in the form that providers accept: no blank messages, and no two AI messages in a row.
+
+    A rollback is reported in an AI message, which may follow another one; and a customer may send blanks.
+    """
+    joined: list[AnyMessage] = []
+    for message in messages:
+        last = joined[-1] if joined else None
+        match message:
+            case AIMessage() if isinstance(last, AIMessage) and not last.tool_calls:
+                text = f"{last.text}\n\n{message.text}".strip()
+                joined[-1] = AIMessage(text or _NO_TEXT, tool_calls=message.tool_calls)
+            case AIMessage() if not message.tool_calls and not message.text.strip():
+                joined.append(AIMessage(_NO_TEXT))
+            case HumanMessage() if not message.text.strip():
+                joined.append(HumanMessage(_NO_TEXT))
+            case _:
+                joined.append(message)
+    return joined
+
+
+_NO_TEXT = "(no text)"
+
+
+def refusal_message(call: ToolCall, reason: str) -> ToolMessage:
+    """Report to the model that a call had no effect, and why."""
+    content = reason[:MAX_RESULT] if reason.strip() else "refused, without a reason"
+    return ToolMessage(content=content, tool_call_id=call["id"] or "", name=call["name"], status="error")
+
+
+def result_message(call: ToolCall, result: BaseModel) -> ToolMessage:
+    """Report a call's result to the model, truncated if it is long; the ledger has all of it."""
+    return ToolMessage(content=_truncated_json(result), tool_call_id=call["id"] or "", name=call["name"])
+
+
+def _truncated_json(result: BaseModel) -> str:
+    """A result as JSON; if it is too long, its texts are truncated."""
+    text = result.model_dump_json()
+    longest = MAX_RESULT
+    while len(text) > MAX_RESULT and longest > 1:
+        longest //= 2
+        text = json.dumps(_truncate_texts(result.model_dump(mode="json"), longest), ensure_ascii=False)
+    return text[:MAX_RESULT]
+
+
+def _truncate_texts(value: JsonValue, longest: int) -> JsonValue:
+    match value:
+        case str() if len(value) > longest:
+            return f"{value[:longest]} ... (cut: it had {len(value):,} characters)"
+        case list():
+            return [_truncate_texts(one, longest) for one in value]
+        case dict():
+            return {name: _truncate_texts(one, longest) for name, one in value.items()}
+        case _:
+            return value
+
+
+def describe_invalid_arguments(error: ValidationError) -> str:
+    """What is wrong with a call's arguments, field by field, for the model."""
+    fields = [f"{'.'.join(map(str, one['loc'])) or 'arguments'}: {one['msg']}" for one in error.errors()[:8]]
+    return "invalid arguments, nothing was done: " + "; ".join(fields)

@@ -1,0 +1,45 @@
+"""Reads the conversation that a turn continues: from the near cache, then Redis, then the session's workflow."""
+
+from collections.abc import Sequence
+
+from langchain_core.messages import AnyMessage
+from temporalio import activity
+
+from countermand.agents.context.messages import as_json, from_json
+from countermand.cache.context import ContextCache
+from countermand.cache.values import Context, ContextRef
+
+
+class ContextReader:
+    """Reads conversations by reference. The session's workflow has them too, and is queried without a cache.
+
+    Args:
+        cache: Shared by all workers; None queries the workflow every time.
+    """
+
+    def __init__(self, cache: ContextCache | None = None) -> None:
+        self._cache = cache
+
+    async def read(self, ref: ContextRef) -> list[AnyMessage]:
+        """The messages of exactly this version of a conversation. Call it in an activity."""
+        context = await self._cache.get(ref) if self._cache else None
+        reads = activity.metric_meter().create_counter("countermand_context_reads", "Contexts read, by source.")
+        reads.add(1, {"source": "workflow" if context is None else "cache"})
+        if context is None:
+            session = activity.client().get_workflow_handle(ref.session)
+            context = await session.query("context", result_type=Context)
+            await self._put(context)
+        return from_json(context.messages)
+
+    async def cache_next(self, ref: ContextRef, messages: Sequence[AnyMessage]) -> None:
+        """Cache the conversation as it will be if the turn ends with these messages.
+
+        If the turn ends otherwise, the next turn's reference has another digest, so this entry is never read.
+        """
+        if self._cache is not None:
+            tenant, version = self._cache.tenant, ref.version + 1
+            await self._put(Context(tenant=tenant, session=ref.session, version=version, messages=as_json(messages)))
+
+    async def _put(self, context: Context) -> None:
+        if self._cache is not None and context.tenant == self._cache.tenant:
+            await self._cache.put(context.ref, context)

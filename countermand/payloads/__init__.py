@@ -1,0 +1,1 @@
+"""What Temporal stores: how payloads are converted, masked, encrypted and offloaded."""

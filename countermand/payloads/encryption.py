@@ -1,0 +1,144 @@
+"""Encryption of everything that Temporal and Redis store: a cipher, and the payload codec that uses it."""
+
+import base64
+import hashlib
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NoReturn
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from temporalio.api.common.v1 import Payload
+from temporalio.contrib.pydantic import PydanticPayloadConverter
+from temporalio.converter import CompositePayloadConverter, EncodingPayloadConverter, PayloadCodec
+from typing_extensions import override
+
+from countermand.cache.encoding import Cipher
+from countermand.saga.model.errors import CountermandError
+
+KEY_VARIABLE = "COUNTERMAND_PAYLOAD_KEY"
+KEY_FILE = "payload.key"
+
+_ENCODING = b"binary/encrypted"
+_KEY_ID = "encryption-key-id"
+"""The payload's metadata, named as in Temporal's samples."""
+
+_KEY_BYTES = 32
+_NONCE_BYTES = 12
+
+
+class EncryptionError(CountermandError):
+    """A key is invalid, or stored data was encrypted with a different key."""
+
+
+class AesGcm:
+    """A ``Cipher``: AES-256-GCM (NIST SP 800-38D), with a random nonce in front of each ciphertext.
+
+    Args:
+        keys: 32 bytes each. The first encrypts; all decrypt, so that keys can be rotated.
+    """
+
+    def __init__(self, keys: Sequence[bytes]) -> None:
+        self._keys = [AESGCM(key) for key in keys]
+        self.key_ids = tuple(hashlib.sha256(b"payload key" + key).hexdigest()[:8] for key in keys)
+        """Names the keys, in their order, without revealing them."""
+
+    def encrypt(self, data: bytes, /) -> bytes:
+        """Encrypt and authenticate."""
+        nonce = os.urandom(_NONCE_BYTES)
+        return nonce + self._keys[0].encrypt(nonce, data, None)
+
+    def decrypt(self, data: bytes, /) -> bytes:
+        """Decrypt. Raises ``EncryptionError`` if no key fits."""
+        for key in self._keys:
+            try:
+                return key.decrypt(data[:_NONCE_BYTES], data[_NONCE_BYTES:], None)
+            except (InvalidTag, ValueError):
+                continue
+        raise EncryptionError(f"the stored data was encrypted with a different key: add that key to {KEY_VARIABLE}")
+
+
+class EncryptingCodec(PayloadCodec):
+    """Encrypts whole payloads; reads those that were stored unencrypted unchanged."""
+
+    def __init__(self, cipher: Cipher) -> None:
+        self._cipher = cipher
+
+    @override
+    async def encode(self, payloads: Sequence[Payload]) -> list[Payload]:
+        metadata = {"encoding": _ENCODING}
+        if isinstance(self._cipher, AesGcm):
+            metadata[_KEY_ID] = self._cipher.key_ids[0].encode()
+        return [
+            Payload(metadata=metadata, data=self._cipher.encrypt(payload.SerializeToString())) for payload in payloads
+        ]
+
+    @override
+    async def decode(self, payloads: Sequence[Payload]) -> list[Payload]:
+        return [
+            self._decrypted(payload) if payload.metadata.get("encoding") == _ENCODING else payload
+            for payload in payloads
+        ]
+
+    def _decrypted(self, payload: Payload) -> Payload:
+        try:
+            return Payload.FromString(self._cipher.decrypt(payload.data))
+        except EncryptionError as error:
+            raise EncryptionError(f"{error} (key {key_id_of(payload) or 'without an id'})") from error
+
+
+def key_id_of(payload: Payload) -> str:
+    """The id of the key that encrypted a payload; empty if it is not encrypted, or older than key ids."""
+    return payload.metadata.get(_KEY_ID, b"").decode()
+
+
+class UnencryptedPayloadConverter(PydanticPayloadConverter):
+    """Converts pydantic models, and reports payloads that are encrypted.
+
+    A codec could report them too, but the SDK's workers handle each payload much slower if there is any codec.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        CompositePayloadConverter.__init__(self, *self.converters.values(), _Encrypted())
+
+
+class _Encrypted(EncodingPayloadConverter):
+    """The converter of encrypted payloads for a process without a key."""
+
+    @property
+    @override
+    def encoding(self) -> str:
+        return _ENCODING.decode()
+
+    @override
+    def to_payload(self, value: object) -> Payload | None:
+        return None
+
+    @override
+    def from_payload(self, payload: Payload, type_hint: type | None = None) -> NoReturn:
+        raise EncryptionError(f"the stored data is encrypted: set {KEY_VARIABLE} to the key that the workers use")
+
+
+def load_cipher(folder: Path, environment: Mapping[str, str] = os.environ) -> AesGcm | None:
+    """The cipher with the keys from ``COUNTERMAND_PAYLOAD_KEY``, or else from the folder's ``payload.key``.
+
+    A key is 32 bytes in base64. Several keys are separated by white space, the newest first. None: there is no key.
+
+    Raises:
+        EncryptionError: A key is malformed.
+    """
+    given, source = environment.get(KEY_VARIABLE, ""), KEY_VARIABLE
+    path = folder / KEY_FILE
+    if not given.strip():
+        if not path.exists():
+            return None
+        given, source = path.read_text(errors="replace"), str(path)
+    try:
+        keys = [base64.b64decode(key, validate=True) for key in given.split()]
+    except ValueError:
+        keys = []
+    if not keys or any(len(key) != _KEY_BYTES for key in keys):
+        raise EncryptionError(f"{source}: a key must be 32 bytes in base64; generate one with: openssl rand -base64 32")
+    return AesGcm(keys)

@@ -1,4 +1,0 @@
-"""Instances, load balancers and host names on AWS.
-
-``pip install 'countermand[aws]'``, then ``COUNTERMAND_TOOLS=countermand.providers.aws.tools``.
-"""

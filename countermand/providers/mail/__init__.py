@@ -1,4 +1,0 @@
-"""Mail over SMTP.
-
-``pip install 'countermand[mail]'``, then ``COUNTERMAND_TOOLS=countermand.providers.mail.tools``.
-"""

@@ -1,0 +1,1 @@
+"""What runs sagas: clients, workers, the plugin and the embedded servers."""

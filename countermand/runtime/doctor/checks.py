@@ -1,0 +1,221 @@
+"""The checks: each judges one fact, and says how to fix it."""
+
+import re
+from collections.abc import Callable, Iterator
+from datetime import timedelta
+from difflib import get_close_matches
+from enum import StrEnum
+
+from countermand.agents.swarm.client import queue_of_swarms
+from countermand.runtime.doctor.facts import Facts, TemporalFacts
+from countermand.runtime.doctor.variables import VARIABLES
+from countermand.saga.drills.proofs import PROOF_LASTS
+from countermand.saga.model.types import Frozen
+from countermand.saga.model.wording import counted
+from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
+from countermand.settings import PREFIX
+
+OLDEST_TEMPORAL = (1, 28)
+"""The first server on which update-with-start, which starts a conversation, is generally available."""
+
+OLDEST_REDIS = (6, 2)
+
+MAX_CLOCK_DIFFERENCE = timedelta(seconds=30)
+"""The janitor looks for sagas that closed since its last sweep, by this machine's clock, and allows for a minute."""
+
+LEAST_FREE_BYTES = 2**30
+
+
+class Status(StrEnum):
+    """The result of a check. Sagas run despite a warning."""
+
+    OK = "ok"
+    WARNING = "warning"
+    ERROR = "error"
+
+
+class Finding(Frozen):
+    """What a check found, and how to fix it."""
+
+    check: str
+    status: Status
+    found: str
+    fix: str = ""
+
+
+def diagnose(facts: Facts) -> tuple[Finding, ...]:
+    """Run all checks. Those of a server that can't be reached are left out."""
+    return tuple(finding for check in _CHECKS for finding in check(facts))
+
+
+def _ok(check: str, found: str) -> Finding:
+    return Finding(check=check, status=Status.OK, found=found)
+
+
+def _warning(check: str, found: str, fix: str) -> Finding:
+    return Finding(check=check, status=Status.WARNING, found=found, fix=fix)
+
+
+def _error(check: str, found: str, fix: str) -> Finding:
+    return Finding(check=check, status=Status.ERROR, found=found, fix=fix)
+
+
+def from_message(check: str, message: str) -> Finding:
+    """The finding for an error message of ours, which names the problem, and after a colon how to fix it."""
+    found, _, fix = message.partition(": ")
+    return _error(check, found, fix)
+
+
+def _settings(facts: Facts) -> Iterator[Finding]:
+    names = [known.removeprefix(PREFIX) for known in VARIABLES]
+    for name in facts.unknown_variables:
+        similar = get_close_matches(name.removeprefix(PREFIX), names, n=1)
+        fix = f"did you mean {PREFIX}{similar[0]}?" if similar else "docs/configuration.md lists all variables"
+        yield _warning("settings", f"{name} has no effect", fix)
+    if not facts.unknown_variables:
+        yield _ok("settings", "all are valid")
+
+
+def _temporal(facts: Facts) -> Iterator[Finding]:
+    temporal = facts.temporal
+    if isinstance(temporal, str):
+        yield from_message("temporal", temporal)
+        return
+    found = f"server {temporal.version} at {temporal.host}, namespace {temporal.namespace}"
+    old = _older(temporal.version, OLDEST_TEMPORAL)
+    yield _error("temporal", found, _upgrade(OLDEST_TEMPORAL)) if old else _ok("temporal", found)
+    for check in (_tls, _search_attribute, _retention, _workers, _janitor, _clock, _stuck, _undos):
+        yield check(temporal)
+
+
+def _tls(temporal: TemporalFacts) -> Finding:
+    if temporal.tls or re.match(r"localhost:|127\.|\[::1\]", temporal.host):
+        return _ok("tls", "the connection to Temporal is encrypted or local")
+    fix = "set TEMPORAL_TLS=true, or use a profile with TLS (docs/configuration.md)"
+    return _warning("tls", f"the connection to {temporal.host} is not encrypted", fix)
+
+
+def _search_attribute(temporal: TemporalFacts) -> Finding:
+    if temporal.saga_state:
+        return _ok("search attribute", "SagaState is registered")
+    return _error("search attribute", "SagaState is not registered, so no saga can run", "run 'countermand setup'")
+
+
+def _retention(temporal: TemporalFacts) -> Finding:
+    found = f"histories are kept for {temporal.retention / timedelta(days=1):g} days"
+    if temporal.retention >= RETENTION_AT_LEAST:
+        return _ok("retention", found)
+    fix = f"temporal operator namespace update --retention {RETENTION_AT_LEAST.days}d -n {temporal.namespace}"
+    return _warning("retention", f"{found}, after which a lost saga can't be recovered", fix)
+
+
+def _workers(temporal: TemporalFacts) -> Finding:
+    if not temporal.unserved_queues:
+        return _ok("workers", "every task queue has one")
+    found = f"none serves {', '.join(temporal.unserved_queues)}"
+    if all(queue.startswith(queue_of_swarms(temporal.task_queue)) for queue in temporal.unserved_queues):
+        return _warning("workers", f"{found}, so batches wait", "start 'countermand worker --queues swarms'")
+    return _error("workers", found, "start 'countermand worker' with the same settings")
+
+
+def _janitor(temporal: TemporalFacts) -> Finding:
+    health = temporal.janitor
+    if health.problem or health.last_sweep is None:
+        return from_message("janitor", health.problem)
+    return _ok("janitor", f"it last swept at {health.last_sweep.isoformat(timespec='seconds')}")
+
+
+def _clock(temporal: TemporalFacts) -> Finding:
+    seconds = temporal.clock_ahead.total_seconds()
+    if abs(temporal.clock_ahead) <= MAX_CLOCK_DIFFERENCE:
+        return _ok("clock", "it agrees with Temporal's")
+    found = f"this machine's is {abs(seconds):.0f} s {'ahead of' if seconds > 0 else 'behind'} Temporal's"
+    return _error("clock", f"{found}, so the janitor may miss lost sagas", "synchronize all machines with NTP")
+
+
+def _stuck(temporal: TemporalFacts) -> Finding:
+    if not temporal.stuck:
+        return _ok("sagas", "none is stuck")
+    found = f"without progress: {counted(len(temporal.stuck), 'workflow')}, such as {temporal.stuck[0]}"
+    return _error("sagas", found, "'countermand recover --status' lists all")
+
+
+def _undos(temporal: TemporalFacts) -> Finding:
+    if not temporal.unproven_undos:
+        return _ok("undos", "no drill is due")
+    found = f"within {PROOF_LASTS.days} days, no drill proved the undo of {', '.join(temporal.unproven_undos)}"
+    return _warning("undos", found, "run 'countermand drill', or schedule it with 'countermand drill --every 1d'")
+
+
+def _redis(facts: Facts) -> Iterator[Finding]:
+    redis = facts.redis
+    if isinstance(redis, str):
+        found = f"{redis}, so every turn queries its session's workflow"
+        yield _warning("redis", found, "start it, or set COUNTERMAND_REDIS_URL")
+        return
+    found = f"server {redis.version} at {redis.url}"
+    if _older(redis.version, OLDEST_REDIS):
+        yield _error("redis", found, _upgrade(OLDEST_REDIS))
+    elif redis.memory_limit and redis.policy == "noeviction":
+        fix = "set its maxmemory-policy to allkeys-lru: the cache can always be rebuilt"
+        yield _warning("redis", f"{found} rejects writes when its memory is full", fix)
+    else:
+        yield _ok("redis", found)
+
+
+def _keys(facts: Facts) -> Iterator[Finding]:
+    for path in facts.readable_keys:
+        yield _error("keys", f"other users can read {path}", f"chmod 600 '{path}'")
+    if not facts.readable_keys:
+        yield _ok("keys", "only you can read the key files")
+
+
+def _encryption(facts: Facts) -> Iterator[Finding]:
+    used = facts.temporal.janitor_key if isinstance(facts.temporal, TemporalFacts) else ""
+    if used and used not in facts.payload_keys:
+        found = f"the janitor's schedule is encrypted with key {used}, which is not set here"
+        yield _error("encryption", found, "set COUNTERMAND_PAYLOAD_KEY to the keys of the workers")
+    elif used and used != facts.payload_keys[0]:
+        found = f"the janitor's schedule is encrypted with the old key {used}"
+        yield _warning("encryption", found, "run 'countermand setup' before you remove that key")
+    elif facts.payload_keys:
+        yield _ok("encryption", f"payloads are encrypted with key {facts.payload_keys[0]}")
+    elif not facts.embedded:
+        found = "Temporal and Redis store messages, arguments and results in plain text"
+        yield _warning("encryption", found, "set COUNTERMAND_PAYLOAD_KEY for all processes (docs/security.md)")
+
+
+def _audit(facts: Facts) -> Iterator[Finding]:
+    if facts.audit_problem:
+        yield from_message("audit log", facts.audit_problem)
+    else:
+        yield _ok("audit log", "a worker on this machine can write it")
+
+
+def _disk(facts: Facts) -> Iterator[Finding]:
+    found = f"{facts.free_bytes / 2**30:.1f} GiB are free in {facts.state_folder}"
+    if facts.free_bytes >= LEAST_FREE_BYTES:
+        yield _ok("disk", found)
+    else:
+        yield _warning("disk", found, "free some space, or set COUNTERMAND_STATE_FOLDER to another disk")
+
+
+_CHECKS: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
+    _settings,
+    _temporal,
+    _redis,
+    _encryption,
+    _keys,
+    _audit,
+    _disk,
+)
+
+
+def _older(version: str, oldest: tuple[int, int]) -> bool:
+    """Whether a version is too old; one that is not numeric is not."""
+    numbers = re.match(r"(\d+)\.(\d+)", version)
+    return numbers is not None and (int(numbers[1]), int(numbers[2])) < oldest
+
+
+def _upgrade(oldest: tuple[int, int]) -> str:
+    return f"upgrade it to {oldest[0]}.{oldest[1]} or newer"

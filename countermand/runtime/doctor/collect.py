@@ -1,0 +1,164 @@
+"""Collects the facts: asks the servers, and looks at this machine."""
+
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from redis.asyncio import RedisCluster
+from redis.exceptions import NoPermissionError, RedisError
+from temporalio.api.common.v1 import Payload
+from temporalio.api.enums.v1 import TaskQueueType
+from temporalio.api.operatorservice.v1 import ListSearchAttributesRequest
+from temporalio.api.taskqueue.v1 import TaskQueue
+from temporalio.api.workflowservice.v1 import DescribeTaskQueueRequest, GetSystemInfoRequest
+from temporalio.client import Client, ScheduleActionStartWorkflow
+from temporalio.envconfig import ClientConfigProfile
+
+from countermand.agents.swarm.client import queue_of_swarms
+from countermand.agents.turn.think import queue_of_models
+from countermand.cache.redis_urls import make_client
+from countermand.payloads.encryption import KEY_FILE, key_id_of, load_cipher
+from countermand.runtime.audit_log import log_place, salts_place
+from countermand.runtime.client import TemporalUnreachable, connect, load_profile
+from countermand.runtime.doctor.facts import Facts, RedisFacts, TemporalFacts
+from countermand.runtime.doctor.variables import unknown_variables
+from countermand.runtime.embedded import Endpoints
+from countermand.runtime.provider_queues import providers_of, queue_of_provider
+from countermand.saga.audit.database import LogTables, SaltTables, open_database
+from countermand.saga.audit.errors import AuditError
+from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
+from countermand.saga.audit.keys import load_signer
+from countermand.saga.drills.proofs import last_proofs
+from countermand.saga.history.requests import if_found
+from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.model.tool import declared
+from countermand.saga.recovery.janitor_schedule import JANITOR, clock_ahead, janitor_health
+from countermand.saga.recovery.namespace import retention
+from countermand.saga.recovery.stuck import stuck_workflows
+from countermand.settings import Settings, without_password
+
+_OTHERS = 0o077
+"""The permissions of the group and of all other users."""
+
+_REDIS_TIMEOUT = 2
+
+
+async def collect(settings: Settings, endpoints: Endpoints) -> Facts:
+    """The facts of the configured or embedded servers, and of this machine."""
+    cipher = load_cipher(settings.state_folder)
+    return Facts(
+        embedded=endpoints.embedded,
+        temporal=await _temporal(settings, endpoints),
+        redis=await _redis(endpoints.redis_url),
+        state_folder=str(settings.state_folder),
+        free_bytes=shutil.disk_usage(_existing(settings.state_folder)).free,
+        readable_keys=tuple(str(path) for path in _key_files(settings) if path.stat().st_mode & _OTHERS),
+        payload_keys=cipher.key_ids if cipher else (),
+        audit_problem=_audit_problem(settings),
+        unknown_variables=unknown_variables(),
+    )
+
+
+async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts | str:
+    try:
+        client = await connect(endpoints)
+    except TemporalUnreachable as error:
+        return str(error)
+    system = await client.workflow_service.get_system_info(GetSystemInfoRequest())
+    attributes = await client.operator_service.list_search_attributes(
+        ListSearchAttributesRequest(namespace=client.namespace)
+    )
+    registered = SAGA_STATE.name in attributes.custom_attributes
+    return TemporalFacts(
+        host=endpoints.temporal_host,
+        namespace=client.namespace,
+        task_queue=endpoints.task_queue,
+        tls=not endpoints.embedded and bool(load_profile(settings).get("tls")),
+        version=system.server_version,
+        retention=await retention(client),
+        saga_state=registered,
+        janitor=await janitor_health(client),
+        janitor_key=await _janitor_key(client),
+        clock_ahead=await clock_ahead(client),
+        unserved_queues=await _unserved_queues(client, endpoints.task_queue),
+        # The search for stuck workflows needs the search attribute.
+        stuck=tuple(one.line for one in await stuck_workflows(client)) if registered else (),
+        unproven_undos=() if endpoints.embedded else await _unproven_undos(client),
+    )
+
+
+async def _unproven_undos(client: Client) -> tuple[str, ...]:
+    return tuple(proof.tool for proof in await last_proofs(client, declared().values()) if proof.outdated)
+
+
+async def _janitor_key(client: Client) -> str:
+    janitor = await if_found(client.get_schedule_handle(JANITOR).describe())
+    action = janitor.schedule.action if janitor else None
+    arguments = action.args if isinstance(action, ScheduleActionStartWorkflow) else ()
+    return next((key_id_of(argument) for argument in arguments if isinstance(argument, Payload)), "")
+
+
+async def _unserved_queues(client: Client, task_queue: str) -> tuple[str, ...]:
+    workflows, activities = TaskQueueType.TASK_QUEUE_TYPE_WORKFLOW, TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY
+    swarms = queue_of_swarms(task_queue)
+    queues = {
+        task_queue: workflows,
+        queue_of_models(task_queue): activities,
+        swarms: workflows,
+        queue_of_models(swarms): activities,
+        **{queue_of_provider(task_queue, provider): activities for provider in providers_of(declared().values())},
+    }
+    unserved: list[str] = []
+    for name, kind in queues.items():
+        request = DescribeTaskQueueRequest(
+            namespace=client.namespace, task_queue=TaskQueue(name=name), task_queue_type=kind
+        )
+        if not (await client.workflow_service.describe_task_queue(request)).pollers:
+            unserved.append(name)
+    return tuple(unserved)
+
+
+async def _redis(url: str) -> RedisFacts | str:
+    shown = without_password(url)
+    client = make_client(url, socket_timeout=_REDIS_TIMEOUT)
+    try:
+        info = await client.redis.info()
+    except NoPermissionError:
+        # The cache needs no permission for it.
+        return RedisFacts(url=shown, version="of unknown version", memory_limit=0, policy="")
+    except (RedisError, OSError) as error:
+        return f"{shown} can't be used ({type(error).__name__}: {error})"
+    finally:
+        await client.close()
+    if isinstance(client.redis, RedisCluster):
+        info = next(iter(info.values()))
+    return RedisFacts(
+        url=shown, version=info["redis_version"], memory_limit=info["maxmemory"], policy=info["maxmemory_policy"]
+    )
+
+
+def _key_files(settings: Settings) -> list[Path]:
+    """The existing files with private keys."""
+    files = [settings.state_folder / name for name in (KEY_FILE, AUDIT_KEY_FILE, "access.key")]
+    # If they are invalid, the connection to Temporal reports it.
+    with suppress(ValueError, RuntimeError, OSError):
+        tls = ClientConfigProfile.load(settings.temporal_profile or None).tls
+        if tls and isinstance(tls.client_private_key, Path):
+            files.append(tls.client_private_key)
+    return [path for path in files if path.exists()]
+
+
+def _audit_problem(settings: Settings) -> str:
+    try:
+        load_signer(settings.state_folder)
+        for place, tables in ((log_place(settings), LogTables), (salts_place(settings), SaltTables)):
+            # A worker creates a missing file.
+            if isinstance(place, str):
+                open_database(place, tables, create=False).dispose()
+    except AuditError as error:
+        return str(error)
+    return ""
+
+
+def _existing(folder: Path) -> Path:
+    return next(path for path in (folder, *folder.parents) if path.exists())

@@ -1,0 +1,75 @@
+"""What is known about an installation. ``collect`` gathers it, ``checks`` judges it."""
+
+from datetime import timedelta
+
+from countermand.saga.model.types import Frozen
+from countermand.saga.recovery.janitor_schedule import JanitorHealth
+
+
+class TemporalFacts(Frozen):
+    """A reachable Temporal server and its namespace.
+
+    Attributes:
+        host: The server's address, host:port.
+        namespace: The namespace.
+        task_queue: The task queue of chats.
+        tls: Whether the connection is encrypted.
+        version: The server's version.
+        retention: How long the histories of closed workflows are kept.
+        saga_state: Whether the search attribute ``SagaState`` is registered.
+        janitor: The janitor's health.
+        janitor_key: The id of the key that encrypted the janitor's schedule; empty if none did.
+        clock_ahead: How far this machine's clock is ahead of the server's; negative if it is behind.
+        unserved_queues: Task queues without a worker.
+        stuck: Workflows that make no progress, each with the reason and the fix.
+        unproven_undos: Tools that declare a canary, and whose undo was not proven lately.
+    """
+
+    host: str
+    namespace: str
+    task_queue: str
+    tls: bool
+    version: str
+    retention: timedelta
+    saga_state: bool
+    janitor: JanitorHealth
+    janitor_key: str = ""
+    clock_ahead: timedelta = timedelta()
+    unserved_queues: tuple[str, ...] = ()
+    stuck: tuple[str, ...] = ()
+    unproven_undos: tuple[str, ...] = ()
+
+
+class RedisFacts(Frozen):
+    """A reachable Redis. ``memory_limit`` is in bytes, 0 for none; ``policy`` is what happens at the limit."""
+
+    url: str
+    version: str
+    memory_limit: int
+    policy: str
+
+
+class Facts(Frozen):
+    """An installation as seen from this machine.
+
+    Attributes:
+        embedded: Whether the embedded servers are used.
+        temporal: The server, or why it can't be used.
+        redis: The server, or why it can't be used.
+        state_folder: The state folder.
+        free_bytes: Free space in the state folder's file system.
+        readable_keys: Key files that other users of the machine can read.
+        payload_keys: The ids of the keys with which Temporal and Redis store payloads; the first one encrypts.
+        audit_problem: Why a worker on this machine could not write the audit log; empty if it could.
+        unknown_variables: Variables that look like settings, but are not.
+    """
+
+    embedded: bool
+    temporal: TemporalFacts | str
+    redis: RedisFacts | str
+    state_folder: str
+    free_bytes: int
+    readable_keys: tuple[str, ...] = ()
+    payload_keys: tuple[str, ...] = ()
+    audit_problem: str = ""
+    unknown_variables: tuple[str, ...] = ()

@@ -1,0 +1,7 @@
+"""Embedded servers for development: Temporal, Valkey, the world simulator and workers, each a separate process."""
+
+from countermand.runtime.embedded.connect import use_servers
+from countermand.runtime.embedded.endpoints import Endpoints
+from countermand.runtime.embedded.errors import EmbeddedError
+
+__all__ = ["EmbeddedError", "Endpoints", "use_servers"]

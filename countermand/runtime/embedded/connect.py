@@ -1,0 +1,158 @@
+"""Finding the servers for a command: configured ones, running embedded ones, or new embedded ones."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from countermand.runtime.embedded.endpoints import Endpoints, SupervisorReply
+from countermand.runtime.embedded.errors import EmbeddedError
+from countermand.runtime.embedded.state_folder import make_folder, socket_path, supervisor_pid
+from countermand.settings import Settings
+
+_DEADLINE = 240.0
+"""Seconds until a starting supervisor must have its servers, and until a stopping one must have ended."""
+
+_POLL = 0.03
+
+_spawned: list[subprocess.Popen[bytes]] = []
+"""The supervisors that this process started. They outlive it; without a reference, Python warns about them."""
+
+
+@dataclass(frozen=True)
+class Lease:
+    """An open connection to a supervisor. The servers keep running while it is open.
+
+    Attributes:
+        reply: The supervisor's reply.
+        writer: The connection.
+    """
+
+    reply: SupervisorReply
+    writer: asyncio.StreamWriter
+
+
+@asynccontextmanager
+async def use_servers(settings: Settings, *, notify: Callable[[str], None] | None = None) -> AsyncGenerator[Endpoints]:
+    """Provide the servers while the body runs.
+
+    All commands with the same state folder share its embedded servers. They are started if necessary, and stop a few
+    seconds after the last command.
+
+    Args:
+        settings: Configured addresses take precedence over embedded ones.
+        notify: Called with a line of text before servers are started, which takes some seconds.
+
+    Raises:
+        EmbeddedError: The servers could not be started.
+    """
+    if not settings.embedded:
+        yield Endpoints(
+            temporal_host=settings.temporal_host,
+            namespace=settings.namespace,
+            task_queue=settings.task_queue,
+            redis_url=settings.redis_url,
+            world_url=settings.world_url,
+        )
+        return
+    lease = await find_servers(settings.state_folder)
+    if lease is None:
+        if notify:
+            notify("Starting Temporal, Valkey, the world simulator and a worker …")
+        lease = await _start(settings)
+    try:
+        yield _usable(lease.reply, settings)
+    finally:
+        lease.writer.close()
+
+
+async def find_servers(folder: Path) -> Lease | None:
+    """A lease on the folder's servers, or None if none run. Waits for servers that are starting or stopping.
+
+    Raises:
+        EmbeddedError: The supervisor does not respond, or the folder can't be used.
+    """
+    make_folder(folder)
+    try:
+        async with asyncio.timeout(_DEADLINE):
+            while True:
+                # The supervisor is starting, stopping or was killed; the lock shows which.
+                with suppress(FileNotFoundError, ConnectionError):
+                    reader, writer = await asyncio.open_unix_connection(socket_path(folder))
+                    if line := await reader.readline():
+                        return Lease(SupervisorReply.model_validate_json(line), writer)
+                    writer.close()
+                if supervisor_pid(folder) is None:
+                    return None
+                await asyncio.sleep(_POLL)
+    except TimeoutError as error:
+        raise EmbeddedError(
+            f"the supervisor of {folder} (process {supervisor_pid(folder)}) does not respond: see {folder / 'logs'}, "
+            "then terminate it"
+        ) from error
+
+
+async def wait_until_stopped(folder: Path) -> None:
+    """Wait until the folder's supervisor and its servers have ended.
+
+    Raises:
+        EmbeddedError: They still run after 90 s.
+    """
+    try:
+        async with asyncio.timeout(_DEADLINE):
+            while True:
+                if supervisor_pid(folder) is None:
+                    return
+                await asyncio.sleep(_POLL)
+    except TimeoutError as error:
+        raise EmbeddedError(f"the supervisor of {folder} (process {supervisor_pid(folder)}) does not stop") from error
+
+
+async def _start(settings: Settings) -> Lease:
+    folder = settings.state_folder
+    supervisor = _spawn(settings)
+    while (lease := await find_servers(folder)) is None:
+        code = supervisor.poll()
+        if code:
+            raise EmbeddedError(f"the embedded servers failed to start: see {folder / 'logs' / 'supervisor.log'}")
+        if code == 0:
+            # Another supervisor started first, and has ended in the meantime.
+            supervisor = _spawn(settings)
+        await asyncio.sleep(_POLL)
+    return lease
+
+
+def _spawn(settings: Settings) -> subprocess.Popen[bytes]:
+    """Start a supervisor that stops when no command uses it."""
+    with (settings.state_folder / "logs" / "supervisor.log").open("ab") as log:
+        os.fchmod(log.fileno(), 0o600)
+        process = subprocess.Popen(
+            [sys.executable, "-m", "countermand", "up", "--while-used"],
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            start_new_session=True,
+            env={**os.environ, **settings.environment},
+        )
+    _spawned.append(process)
+    return process
+
+
+def _usable(reply: SupervisorReply, settings: Settings) -> Endpoints:
+    """The endpoints, if they match the settings."""
+    found = reply.endpoints
+    if found is None:
+        raise EmbeddedError(reply.error)
+    for name, served, requested in (
+        ("namespace", found.namespace, settings.namespace),
+        ("task queue", found.task_queue, settings.task_queue),
+    ):
+        if served != requested:
+            raise EmbeddedError(
+                f"the embedded servers use the {name} {served!r}, not {requested!r}: stop them first (countermand down)"
+            )
+    return found.model_copy(update=settings.configured_urls)

@@ -1,0 +1,196 @@
+"""The supervisor: the process that runs all servers of a state folder."""
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import Callable
+
+import structlog
+
+from countermand.runtime.embedded import servers
+from countermand.runtime.embedded.endpoints import Endpoints, SupervisorReply
+from countermand.runtime.embedded.errors import EmbeddedError
+from countermand.runtime.embedded.process import Server, watched_group
+from countermand.runtime.embedded.state_folder import (
+    access_secret,
+    lock_folder,
+    make_folder,
+    make_socket_folder,
+    socket_path,
+)
+from countermand.saga.audit.keys import KEY_FILE, create_development_key
+from countermand.settings import Settings
+
+IDLE_TIMEOUT = 5.0
+"""Seconds after the last command until the servers stop."""
+
+STAY = b"stay\n"
+"""The message by which a client keeps the servers running when no command uses them."""
+
+_MAX_RESTART_DELAY = 10.0
+"""Seconds. The delay before a restart doubles up to this limit ..."""
+
+_STABLE_AFTER = 30.0
+"""... and starts again at zero after a server has run for this many seconds."""
+
+log = structlog.get_logger()
+
+
+class Supervisor:
+    """Starts, restarts and stops the servers, and reports their addresses to clients.
+
+    Args:
+        settings: The namespace, the task queue and the state folder.
+        ports: The ports to serve on.
+        while_used: Stop when no command has been connected for ``IDLE_TIMEOUT`` seconds.
+        announce: Called with the servers' addresses once they are healthy.
+    """
+
+    def __init__(
+        self, settings: Settings, ports: servers.Ports, *, while_used: bool, announce: Callable[[SupervisorReply], None]
+    ) -> None:
+        self._settings = settings
+        self._folder = settings.state_folder
+        self._ports = ports
+        self._while_used = while_used
+        self._announce = announce
+        self._reply: asyncio.Future[SupervisorReply] = asyncio.get_running_loop().create_future()
+        self._reply_sent = asyncio.Event()
+        self._leases: set[asyncio.StreamWriter] = set()
+        self._idle_timer: asyncio.TimerHandle | None = None
+        self._servers: list[Server] = []
+        self._run_task: asyncio.Task[None] | None = None
+
+    async def run(self) -> bool:
+        """Run the servers until a signal stops them. Returns false immediately if the folder has another supervisor.
+
+        Raises:
+            EmbeddedError: The servers could not be started. Connected clients have received the error.
+        """
+        make_folder(self._folder)
+        with lock_folder(self._folder) as lock:
+            if lock is None:
+                return False
+            path = socket_path(self._folder)
+            make_socket_folder(path)
+            path.unlink(missing_ok=True)
+            listener = await asyncio.start_unix_server(self._serve, path)
+            try:
+                await self._run_until_stopped(lock)
+            except EmbeddedError as error:
+                await self._report(error)
+                raise
+            finally:
+                listener.close()
+                for lease in self._leases:
+                    lease.close()
+                path.unlink(missing_ok=True)
+        return True
+
+    async def _run_until_stopped(self, lock: int) -> None:
+        self._run_task = asyncio.create_task(self._run_servers(lock))
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            asyncio.get_running_loop().add_signal_handler(number, self._stop)
+        with contextlib.suppress(asyncio.CancelledError):
+            await self._run_task
+
+    def _stop(self) -> None:
+        """Stop the servers. A second signal does not interrupt this."""
+        if self._run_task is not None and not self._stopping:
+            self._run_task.cancel()
+
+    @property
+    def _stopping(self) -> bool:
+        return self._run_task is not None and self._run_task.cancelling() > 0
+
+    async def _report(self, error: EmbeddedError) -> None:
+        """Send an error to the waiting clients. The command that started this supervisor connects within moments."""
+        self._reply.set_result(self._make_reply(error=str(error)))
+        if self._while_used or self._leases:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._reply_sent.wait(), IDLE_TIMEOUT)
+
+    async def _run_servers(self, lock: int) -> None:
+        with watched_group(lock) as group:
+            try:
+                with self._ports.reserved() as ports:
+                    endpoints = await self._start(group, ports)
+                reply = self._make_reply(endpoints=endpoints)
+                self._reply.set_result(reply)
+                self._announce(reply)
+                self._restart_idle_timer()
+                await asyncio.gather(*(self._keep_running(server, group) for server in self._servers))
+            finally:
+                for server in reversed(self._servers):
+                    await server.stop()
+
+    async def _start(self, group: int, ports: servers.Ports) -> Endpoints:
+        if not (self._folder / KEY_FILE).exists():
+            create_development_key(self._folder)
+        secret = access_secret(self._folder)
+        endpoints = servers.endpoints_of(self._settings, ports, secret)
+        temporal = servers.temporal(self._settings, ports, self._folder)
+        others = [servers.worker(self._settings, endpoints, self._folder, "chats")]
+        if "world_url" not in self._settings.configured_urls:
+            others.insert(0, servers.world(ports, self._folder, secret))
+        if "redis_url" not in self._settings.configured_urls:
+            others.insert(0, servers.valkey(ports, self._folder, secret))
+        # The start does not wait for the swarms' worker, so that a chat can begin earlier.
+        swarm_worker = servers.worker(self._settings, endpoints, self._folder, "swarms")
+        for server in (temporal, *others, swarm_worker):
+            await server.start(group)
+            self._servers.append(server)
+        await asyncio.gather(self._prepare_temporal(temporal, endpoints), *(server.wait_healthy() for server in others))
+        return endpoints
+
+    async def _prepare_temporal(self, temporal: Server, endpoints: Endpoints) -> None:
+        await temporal.wait_healthy()
+        await servers.prepare_namespace(endpoints)
+
+    async def _keep_running(self, server: Server, group: int) -> None:
+        """Restart a server whenever it exits: immediately at first, then with increasing delays."""
+        loop = asyncio.get_running_loop()
+        delay = 0.0
+        while server.process is not None:
+            started = loop.time()
+            code = await server.process.wait()
+            if loop.time() - started > _STABLE_AFTER:
+                delay = 0.0
+            log.warning("server exited, restarting", server=server.name, exit_code=code, delay_s=delay)
+            await asyncio.sleep(delay)
+            delay = min(delay * 2 + 0.25, _MAX_RESTART_DELAY)
+            await server.start(group)
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Reply to a client. Its open connection is its lease on the servers."""
+        self._leases.add(writer)
+        self._restart_idle_timer()
+        try:
+            reply = await asyncio.shield(self._reply)
+            if self._stopping:
+                # Without a reply, the client waits for the end of these servers, and starts new ones.
+                return
+            writer.write(reply.model_dump_json().encode() + b"\n")
+            await writer.drain()
+            self._reply_sent.set()
+            while line := await reader.readline():
+                if line == STAY:
+                    self._while_used = False
+        except ConnectionError:
+            log.debug("client disconnected")
+        finally:
+            self._leases.discard(writer)
+            self._restart_idle_timer()
+            writer.close()
+
+    def _restart_idle_timer(self) -> None:
+        """Stop after ``IDLE_TIMEOUT`` unless a client connects before."""
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+            self._idle_timer = None
+        if self._while_used and not self._leases and self._reply.done():
+            self._idle_timer = asyncio.get_running_loop().call_later(IDLE_TIMEOUT, self._stop)
+
+    def _make_reply(self, *, endpoints: Endpoints | None = None, error: str = "") -> SupervisorReply:
+        return SupervisorReply(pid=os.getpid(), logs=str(self._folder / "logs"), endpoints=endpoints, error=error)

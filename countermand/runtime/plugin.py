@@ -1,0 +1,149 @@
+"""``CountermandPlugin``: adds sagas, agents and their tools to any Temporal client and worker in one line."""
+
+import dataclasses
+from collections.abc import Iterable
+from functools import partial
+
+from temporalio.langgraph import LangGraphPlugin
+from temporalio.plugin import SimplePlugin
+from temporalio.worker import WorkerConfig, WorkflowRunner
+from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
+from typing_extensions import override
+
+from countermand.agents.context.reader import ContextReader
+from countermand.agents.context.step_feed import step_watcher
+from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.models.usage import PRICES, Prices
+from countermand.agents.swarm.batch_pages import BatchPage, read_page
+from countermand.agents.swarm.line_results import read_end
+from countermand.agents.swarm.workflow import Swarm
+from countermand.agents.turn.graph import build_graph
+from countermand.agents.turn.thinker import Thinker
+from countermand.agents.turn.workflow import GRAPH, AgentSaga, result_of_turn
+from countermand.cache.context import ContextCache
+from countermand.cache.encoding import Cipher
+from countermand.cache.feed import Feed
+from countermand.payloads.converter import carries_models, data_converter
+from countermand.runtime.deployment import upgrading_runner
+from countermand.runtime.initial_state import InitialState
+from countermand.saga import PlannedSaga
+from countermand.saga.audit.append_activity import AuditWriter
+from countermand.saga.audit.append_workflow import AuditSaga
+from countermand.saga.audit.log import AuditLog
+from countermand.saga.drills.workflows import UndoDrill, UndoDrills
+from countermand.saga.execution.activities import activities_of
+from countermand.saga.execution.resets import newest_run, steps_of_all_runs
+from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.policy.daily_limits import LimitsWorkflow
+from countermand.saga.recovery.sweep import sweep_activity
+from countermand.saga.recovery.workflows.janitor import Janitor
+from countermand.saga.recovery.workflows.recovery import RecoverySaga
+from countermand.saga.recovery.workflows.revocation import RevokeSaga
+from countermand.servers.gateway.transaction import GatewaySaga
+from countermand.tools.builtin.model_budget import count_in_day
+from countermand.tools.builtin.plan_script import continue_script
+
+
+class CountermandPlugin(SimplePlugin):
+    """Adds the workflows and activities of sagas and agents, and the settings that they need.
+
+    Pass it to ``Client.connect``; a worker takes over the plugins of its client.
+
+    Args:
+        tools: The tools to serve; by default all that are declared in this process.
+        cache: Shares conversations between workers; without it, workers query the session's workflow.
+        audit: The audit log of sagas that run with ``SagaOptions(audit=True)``.
+        feed: Publishes a session's steps and text while they are produced.
+        prices: The prices of models, to calculate costs.
+        cipher: Encrypts everything that Temporal stores; see ``load_cipher``.
+    """
+
+    def __init__(
+        self,
+        tools: Iterable[AnyTool] | None = None,
+        *,
+        cache: ContextCache | None = None,
+        feed: Feed | None = None,
+        audit: AuditLog | None = None,
+        prices: Prices = PRICES,
+        cipher: Cipher | None = None,
+    ) -> None:
+        served = list(declared().values() if tools is None else tools)
+        thinker = Thinker(ContextReader(cache), feed, prices, served={tool.name for tool in served})
+        super().__init__(
+            "countermand.CountermandPlugin",
+            data_converter=partial(data_converter, cipher),
+            workflows=[
+                PlannedSaga,
+                GatewaySaga,
+                AgentSaga,
+                ChatSession,
+                Swarm,
+                BatchPage,
+                RecoverySaga,
+                RevokeSaga,
+                ResidualsWorkflow,
+                LimitsWorkflow,
+                AuditSaga,
+                Janitor,
+                UndoDrill,
+                UndoDrills,
+            ],
+            activities=[
+                *activities_of(served, step_watcher(feed) if feed else None),
+                thinker.think,
+                continue_script,
+                count_in_day,
+                result_of_turn,
+                read_page,
+                read_end,
+                sweep_activity,
+                steps_of_all_runs,
+                newest_run,
+                *([AuditWriter(audit).append] if audit else []),
+            ],
+            interceptors=[InitialState(), *(LangGraphPlugin(graphs={GRAPH: build_graph()}).interceptors or ())],
+            workflow_runner=_pass_through,
+        )
+
+    @override
+    def configure_worker(self, config: WorkerConfig) -> WorkerConfig:
+        client = config.get("client")
+        if client and not carries_models(client.data_converter):
+            raise ValueError(
+                "the worker's client can't serialize sagas: pass CountermandPlugin() to Client.connect(plugins=[...]), "
+                "from which the worker takes it over, or connect with temporalio's pydantic_data_converter"
+            )
+        config = super().configure_worker(config)
+        deployment = config.get("deployment_config")
+        if deployment and deployment.use_worker_versioning:
+            config["workflow_runner"] = upgrading_runner(config.get("workflow_runner"))
+        return config
+
+
+def _pass_through(runner: WorkflowRunner | None) -> WorkflowRunner:
+    """Pass our modules and LangGraph's through the sandbox.
+
+    A second copy of a module breaks ``except``, context variables and counters.
+    """
+    if isinstance(runner, SandboxedWorkflowRunner):
+        restrictions = runner.restrictions.with_passthrough_modules(
+            "countermand",
+            "email_validator",
+            "pydantic",
+            "pydantic_core",
+            "langchain_core",
+            "langgraph",
+            "langsmith",
+            "rfc8785",
+            "sqlalchemy",
+            "cryptography",
+            # Import hooks, which the sandbox would otherwise reload with their dependencies for each workflow.
+            "beartype",
+            "_pytest",
+        )
+        return dataclasses.replace(runner, restrictions=restrictions)
+    if runner is None:
+        raise ValueError("the worker passed no workflow runner to CountermandPlugin")
+    return runner

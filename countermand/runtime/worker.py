@@ -1,0 +1,133 @@
+"""Workers for a task queue and the queues derived from it: swarms, and the model calls of both."""
+
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import timedelta
+from types import MappingProxyType
+
+from temporalio.client import Client
+from temporalio.worker import Interceptor, Worker, WorkerDeploymentConfig
+
+from countermand.agents.swarm.client import queue_of_swarms
+from countermand.agents.turn.think import queue_of_models
+from countermand.runtime.deployment import deployment_of
+from countermand.runtime.provider_queues import CHAT, SWARM, ProviderQueues, providers_of, queue_of_provider
+from countermand.runtime.queues import Queues
+from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
+from countermand.saga.model.tool import declared
+
+SWARM_ACTIVITIES, SWARM_WORKFLOW_TASKS = 16, 4
+"""How many activities and workflow tasks a worker runs concurrently for swarms. The rest waits in the swarms' queue,
+where it does not delay chats."""
+
+SWARM_TAKEOVER = timedelta(seconds=5)
+"""A swarm keeps its worker busy: after a second, a fifth of the workflow tasks would still wait, and be replayed."""
+
+
+@asynccontextmanager
+async def run_workers(
+    client: Client,
+    *,
+    task_queue: str,
+    queues: Queues = "all",
+    model_rate: float | None = None,
+    provider_rates: Mapping[str, float] = MappingProxyType({}),
+    build_id: str | None = None,
+) -> AsyncGenerator[None]:
+    """Run the workers for chats, for swarms, for the model calls of each, and for the providers of the loaded tools.
+
+    With separate queues, a swarm can't starve a chat, and no tool call waits behind a model call.
+
+    Args:
+        client: Connected with ``CountermandPlugin``.
+        task_queue: The queue of chats; the names of the others are derived from it.
+        queues: Which queues to serve. A separate process for swarms leaves more processor time to chats.
+        model_rate: Maximum model calls per second, over all workers; chats and swarms each have this limit. None:
+            unlimited.
+        provider_rates: Maximum calls per second to each provider that tools name, over all workers, and for chats and
+            swarms together. The others are unlimited.
+        build_id: Names this version of the code and its packs; see ``deployment``. None: all workers are equal.
+    """
+    deployment = deployment_of(task_queue, build_id) if build_id else None
+    swarms = queue_of_swarms(task_queue)
+    tools = declared().values()
+    workers = [
+        build_worker(
+            client,
+            task_queue=queue_of_provider(task_queue, provider),
+            rate=provider_rates.get(provider),
+            deployment=deployment,
+        )
+        for provider in providers_of(tools)
+    ]
+    if queues in {"all", "chats"}:
+        workers += [
+            build_worker(
+                client,
+                task_queue=task_queue,
+                deployment=deployment,
+                interceptors=[ProviderQueues(task_queue, tools, CHAT)],
+            ),
+            _model_worker(client, task_queue, model_rate, deployment),
+        ]
+    if queues in {"all", "swarms"}:
+        swarm_worker = build_worker(
+            client,
+            task_queue=swarms,
+            activities=SWARM_ACTIVITIES,
+            workflow_tasks=SWARM_WORKFLOW_TASKS,
+            takeover_after=SWARM_TAKEOVER,
+            deployment=deployment,
+            interceptors=[ProviderQueues(task_queue, tools, SWARM)],
+        )
+        workers += [swarm_worker, _model_worker(client, swarms, model_rate, deployment)]
+    async with AsyncExitStack() as stack:
+        for worker in workers:
+            await stack.enter_async_context(worker)
+        yield
+
+
+def _model_worker(
+    client: Client, task_queue: str, rate: float | None, deployment: WorkerDeploymentConfig | None
+) -> Worker:
+    return build_worker(client, task_queue=queue_of_models(task_queue), rate=rate, deployment=deployment)
+
+
+def build_worker(
+    client: Client,
+    *,
+    task_queue: str,
+    activities: int | None = None,
+    workflow_tasks: int | None = None,
+    rate: float | None = None,
+    takeover_after: timedelta = timedelta(seconds=1),
+    deployment: WorkerDeploymentConfig | None = None,
+    interceptors: Sequence[Interceptor] = (),
+) -> Worker:
+    """A worker with timeouts short enough that another one takes over within seconds.
+
+    Args:
+        client: Connected with ``CountermandPlugin``, which brings the workflows and activities.
+        task_queue: The queue to serve.
+        activities: Maximum concurrent activities; None: Temporal's default.
+        workflow_tasks: Maximum concurrent workflow tasks; None: Temporal's default.
+        rate: Maximum activities per second on this queue, over all its workers; None: unlimited.
+        takeover_after: How long a workflow task waits for the worker that has its workflow in memory, before any other
+            one may run it, which replays the history.
+        deployment: The worker's version; None: all workers are equal.
+        interceptors: The worker's interceptors.
+    """
+    return Worker(
+        client,
+        interceptors=interceptors,
+        deployment_config=deployment,
+        task_queue=task_queue,
+        max_concurrent_activities=activities,
+        max_concurrent_workflow_tasks=workflow_tasks,
+        max_task_queue_activities_per_second=rate,
+        # An activity learns of its cancellation from a heartbeat's response: don't throttle heartbeats.
+        max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
+        default_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
+        sticky_queue_schedule_to_start_timeout=takeover_after,
+        graceful_shutdown_timeout=timedelta(seconds=3),
+    )

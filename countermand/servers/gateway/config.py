@@ -1,0 +1,139 @@
+"""``gateway.yaml``: the MCP servers behind the gateway, and the rules for their tools."""
+
+import os
+import re
+from collections.abc import Mapping
+from hashlib import sha256
+from pathlib import Path
+from typing import Annotated, Literal, Self
+
+import yaml
+from fastmcp.client.transports import ClientTransport
+from fastmcp.mcp_config import RemoteMCPServer, StdioMCPServer
+from pydantic import Field, JsonValue, StringConstraints, ValidationError, model_validator
+
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import Effect, Frozen, JsonObject
+from countermand.servers.gateway.rules import DEFAULT_TIMEOUT, ErrorMeaning, Rule, ToolRule
+
+ServerName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,32}$")]
+GatewayName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,32}$")]
+_VARIABLE = re.compile(r"\$\{(\w+)\}")
+
+
+class ConfigInvalid(CountermandError):
+    """The file can't be used; the message names the file, the place and the reason."""
+
+
+class ServerConfig(Frozen):
+    """An MCP server: a program that speaks over stdio, or a URL. Secrets are references: ``${VARIABLE}``."""
+
+    command: str | None = None
+    args: tuple[str, ...] = ()
+    env: dict[str, str] = Field(default={})
+    cwd: str | None = None
+    url: str | None = None
+    headers: dict[str, str] = Field(default={})
+    prefix: str = Field(
+        default="",
+        description="Where two servers share names: put before those of its tools and prompts, and into the URIs of "
+        "its resources.",
+    )
+    timeout: float = Field(default=DEFAULT_TIMEOUT, gt=0, le=3600, description="Seconds for one call.")
+    errors: ErrorMeaning = Field(default="unknown", description="What isError means for calls that change something.")
+    tools: tuple[Rule, ...] = ()
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if (self.command is None) == (self.url is None):
+            raise ValueError("a server needs either command (a program) or url")
+        names = [rule.do for rule in self.tools]
+        if doubled := {name for name in names if names.count(name) > 1}:
+            raise ValueError(f"tools: {min(doubled)!r} has two entries: keep one")
+        return self
+
+    def transport(self, environment: Mapping[str, str] = os.environ) -> ClientTransport:
+        """The transport to the server, with the variables' values.
+
+        Raises:
+            ConfigInvalid: A variable is not set.
+        """
+        if self.url is not None:
+            headers = {name: _resolve(value, environment) for name, value in self.headers.items()}
+            return RemoteMCPServer(url=_resolve(self.url, environment), headers=headers).to_transport()
+        env = {name: _resolve(value, environment) for name, value in self.env.items()}
+        args = [_resolve(value, environment) for value in self.args]
+        return StdioMCPServer(command=self.command or "", args=args, env=env, cwd=self.cwd).to_transport()
+
+    def rule(self, server: str, tool: str, *, read_only: bool) -> ToolRule:
+        """The rule for one of its tools, with defaults resolved. ``read_only`` is the tool's ``readOnlyHint``."""
+        rule = next((rule for rule in self.tools if rule.do == tool), Rule(do=tool))
+        readers = {call.tool for rule in self.tools for call in (rule.before, rule.probe) if call is not None}
+        unpaired = Effect.READ if read_only or tool in readers else Effect.IRREVERSIBLE
+        resolved = {
+            "server": server,
+            "effect": rule.effect or (Effect.COMPENSABLE if rule.undo else unpaired),
+            "errors": rule.errors or self.errors,
+            "timeout": rule.timeout or self.timeout,
+        }
+        return ToolRule.model_validate(rule.model_dump(exclude={"effect", "errors", "timeout"}) | resolved)
+
+
+class GatewayConfig(Frozen):
+    """The whole file."""
+
+    name: GatewayName = Field(default="gateway", description="Default: the file's name.")
+    idle: float = Field(
+        default=900, gt=0, description="Seconds without a call after which an open transaction is rolled back."
+    )
+    on_disconnect: Literal["rollback", "hold"] = Field(
+        default="rollback",
+        description="What happens to the open transaction of a client that disconnects or is silent for too long: it "
+        "is rolled back, or held until a person decides (countermand approvals).",
+    )
+    hold: float = Field(default=86_400, gt=0, description="Seconds until a held transaction is rolled back.")
+    approvals: Literal["client", "operator"] = Field(
+        default="client",
+        description="Who approves calls: the person at the MCP client, if it can ask, or an operator.",
+    )
+    approve_within: float = Field(default=900, gt=0, description="Seconds until a request for approval expires.")
+    servers: dict[ServerName, ServerConfig] = Field(min_length=1)
+
+    @property
+    def digest(self) -> str:
+        """Identifies the contents."""
+        return sha256(self.model_dump_json().encode()).hexdigest()
+
+
+def load_config(path: Path) -> GatewayConfig:
+    """Read a file.
+
+    Raises:
+        ConfigInvalid: It can't be read, or its contents are invalid.
+    """
+    try:
+        content: JsonValue = yaml.safe_load(path.read_text("utf-8"))
+    except UnicodeDecodeError as error:
+        raise ConfigInvalid(f"{path}: not UTF-8: convert it to UTF-8") from error
+    except OSError as error:
+        raise ConfigInvalid(f"{path}: {error.strerror}") from error
+    except yaml.YAMLError as error:
+        raise ConfigInvalid(f"{path}: {' '.join(str(error).split())}") from error
+    if not isinstance(content, dict):
+        raise ConfigInvalid(f"{path}: needs 'servers:' with the MCP servers behind the gateway")
+    named: JsonObject = {"name": re.sub(r"[^A-Za-z0-9_-]", "-", path.stem)[:32], **content}
+    try:
+        return GatewayConfig.model_validate(named)
+    except ValidationError as error:
+        first = error.errors()[0]
+        where = ".".join(str(part) for part in first["loc"]) or "the file"
+        raise ConfigInvalid(f"{path}: {where}: {first['msg'].removeprefix('Value error, ')}") from error
+
+
+def _resolve(text: str, environment: Mapping[str, str]) -> str:
+    def value(found: re.Match[str]) -> str:
+        if found[1] not in environment:
+            raise ConfigInvalid(f"{found[0]} is not set: set the environment variable {found[1]}")
+        return environment[found[1]]
+
+    return _VARIABLE.sub(value, text)

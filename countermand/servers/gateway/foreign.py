@@ -1,0 +1,252 @@
+"""The connections to the MCP servers behind the gateway: kept open, and opened again when they are lost."""
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
+
+import mcp_types
+import structlog
+from fastmcp import Client as McpClient
+from fastmcp.client.messages import MessageHandler
+from fastmcp.client.transports import ClientTransport
+from fastmcp.server.providers.proxy import ProxyClient
+from mcp import MCPError
+from typing_extensions import override
+
+from countermand.saga.model.errors import ToolError, ToolRefused, ToolUnavailable
+from countermand.saga.model.types import JsonObject
+from countermand.saga.model.wording import as_one_line
+from countermand.servers.gateway.config import ServerConfig
+from countermand.servers.gateway.contents import Content
+from countermand.servers.gateway.link import Passed, Reply, Request
+from countermand.servers.gateway.steps import Progress, server_named
+from countermand.servers.gateway.steps import servers as servers_of_steps
+
+Listed = Callable[[str, list[mcp_types.Tool], list[Content]], None]
+
+_RESULTS: dict[str, type[mcp_types.ReadResourceResult | mcp_types.GetPromptResult | mcp_types.CompleteResult]] = {
+    "resources/read": mcp_types.ReadResourceResult,
+    "prompts/get": mcp_types.GetPromptResult,
+    "completion/complete": mcp_types.CompleteResult,
+}
+
+_PING_INTERVAL, _PING_TIMEOUT = 5.0, 5.0
+"""Seconds. A server that does not answer a ping has lost the connection, unless it is working on a call."""
+
+START_TIMEOUT = 60.0
+"""Seconds for a server to start and to answer the handshake; some install themselves first."""
+
+_MAX_RETRY_DELAY = 5.0
+
+_NOT_RUN = {mcp_types.INVALID_REQUEST, mcp_types.METHOD_NOT_FOUND, mcp_types.INVALID_PARAMS}
+"""JSON-RPC errors by which a server rejects a call before it runs it."""
+
+_KEPT = 10_000
+"""How many ended calls are remembered."""
+
+log = structlog.get_logger()
+
+
+class ForeignServer:
+    """One server.
+
+    Args:
+        name: Its name in the configuration.
+        config: How to reach it.
+        listed: Receives its name, its tools and its other contents, when they are listed first and whenever they
+            change.
+    """
+
+    def __init__(self, name: str, config: ServerConfig, listed: Listed) -> None:
+        self.name = name
+        self.tried = asyncio.Event()
+        self._config = config
+        self._listed = listed
+        self._client: ProxyClient[ClientTransport] | None = None
+        self._connected = asyncio.Event()
+        self._look_again = asyncio.Event()
+        self._running = 0
+        self._ended: OrderedDict[str, None] = OrderedDict()
+        self._error = "not connected yet"
+
+    async def run(self) -> None:
+        """Keep the connection open until cancelled."""
+        delay = 0.1
+        while True:
+            try:
+                async with self._new_client() as client:
+                    self._client, delay = client, 0.1
+                    await self._follow(client)
+            except Exception as error:  # noqa: BLE001 - a transport can raise anything; it is tried again
+                self._error = as_one_line(error) or type(error).__name__
+                log.warning("MCP server unavailable", server=self.name, error=self._error)
+            finally:
+                self._client = None
+                self._connected.clear()
+                self.tried.set()
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, _MAX_RETRY_DELAY)
+
+    async def call(self, tool: str, args: JsonObject, *, key: str, seconds: float, progress: Progress) -> JsonObject:
+        """Call a tool and return the complete result, as on the wire.
+
+        Args:
+            tool: The tool's name.
+            args: Its arguments.
+            key: Identifies the call for ``has_ended``.
+            seconds: Time to wait for a lost connection, and then for the result.
+            progress: Receives the server's progress notifications.
+
+        Raises:
+            ToolRefused: The server was not reached, or rejected the call before running it.
+            ToolUnavailable: There is no result; the call may have had its effect.
+        """
+        client = await self._connection(seconds)
+        self._running += 1
+        try:
+            async with asyncio.timeout(seconds):
+                result = await client.call_tool_mcp(tool, args, progress_handler=progress, timeout=seconds)
+        except MCPError as error:
+            if error.code in _NOT_RUN:
+                raise ToolRefused(f"{self.name} rejected the call: {error}") from error
+            self._look_again.set()
+            raise ToolUnavailable(f"{self.name} returned no result: {as_one_line(error)}") from error
+        except TimeoutError as error:
+            raise ToolUnavailable(f"{self.name} returned no result within {seconds:g} s") from error
+        except Exception as error:
+            # Transports raise their own errors, in any case there is no result.
+            self._look_again.set()
+            raise ToolUnavailable(f"{self.name} returned no result: {as_one_line(error)}") from error
+        finally:
+            self._running -= 1
+        self._ended[key] = None
+        while len(self._ended) > _KEPT:
+            self._ended.popitem(last=False)
+        return result.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+    async def pass_on(self, request: Request) -> JsonObject:
+        """Pass on a request that only reads, and return the complete result, as on the wire.
+
+        Raises:
+            ToolError: There is no result.
+        """
+        seconds = self._config.timeout
+        client = await self._connection(seconds)
+        self._running += 1
+        try:
+            result = await client.session.send_request(request, _RESULTS[request.method], seconds)
+        except MCPError as error:
+            raise ToolRefused(str(error)) from error
+        except Exception as error:
+            self._look_again.set()
+            raise ToolUnavailable(f"{self.name} returned no result: {as_one_line(error)}") from error
+        finally:
+            self._running -= 1
+        return result.model_dump(mode="json", by_alias=True, exclude_none=True)
+
+    async def _connection(self, seconds: float) -> ProxyClient[ClientTransport]:
+        """The connection, once it is open. Raises ``ToolRefused`` if that takes longer."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._connected.wait()
+        if self._client is None or not self._connected.is_set():
+            raise ToolRefused(f"not run: {self.name} is unavailable: {self._error}")
+        return self._client
+
+    def has_ended(self, key: str) -> bool:
+        """Whether a call is known to have ended, so that it can have no effect from now on."""
+        return key in self._ended
+
+    def _new_client(self) -> ProxyClient[ClientTransport]:
+        """A client that passes results on without checking them against the server's schemas.
+
+        It speaks the versions of MCP with sessions, in which the server reports changes of its tools.
+        """
+        return ProxyClient(
+            self._config.transport(),
+            forward_incoming_headers=False,
+            init_timeout=START_TIMEOUT,
+            message_handler=_Changes(self._look_again.set),
+            log_handler=self._log,
+            progress_handler=None,
+            roots=None,
+            sampling_handler=None,
+            elicitation_handler=None,
+        )
+
+    async def _follow(self, client: ProxyClient[ClientTransport]) -> None:
+        """List what the server has, again whenever that changes, until the connection is lost."""
+        known: tuple[list[mcp_types.Tool], list[Content]] | None = None
+        while True:
+            self._look_again.clear()
+            found = await client.list_tools(), await contents_of(client)
+            if found != known:
+                known = found
+                self._listed(self.name, *found)
+            self._connected.set()
+            self.tried.set()
+            with suppress(TimeoutError):
+                while True:
+                    await asyncio.wait_for(self._look_again.wait(), _PING_INTERVAL)
+                    break
+            if not self._look_again.is_set() and not self._running:
+                await asyncio.wait_for(client.ping(), _PING_TIMEOUT)
+
+    async def _log(self, message: mcp_types.LoggingMessageNotificationParams) -> None:
+        log.info("MCP server", server=self.name, level=message.level, message=str(message.data)[:1000])
+
+
+async def contents_of(client: McpClient[ClientTransport]) -> list[Content]:
+    """The resources, templates and prompts of a server."""
+    has, found = client.server_capabilities, list[Content]()
+    resources = (client.list_resources, client.list_resource_templates) if has and has.resources else ()
+    prompts = (client.list_prompts,) if has and has.prompts else ()
+    for listing in (*resources, *prompts):
+        # Some servers declare resources, but don't implement templates.
+        with suppress(MCPError):
+            found += await listing()
+    return found
+
+
+class _Changes(MessageHandler):
+    def __init__(self, notify: Callable[[], None]) -> None:
+        self._notify = notify
+
+    @override
+    async def on_tool_list_changed(self, message: mcp_types.ToolListChangedNotification) -> None:
+        self._notify()
+
+    @override
+    async def on_resource_list_changed(self, message: mcp_types.ResourceListChangedNotification) -> None:
+        self._notify()
+
+    @override
+    async def on_prompt_list_changed(self, message: mcp_types.PromptListChangedNotification) -> None:
+        self._notify()
+
+
+async def pass_on(passed: Passed) -> Reply:
+    """Pass a request on to one of the servers that this process is connected to."""
+    try:
+        return Reply(result=await server_named(passed.server).pass_on(passed.request))
+    except ToolError as error:
+        return Reply(error=str(error))
+
+
+@asynccontextmanager
+async def connected(servers: Mapping[str, ServerConfig], listed: Listed) -> AsyncGenerator[None]:
+    """Connect this process to the servers; returns once each was reached, or a first attempt failed."""
+    opened = {name: ForeignServer(name, config, listed) for name, config in servers.items()}
+    servers_of_steps.update(opened)
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(server.run()) for server in opened.values()]
+        try:
+            for server in opened.values():
+                await server.tried.wait()
+            yield
+        finally:
+            for task in tasks:
+                task.cancel()
+            for name in opened:
+                del servers_of_steps[name]

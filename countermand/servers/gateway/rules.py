@@ -1,0 +1,130 @@
+"""How the gateway treats a tool: how its calls are undone and probed, what they may cost, and who approves them.
+
+Rules travel in the start inputs and updates of workflows, so that a saga keeps the rules that it began with.
+"""
+
+from typing import Literal, Self
+
+from pydantic import Field, JsonValue, ValidationError, field_validator, model_validator
+
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.tool import Approval
+from countermand.saga.model.types import Effect, Frozen, JsonObject, Limit, Money
+from countermand.saga.model.wording import as_one_line
+from countermand.servers.gateway.expressions import Unresolved, fill, references
+
+DEFAULT_TIMEOUT = 30.0
+
+ErrorMeaning = Literal["refused", "unknown"]
+"""What a result with ``isError`` means: the call certainly had no effect, or it may have had one."""
+
+
+class Template(Frozen):
+    """A call of another tool of the same server; references in ``args`` are filled from the call it belongs to."""
+
+    tool: str
+    args: JsonObject = Field(default={}, description='Its arguments, for example {"id": "$.result.id"}.')
+
+    @field_validator("args")
+    @classmethod
+    def _check_references(cls, args: JsonObject) -> JsonObject:
+        for _ in references(args):
+            pass
+        return args
+
+
+class Probe(Template):
+    """A read-only call that shows whether a call landed.
+
+    It landed if ``landed`` leads to a value that is neither null nor false nor empty; without it, if the probe returns
+    no error. What the probe returns then replaces the lost result.
+    """
+
+    landed: str | None = None
+
+
+class Price(Frozen):
+    """What a call costs, as references to its arguments or literal values."""
+
+    amount: str | int = Field(description="Minor units of the currency.")
+    currency: str
+
+
+class Rule(Frozen):
+    """The entry of one tool in ``gateway.yaml``."""
+
+    do: str = Field(description="The tool's name on its server.")
+    effect: Effect | None = Field(
+        default=None,
+        description="Default: compensable with undo; else read if annotated readOnlyHint, or irreversible.",
+    )
+    undo: Template | None = None
+    before: Template | None = Field(default=None, description="Read before the call, for the undo: $.before.")
+    probe: Probe | None = None
+    key: str | None = Field(default=None, description="The argument that carries the idempotency key.")
+    errors: ErrorMeaning | None = Field(default=None, description="What isError means. Default: the server's setting.")
+    timeout: float | None = Field(default=None, gt=0, le=3600, description="Seconds. Default: the server's setting.")
+    rejects_late_calls: bool = Field(
+        default=False,
+        description="Whether the server refuses a call that arrives after its undo. If not, the undo of a call without "
+        "a result waits until the call has timed out.",
+    )
+    approval: Approval = "irreversible"
+    approve_above: int | None = Field(default=None, ge=0, description="Price from which a person must approve.")
+    price: Price | None = None
+    limit: Limit = Field(default=Limit(), description="By number and by total price, for each transaction.")
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if self.effect is Effect.COMPENSABLE and self.undo is None:
+            raise ValueError(f"{self.do} is compensable but has no undo: add the tool that undoes it")
+        if self.undo is not None and self.effect not in {None, Effect.COMPENSABLE}:
+            raise ValueError(f"{self.do} has an undo, so its effect can't be {self.effect}: remove one of them")
+        if self.price is None and (self.limit.money is not None or self.approve_above is not None):
+            raise ValueError(f"{self.do} has a limit by price but no price: add price: {{amount: $.args...}}")
+        return self
+
+
+class ToolRule(Rule):
+    """A tool of a server with all defaults resolved; ``effect``, ``errors`` and ``timeout`` are always set."""
+
+    server: str
+
+    @property
+    def name(self) -> str:
+        """The tool's name in sagas; it can't be that of any other activity."""
+        return f"{self.server}/{self.do}"
+
+    @property
+    def seconds(self) -> float:
+        """The time limit of one call."""
+        return self.timeout or DEFAULT_TIMEOUT
+
+    def price_of(self, arguments: JsonObject) -> Money | None:
+        """What a call with these arguments costs; None if the tool has no price.
+
+        Raises:
+            ToolRefused: The price can't be determined from them.
+        """
+        if self.price is None:
+            return None
+        try:
+            return Money.model_validate(fill(self.price.model_dump(), {"args": arguments}))
+        except (Unresolved, ValidationError) as error:
+            raise ToolRefused(f"not run: its price can't be determined: {as_one_line(error)}") from error
+
+    def approval_rule(self, price: Money | None) -> str | None:
+        """The rule by which a person must approve a call; None if it needs no approval."""
+        if self.approval == "always" or (self.approval == "irreversible" and self.effect is Effect.IRREVERSIBLE):
+            return f"approval.{self.approval}"
+        above = self.approve_above is not None and price is not None and price.amount > self.approve_above
+        return "approval.above" if above else None
+
+    def reader(self, template: Template) -> "ToolRule":
+        """The rule for a call that only reads, to prepare an undo."""
+        return ToolRule(server=self.server, do=template.tool, effect=Effect.READ, timeout=self.timeout)
+
+
+def is_landed(value: JsonValue) -> bool:
+    """Whether the value that ``Probe.landed`` leads to means that the call landed."""
+    return value not in (None, False, "", [], {})

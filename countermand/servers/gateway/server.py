@@ -1,0 +1,272 @@
+"""The gateway's MCP server: the tools of all servers behind it, and tools for transactions."""
+
+import asyncio
+import re
+from collections.abc import Generator
+from contextlib import contextmanager
+from itertools import count
+from typing import Annotated
+from weakref import WeakKeyDictionary
+
+import mcp_types
+from fastmcp import Context, FastMCP
+from fastmcp.server.auth import TokenVerifier
+from fastmcp.server.dependencies import get_context
+from fastmcp.server.elicitation import AcceptedElicitation
+from fastmcp.tools.base import RawStructuredToolResult, ToolResult
+from mcp.server.connection import Connection
+from pydantic import Field
+from temporalio.client import Client
+
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.types import Frozen, JsonObject, Money, SagaState
+from countermand.servers.gateway.catalogue import CONTROLS
+from countermand.servers.gateway.client import Transactions, describe
+from countermand.servers.gateway.config import GatewayConfig
+from countermand.servers.gateway.contents import Contents, shown_block
+from countermand.servers.gateway.keeper import Keeper
+from countermand.servers.gateway.link import CallProgress
+from countermand.servers.gateway.negotiation import WithSessions
+from countermand.servers.gateway.offered import OfferedTool, OfferedTools
+from countermand.servers.gateway.offered_contents import OfferedContents
+from countermand.servers.gateway.transaction import CallReply, CallRequest
+
+INSTRUCTIONS = """Every tool here can be part of a transaction. Call `begin`, then the tools you need, then `commit` to
+keep everything or `abort` to undo everything, last change first. If a call fails and its effect is unknown, the whole
+transaction is undone automatically. `status` shows the steps, `undo_to` undoes the last ones, `dry_run` shows what
+calls would do. Without `begin`, each call is kept as soon as it succeeds."""
+
+
+class PlannedCall(Frozen):
+    """A call to examine."""
+
+    tool: str
+    arguments: JsonObject = Field(default={})
+
+
+class ExaminedCall(Frozen):
+    """What a call would do."""
+
+    tool: str
+    runs: bool = Field(description="Whether it would be accepted.")
+    reason: str = Field(default="", description="Why it would not be accepted.")
+    effect: str | None = None
+    undo: str | None = Field(default=None, description="The tool that would undo it.")
+    price: Money | None = None
+    needs_approval: bool = False
+
+
+class DryRun(Frozen):
+    """What calls would do, in order. Nothing was called."""
+
+    calls: tuple[ExaminedCall, ...]
+
+
+class GatewayServer:
+    """Serves MCP clients. They can connect at once; their first request waits for ``ready``.
+
+    Args:
+        config: The gateway's configuration.
+        keeper: Knows the tools that are served now.
+        auth: Checks the tokens of HTTP clients; None: the server works over stdio only.
+
+    Attributes:
+        ready: A client of Temporal, connected with ``CountermandPlugin``, and the queue of the gateway's worker.
+    """
+
+    def __init__(self, config: GatewayConfig, keeper: Keeper, auth: TokenVerifier | None = None) -> None:
+        self.mcp = FastMCP(
+            config.name, instructions=INSTRUCTIONS, auth=auth, middleware=[WithSessions()], mask_error_details=True
+        )
+        self.ready: asyncio.Future[tuple[Client, str]] = asyncio.get_running_loop().create_future()
+        self._config, self._keeper = config, keeper
+        self._clients: WeakKeyDictionary[Connection, Transactions] = WeakKeyDictionary()
+        self._numbers = count(1)
+        self.mcp.add_provider(OfferedTools(self.tools))
+        contents = OfferedContents(self.contents, keeper.pass_through)
+        self.mcp.add_provider(contents)
+        self.mcp.add_completion_handler(contents.complete)
+        for name in CONTROLS:
+            self.mcp.tool(getattr(self, name))
+
+    # Clients see the docstrings of the following methods.
+
+    async def begin(self) -> str:
+        """Begin a transaction: from now on, every call can be undone until you commit."""
+        client = await self._client()
+        # It may have ended by itself meanwhile, because the client was silent.
+        if client.saga_id is not None and (await client.status()).state is SagaState.OPEN:
+            return f"The transaction {client.saga_id} is already open: commit or abort it first."
+        return f"Transaction {await client.begin()} is open. Finish it with commit or abort."
+
+    async def commit(self) -> ToolResult:
+        """Keep everything that was done since begin."""
+        return await self._end(commit=True)
+
+    async def abort(self, reason: str = "") -> ToolResult:
+        """Undo everything that was done since begin, last change first."""
+        return await self._end(commit=False, reason=reason)
+
+    async def undo_to(
+        self, step: Annotated[int, Field(ge=0, description="The last step to keep; status shows the numbers.")]
+    ) -> ToolResult:
+        """Undo the steps after one, last change first. The transaction stays open."""
+        client = await self._client()
+        if client.saga_id is None:
+            return _no_transaction()
+        reply = await client.undo_to(step)
+        return _failed(reply) if reply.error else await self.status()
+
+    async def status(self) -> ToolResult:
+        """Show the open transaction and its steps."""
+        client = await self._client()
+        if client.saga_id is None:
+            return ToolResult("No transaction is open.")
+        report = await client.status()
+        lines = [f"Transaction {report.id} is {report.state}."]
+        for step in report.steps:
+            undone = f", undo: {step.compensation}" if step.undo_no else ""
+            lines.append(f"{step.no}. {step.tool}: {step.outcome or 'running'}{undone}")
+        return ToolResult("\n".join(lines), structured_content=report.model_dump(mode="json"))
+
+    async def dry_run(self, calls: list[PlannedCall]) -> DryRun:
+        """Show what calls would do and how they would be undone, without running them."""
+        tools = {tool.name: tool for tool in await self.tools()}
+        return DryRun(calls=tuple(_examine(tools.get(call.tool), call) for call in calls))
+
+    async def run(self, tool: OfferedTool, arguments: JsonObject) -> ToolResult:
+        """Run a tool of a server behind the gateway."""
+        examined = _examine(tool, PlannedCall(tool=tool.name, arguments=arguments))
+        if not examined.runs:
+            return _error(examined.reason)
+        context, client = get_context(), await self._client()
+        approved = examined.needs_approval and self._can_ask(context)
+        if approved and not await _approves(context, examined, arguments):
+            return _error("not run: the user declined it")
+        request = CallRequest(id=client.next_request(), rule=tool.served.rule, arguments=arguments, approved=approved)
+        with _forwarded_progress(self._keeper, request.id, context):
+            reply = await client.call(request)
+        if reply.error or reply.answer is None:
+            return _failed(reply)
+        result = mcp_types.CallToolResult.model_validate(reply.answer.answer)
+        if prefix := self._config.servers[tool.served.rule.server].prefix:
+            result.content = [shown_block(block, prefix) for block in result.content]
+        if result.structured_content is None or isinstance(result.structured_content, dict):
+            return ToolResult.from_mcp_result(result)
+        return RawStructuredToolResult(result.content, result.structured_content, result.meta, result.is_error)
+
+    async def tools(self) -> list[OfferedTool]:
+        """The tools of the servers behind the gateway; the client is notified when they change."""
+        await self._client()
+        return [OfferedTool.of(served, self.run) for served in self._keeper.catalogue.tools]
+
+    async def contents(self) -> Contents:
+        """The resources, templates and prompts of the servers behind the gateway."""
+        await self._client()
+        return self._keeper.catalogue.contents
+
+    async def follow_changes(self, changed: asyncio.Event) -> None:
+        """Report a changed catalogue to all clients, whenever the event is set."""
+        while True:
+            await changed.wait()
+            changed.clear()
+            for connection in list(self._clients):
+                await connection.send_tool_list_changed()
+                await connection.send_resource_list_changed()
+                await connection.send_prompt_list_changed()
+
+    async def _client(self) -> Transactions:
+        """The transactions of the client that sent the current request."""
+        context, (temporal, task_queue) = get_context(), await asyncio.shield(self.ready)
+        # FastMCP, too, reads it from the session, which exists for one request only.
+        connection = context.session._connection  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+        if connection not in self._clients:
+            params = context.session.client_params
+            program = re.sub(r"[^A-Za-z0-9._-]", "-", params.client_info.name)[:64] if params else ""
+            prefix = f"{self._keeper.gateway}/{next(self._numbers)}"
+            client = Transactions(
+                temporal,
+                self._config,
+                task_queue=task_queue,
+                prefix=prefix,
+                program=program or None,
+                options=self._keeper.options,
+            )
+            self._clients[connection] = client
+            connection.exit_stack.push_async_callback(client.close)
+        return self._clients[connection]
+
+    async def _end(self, *, commit: bool, reason: str = "") -> ToolResult:
+        client = await self._client()
+        if client.saga_id is None:
+            return _no_transaction()
+        report = await client.end(commit=commit, reason=reason)
+        wanted = (report.state == "committed") == commit
+        return ToolResult(
+            describe(report, wanted=wanted), structured_content=report.model_dump(mode="json"), is_error=not wanted
+        )
+
+    def _can_ask(self, context: Context) -> bool:
+        """Whether the person at the client approves calls, and the client can ask."""
+        capabilities = context.session.client_capabilities
+        return self._config.approvals == "client" and capabilities is not None and capabilities.elicitation is not None
+
+
+async def _approves(context: Context, call: ExaminedCall, arguments: JsonObject) -> bool:
+    """Ask the person at the client to approve a call."""
+    cost = f" It costs {call.price}." if call.price else ""
+    undo = "" if call.undo else " It can't be undone."
+    answer = await context.elicit(f"Allow {call.tool} with {arguments}?{cost}{undo}", bool)
+    return isinstance(answer, AcceptedElicitation) and answer.data
+
+
+def _examine(tool: OfferedTool | None, call: PlannedCall) -> ExaminedCall:
+    if tool is None:
+        return ExaminedCall(tool=call.tool, runs=False, reason="unknown tool")
+    rule = tool.served.rule
+    try:
+        problem, price = tool.problem(call.arguments), rule.price_of(call.arguments)
+    except ToolRefused as error:
+        problem, price = str(error), None
+    return ExaminedCall(
+        tool=call.tool,
+        runs=not problem,
+        reason=problem,
+        effect=rule.effect,
+        undo=rule.undo.tool if rule.undo else None,
+        price=price,
+        needs_approval=rule.approval_rule(price) is not None,
+    )
+
+
+@contextmanager
+def _forwarded_progress(keeper: Keeper, request: str, context: Context) -> Generator[None]:
+    """Send the progress of a call to the client that made it."""
+    reports: asyncio.Queue[CallProgress] = asyncio.Queue()
+
+    async def forward() -> None:
+        while True:
+            report = await reports.get()
+            await context.report_progress(report.progress, report.total, report.message)
+
+    keeper.progress[request] = reports.put_nowait
+    forwarding = asyncio.create_task(forward())
+    try:
+        yield
+    finally:
+        del keeper.progress[request]
+        forwarding.cancel()
+
+
+def _failed(reply: CallReply) -> ToolResult:
+    if reply.report is None or reply.report.state is SagaState.COMMITTED:
+        return _error(reply.error)
+    return _error(f"{reply.error}\n{describe(reply.report)}")
+
+
+def _no_transaction() -> ToolResult:
+    return _error("no transaction is open: call begin first")
+
+
+def _error(text: str) -> ToolResult:
+    return ToolResult(text, is_error=True)

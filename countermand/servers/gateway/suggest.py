@@ -1,0 +1,241 @@
+"""Proposes how the tools of a server could be undone, by their names and schemas, for a person to check."""
+
+import re
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+import mcp_types
+import yaml
+
+from countermand.saga.model.types import JSON_OBJECT, Effect, JsonObject
+from countermand.servers.gateway.catalogue import check
+from countermand.servers.gateway.config import ServerConfig
+from countermand.servers.gateway.rules import Rule
+from countermand.tools.idempotency_keys import is_key, is_original_key
+
+_OPPOSITES = {
+    "create": ("delete", "remove", "destroy", "close"),
+    "add": ("remove", "delete"),
+    "insert": ("delete", "remove"),
+    "upload": ("delete", "remove"),
+    "make": ("remove", "delete"),
+    "reserve": ("release", "cancel"),
+    "hold": ("release", "void"),
+    "book": ("cancel", "unbook"),
+    "order": ("cancel",),
+    "place": ("cancel",),
+    "schedule": ("cancel", "unschedule"),
+    "open": ("close",),
+    "start": ("stop",),
+    "launch": ("terminate", "stop"),
+    "provision": ("deprovision", "destroy", "terminate"),
+    "register": ("unregister", "deregister"),
+    "charge": ("refund",),
+    "pay": ("refund",),
+    "capture": ("refund",),
+    "authorize": ("void", "release"),
+    "grant": ("revoke",),
+    "attach": ("detach",),
+    "link": ("unlink",),
+    "enable": ("disable",),
+    "lock": ("unlock",),
+    "assign": ("unassign",),
+    "subscribe": ("unsubscribe",),
+    "archive": ("unarchive", "restore"),
+}
+"""Verbs, each with those that undo it; the best one first."""
+
+_READS = {"read", "get", "list", "find", "search", "show", "describe", "fetch", "view", "query", "count", "check"}
+_WRITES = {"write", "set", "update", "put", "edit", "replace", "change"}
+_MOVES = {"move", "rename"}
+_SWAPPED = (("source", "destination"), ("from", "to"), ("old", "new"), ("src", "dst"))
+
+
+@dataclass(frozen=True)
+class Proposal:
+    """What a person should check: rules, each with its reason, and why the other tools have none."""
+
+    rules: list[tuple[Rule, str]] = field(default_factory=list[tuple[Rule, str]])
+    unpaired: dict[str, str] = field(default_factory=dict[str, str])
+
+
+def propose(listed: Iterable[mcp_types.Tool]) -> Proposal:
+    """Propose a rule for every tool that changes something and has no ``readOnlyHint``."""
+    tools = {tool.name: _Described(tool) for tool in listed}
+    proposal = Proposal()
+    undone_by = set[str]()
+    for tool in tools.values():
+        if tool.tool.annotations is not None and tool.tool.annotations.read_only_hint:
+            continue
+        rule, reason = _rule_for(tool, tools)
+        if rule is None:
+            proposal.unpaired[tool.name] = reason
+            continue
+        problems = list(
+            check(ServerConfig(url="-", tools=(rule,)).rule("-", tool.name, read_only=False), _plain(tools))
+        )
+        if problems:
+            proposal.unpaired[tool.name] = problems[0]
+            continue
+        proposal.rules.append((rule, reason))
+        if rule.undo is not None and rule.undo.tool != tool.name:
+            undone_by.add(rule.undo.tool)
+    for name in undone_by & proposal.unpaired.keys():
+        proposal.unpaired[name] = "it undoes another tool; a direct call of it can't be undone"
+    return proposal
+
+
+def as_yaml(server: ServerConfig, proposal: Proposal) -> str:
+    """A ``gateway.yaml`` with the proposal, and with comments for the person who checks it."""
+    connection = server.model_dump(include={"command", "args", "url"}, mode="json", exclude_defaults=True)
+    lines = ["# Check each rule: the names and schemas of tools may mislead.", "servers:", f"  {_server_name(server)}:"]
+    lines += [
+        f"    {line}"
+        for line in yaml.safe_dump(connection, sort_keys=False, default_flow_style=None, width=200).splitlines()
+    ]
+    lines.append("    tools:" if proposal.rules else "    tools: []")
+    for rule, reason in proposal.rules:
+        lines.append(f"      # {reason}")
+        shown = rule.model_dump(mode="json", exclude_defaults=True)
+        first, *others = yaml.safe_dump(shown, sort_keys=False, default_flow_style=None, width=200).splitlines()
+        lines += [f"      - {first}", *(f"        {line}" for line in others)]
+    if proposal.unpaired:
+        lines.append("      # These can't be undone, so a person must approve each call, unless you add a rule:")
+        lines += [f"      #   {name}: {reason}" for name, reason in proposal.unpaired.items()]
+    return "\n".join(lines) + "\n"
+
+
+def _server_name(server: ServerConfig) -> str:
+    """A name from the server's package or host: ``@modelcontextprotocol/server-filesystem`` is ``filesystem``."""
+    words = [server.url.partition("://")[2]] if server.url else [server.command or "", *server.args]
+    named = next((word for word in words if re.search(r"server|mcp", word)), words[0])
+    last = re.split(r"[/:]", named)[0 if server.url else -1]
+    return re.sub(r"[^A-Za-z0-9]+", "-", re.sub(r"@.*|mcp|server", "", last)).strip("-")[:32] or "server"
+
+
+class _Described:
+    """A tool with what its name and its schemas say."""
+
+    def __init__(self, tool: mcp_types.Tool) -> None:
+        self.tool, self.name = tool, tool.name
+        words = [word.lower() for word in re.findall(r"[A-Z]?[a-z0-9]+|[A-Z]+", tool.name)]
+        self.words = [word.removesuffix("s") for word in words]
+        schema = JSON_OBJECT.validate_python(tool.input_schema)
+        self.args = list(_properties(schema))
+        self.types = {name: one.get("type") for name, one in _properties(schema).items() if isinstance(one, dict)}
+        required = schema.get("required")
+        self.required = [str(name) for name in required] if isinstance(required, list) else []
+        self.results = list(_properties(JSON_OBJECT.validate_python(tool.output_schema or {})))
+
+    def verb(self, verbs: Iterable[str]) -> str | None:
+        """The first of these verbs in its name."""
+        return next((verb for verb in verbs if verb.removesuffix("s") in self.words), None)
+
+    def about(self, verb: str) -> set[str]:
+        """The words of its name without a verb."""
+        return {word for word in self.words if word != verb.removesuffix("s")}
+
+
+def _properties(schema: JsonObject) -> JsonObject:
+    properties = schema.get("properties")
+    return properties if isinstance(properties, dict) else {}
+
+
+def _plain(tools: dict[str, _Described]) -> dict[str, mcp_types.Tool]:
+    return {name: described.tool for name, described in tools.items()}
+
+
+def _rule_for(tool: _Described, tools: dict[str, _Described]) -> tuple[Rule | None, str]:
+    """A rule and its reason; without a rule, why there is none."""
+    if tool.verb(_MOVES) and (swapped := _swapped(tool)):
+        return _rule(tool, {"tool": tool.name, "args": swapped}), "undone by moving it back"
+    if (verb := tool.verb(_WRITES)) and (found := _restored(tool, verb, list(tools.values()))):
+        return found
+    if verb := tool.verb(_OPPOSITES):
+        reason = ""
+        for other in _opposites(tool, verb, tools):
+            args, missing = _undo_args(tool, other)
+            if not missing:
+                unsure = " (a guess: its server does not describe its results)" if _is_guess(tool, args) else ""
+                return _rule(tool, {"tool": other.name, "args": args}), f"undone by {other.name}{unsure}"
+            reason = reason or f"{other.name} might undo it, but needs {', '.join(missing)}, which its result lacks"
+        return None, reason or "no tool found that undoes it"
+    if tool.verb(_READS):
+        return Rule(do=tool.name, effect=Effect.READ), "only reads, by its name"
+    return None, "no tool found that undoes it"
+
+
+def _rule(tool: _Described, undo: JsonObject, **more: object) -> Rule:
+    key = next((name for name in tool.args if is_key(name)), None)
+    return Rule.model_validate({"do": tool.name, "undo": undo, "key": key, **more})
+
+
+def _opposites(tool: _Described, verb: str, tools: dict[str, _Described]) -> Iterator[_Described]:
+    for opposite in _OPPOSITES[verb]:
+        for other in tools.values():
+            if other is not tool and opposite in other.words and _same_thing(tool.about(verb), other.about(opposite)):
+                yield other
+
+
+def _same_thing(one: set[str], other: set[str]) -> bool:
+    return one == other or (bool(one & other) or not one or not other)
+
+
+def _undo_args(tool: _Described, undo: _Described) -> tuple[JsonObject, list[str]]:
+    """The arguments of an undo, and those for which nothing was found."""
+    args: JsonObject = {}
+    missing: list[str] = []
+    for name in undo.required or undo.args[:1]:
+        identifier = name == "id" or name.endswith(("_id", "Id"))
+        result = next((one for one in tool.results if one == name or (identifier and one == "id")), None)
+        if is_original_key(name) or (is_key(name) and any(map(is_key, tool.args))):
+            args[name] = "$.key" if is_original_key(name) else "$.undo_key"
+        elif result is not None:
+            args[name] = f"$.result.{result}"
+        elif name in tool.args:
+            args[name] = f"$.args.{name}"
+        elif identifier and not tool.results:
+            args[name] = f"$.result.{name}"
+        else:
+            missing.append(name)
+    return args, missing
+
+
+def _is_guess(tool: _Described, args: JsonObject) -> bool:
+    return not tool.results and any(str(value).startswith("$.result") for value in args.values())
+
+
+def _swapped(tool: _Described) -> JsonObject | None:
+    """The arguments that move a thing back."""
+    for source, target in _SWAPPED:
+        names = [next((name for name in tool.args if word in name.lower()), None) for word in (source, target)]
+        if None not in names and names[0] != names[1]:
+            back = {str(names[0]): str(names[1]), str(names[1]): str(names[0])}
+            return {name: f"$.args.{back.get(name, name)}" for name in tool.required}
+    return None
+
+
+def _restored(tool: _Described, verb: str, tools: list[_Described]) -> tuple[Rule, str] | None:
+    """A rule that reads the old value first, and writes it back with the same tool or one that writes all of it."""
+    about = tool.about(verb)
+    readers = [other for other in tools if (read := other.verb(("read", "get"))) and about & other.about(read)]
+    writers = [other for other in tools if (write := other.verb(_WRITES)) and about & other.about(write)]
+    for reader in readers:
+        if not reader.required or not set(reader.required) <= set(tool.args):
+            continue
+        identifying: JsonObject = {name: f"$.args.{name}" for name in reader.required}
+        for writer in sorted(writers, key=lambda writer: writer is not tool):
+            old = _old_values([name for name in writer.required if name not in identifying], reader, writer)
+            if old is not None and set(identifying) <= set(writer.args):
+                undo: JsonObject = {"tool": writer.name, "args": {**identifying, **old}}
+                rule = _rule(tool, undo, before={"tool": reader.name, "args": identifying})
+                return rule, f"undone by writing back what {reader.name} returned before"
+    return None
+
+
+def _old_values(names: list[str], reader: _Described, writer: _Described) -> JsonObject | None:
+    """References to what was read, for the arguments that write it back."""
+    if names and set(names) <= set(reader.results):
+        return {name: f"$.before.{name}" for name in names}
+    is_text = len(names) == 1 and writer.types.get(names[0]) == "string"
+    return {names[0]: "$.before_text"} if is_text else None

@@ -1,0 +1,86 @@
+"""The MCP server's access to sessions in Temporal, for everything that the cache does not have."""
+
+from collections.abc import Awaitable
+from typing import TypeVar
+
+from temporalio.client import Client, WorkflowHandle, WorkflowQueryFailedError, WorkflowUpdateFailedError
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.agents.conversation.state import SessionStatus
+from countermand.agents.conversation.workflow import ChatSession
+from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, JsonObject, PutFact, Versioned
+from countermand.saga.model.masking import masked
+from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+
+VersionedT = TypeVar("VersionedT", bound=Versioned)
+
+MAX_LISTED = 200
+"""The number of sessions that a list shows, the newest first."""
+
+
+class TemporalSessions:
+    """One tenant's sessions. A session of another tenant is treated as not found.
+
+    Args:
+        client: Connected with ``CountermandPlugin``.
+        tenant: The tenant whose sessions are accessible.
+    """
+
+    def __init__(self, client: Client, *, tenant: str = "default") -> None:
+        self._client = client
+        self._tenant = tenant
+
+    async def list_sessions(self) -> tuple[str, ...]:
+        """The newest sessions, running or closed."""
+        newest = self._client.list_workflows("WorkflowType = 'ChatSession'", limit=MAX_LISTED)
+        return tuple([one.id async for one in newest if await one.memo_value("tenant", "") == self._tenant])
+
+    async def context(self, session: str) -> Context | None:
+        """A session's conversation."""
+        return self._of_tenant(await _found(self._session(session).query(ChatSession.context)))
+
+    async def facts(self, session: str) -> Facts | None:
+        """A session's facts."""
+        return self._of_tenant(await _found(self._session(session).query(ChatSession.facts)))
+
+    async def put_fact(self, session: str, put: PutFact) -> Fact | FactConflict | FactRefused | None:
+        """Store a fact through the session's workflow."""
+        if await self.facts(session) is None:
+            return None
+        plain = put.model_dump_json()
+        if masked(plain) != plain:
+            return FactRefused(reason="the value contains a card number or an API key: store a reference to it instead")
+        try:
+            return await self._session(session).execute_update(ChatSession.put_fact, put)
+        except WorkflowUpdateFailedError as error:
+            return FactRefused(reason=str(error.cause))
+        except RPCError as error:
+            if error.status is RPCStatusCode.NOT_FOUND:
+                return FactRefused(reason="the session is closed: its facts can't be changed")
+            raise
+
+    async def saga_status(self, saga_id: str) -> JsonObject | None:
+        """The ledger of a saga that belongs to one of this tenant's sessions."""
+        if await self.facts(saga_id.partition("/")[0]) is None:
+            return None
+        try:
+            detail = await read_saga(self._client, saga_id)
+        except SagaNotFound:
+            return None
+        return detail.model_dump(mode="json")
+
+    def _session(self, session: str) -> WorkflowHandle[ChatSession, SessionStatus]:
+        return self._client.get_workflow_handle_for(ChatSession.run, session)
+
+    def _of_tenant(self, value: VersionedT | None) -> VersionedT | None:
+        return value if value is not None and value.tenant == self._tenant else None
+
+
+async def _found(query: Awaitable[VersionedT]) -> VersionedT | None:
+    """The result of a query, or None if the session does not exist."""
+    try:
+        return await query
+    except (WorkflowQueryFailedError, RPCError) as error:
+        if isinstance(error, RPCError) and error.status is not RPCStatusCode.NOT_FOUND:
+            raise
+        return None

@@ -1,0 +1,81 @@
+"""What people look at to decide or to search: sagas by state, approvals, and effects that could not be undone."""
+
+from datetime import timedelta
+
+from pydantic import JsonValue
+from temporalio.client import Client, WorkflowExecutionStatus
+
+from countermand.saga.history.ledgers import quoted
+from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.types import SagaState
+from countermand.saga.model.workflow_ids import saga_id_of
+from countermand.saga.policy.approvals import pending_approvals
+from countermand.saga.recovery.janitor_schedule import janitor_health
+from countermand.saga.recovery.sagas import list_sagas, read_residuals
+from countermand.servers.web.live import Reader, Table, repeated
+from countermand.servers.web.views import as_json
+
+MAX_LISTED = 100
+
+_QUERY_TIMEOUT = timedelta(seconds=1)
+
+
+def sagas(client: Client, state: SagaState | None, prefix: str) -> Reader:
+    """The newest sagas of one state, or of any, whose id begins with a prefix; and the number of sagas by state."""
+
+    async def read(table: Table) -> None:
+        lines = await list_sagas(client, state=state, prefix=prefix, limit=MAX_LISTED)
+        table.put("sagas", [as_json(line) for line in lines])
+        table.put("counts", await _counts(client))
+        health = await janitor_health(client)
+        table.put("janitor", health.problem or "")
+
+    return repeated(read)
+
+
+async def _counts(client: Client) -> dict[str, JsonValue]:
+    async def count(state: SagaState) -> int:
+        # The workflow that holds a saga's residuals knows whether they still need attention.
+        needs_attention = state is SagaState.NEEDS_ATTENTION
+        types = "= 'ResidualsWorkflow'" if needs_attention else "NOT IN ('RecoverySaga', 'RevokeSaga')"
+        return (await client.count_workflows(f"SagaState = {quoted(state)} AND WorkflowType {types}")).count
+
+    return dict(zip(SagaState, await bounded_gather(count, SagaState), strict=True))
+
+
+def approvals(client: Client) -> Reader:
+    """The calls that wait for a person."""
+
+    async def read(table: Table) -> None:
+        table.put("approvals", [as_json(request) for request in await pending_approvals(client)])
+
+    return repeated(read)
+
+
+def residuals(client: Client) -> Reader:
+    """The sagas with effects that could not be undone, and the decisions on them so far."""
+
+    async def read(table: Table) -> None:
+        held = "WorkflowType = 'ResidualsWorkflow' AND ExecutionStatus = 'Running'"
+        names = [one.id async for one in client.list_workflows(held, limit=MAX_LISTED)]
+        # All at once: those without a worker would delay the others.
+        reports = await bounded_gather(
+            lambda name: read_residuals(client, name, within=_QUERY_TIMEOUT), names, limit=MAX_LISTED
+        )
+        table.put("residuals", [as_json(report) for report in reports if report])
+        table.put("unresponsive", [saga_id_of(name) for name, one in zip(names, reports, strict=True) if one is None])
+
+    return repeated(read)
+
+
+def conversations(client: Client) -> Reader:
+    """The newest conversations."""
+
+    async def read(table: Table) -> None:
+        found: list[JsonValue] = [
+            {"id": one.id, "open": one.status is WorkflowExecutionStatus.RUNNING, "started": one.start_time.isoformat()}
+            async for one in client.list_workflows("WorkflowType = 'ChatSession'", limit=20)
+        ]
+        table.put("conversations", found)
+
+    return repeated(read)

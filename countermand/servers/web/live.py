@@ -1,0 +1,167 @@
+"""Live topics: one reader for each topic, however many pages follow it."""
+
+import asyncio
+import json
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from pydantic import JsonValue
+from temporalio.client import WorkflowQueryFailedError
+from temporalio.service import RPCError
+
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.wording import as_one_line
+
+log = logging.getLogger(__name__)
+
+EXPECTED = (CountermandError, RPCError, WorkflowQueryFailedError)
+"""Errors while Temporal or a worker is unavailable; others are bugs."""
+
+LINGER = 5.0
+"""Seconds that a topic's reader continues without pages, so that a reloaded page finds everything ready."""
+
+PACE = 0.1
+"""Seconds between two updates of a page: a model's words arrive faster than anyone reads."""
+
+INTERVAL = 1.0
+"""Seconds between two readings of a list, or more: a list is read for at most a tenth of the time."""
+
+
+class Change(NamedTuple):
+    """The newest value of a key, as JSON text."""
+
+    topic: str
+    key: str
+    value: str
+
+
+class Table:
+    """The newest value of each key. A page that falls behind skips the versions in between, so it delays no one."""
+
+    def __init__(self, topic: str) -> None:
+        self.topic = topic
+        self.version = 0
+        self.pages: set[asyncio.Event] = set()
+        self._values: dict[str, tuple[int, str]] = {}
+
+    def put(self, key: str, value: JsonValue) -> None:
+        """Set a value, and wake the pages if it is new. It is serialised once for all of them."""
+        text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+        if key in self._values and self._values[key][1] == text:
+            return
+        self.version += 1
+        self._values[key] = (self.version, text)
+        for page in self.pages:
+            page.set()
+
+    def since(self, version: int) -> list[Change]:
+        """The values that changed after a version, oldest change first."""
+        found = sorted((number, key, text) for key, (number, text) in self._values.items() if number > version)
+        return [Change(self.topic, key, text) for _, key, text in found]
+
+
+Reader = Callable[[Table], Awaitable[None]]
+"""Keeps a topic's table up to date until it is cancelled, or until nothing can change any more."""
+
+
+def repeated(read: Reader) -> Reader:
+    """A reader that reads a list again and again, and less often if that takes long."""
+
+    async def repeat(table: Table) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            began = loop.time()
+            await read(table)
+            await asyncio.sleep(max(INTERVAL, 9 * (loop.time() - began)))
+
+    return repeat
+
+
+async def _keep_reading(read: Reader, table: Table) -> None:
+    """Start a reader again after an error, which pages show as the topic's ``problem``."""
+    while True:
+        reading = asyncio.ensure_future(read(table))
+        try:
+            # A reader that works for a moment has recovered.
+            await asyncio.wait({reading}, timeout=INTERVAL)
+            if not reading.done():
+                table.put("problem", "")
+            await reading
+        except Exception as error:
+            # Whatever it is, the page says that it is out of date, and why.
+            if not isinstance(error, EXPECTED):
+                log.exception("the reader of %s failed", table.topic)
+            table.put("problem", as_one_line(error))
+            await asyncio.sleep(INTERVAL)
+        else:
+            return
+        finally:
+            reading.cancel()
+
+
+@dataclass
+class _Topic:
+    table: Table
+    reading: asyncio.Task[None]
+    pages: int = 0
+    ending: asyncio.TimerHandle | None = None
+
+
+@dataclass
+class Topics:
+    """The topics that pages follow now.
+
+    Attributes:
+        reader_of: Returns the reader for a topic's name. Raises ``KeyError`` if there is no such topic.
+    """
+
+    reader_of: Callable[[str], Reader]
+    _topics: dict[str, _Topic] = field(default_factory=dict[str, _Topic])
+
+    async def follow(self, names: list[str]) -> AsyncGenerator[Change]:
+        """Yield every value of some topics, then each value that changes."""
+        woken = asyncio.Event()
+        async with self._tables(names, woken) as tables:
+            seen = dict.fromkeys(names, 0)
+            while True:
+                woken.clear()
+                for table in tables:
+                    changes, seen[table.topic] = table.since(seen[table.topic]), table.version
+                    for change in changes:
+                        yield change
+                await woken.wait()
+                await asyncio.sleep(PACE)
+
+    @asynccontextmanager
+    async def _tables(self, names: list[str], page: asyncio.Event) -> AsyncGenerator[list[Table]]:
+        topics = {name: self._open(name) for name in names}
+        for topic in topics.values():
+            topic.table.pages.add(page)
+        try:
+            yield [topic.table for topic in topics.values()]
+        finally:
+            for name, topic in topics.items():
+                topic.table.pages.discard(page)
+                self._leave(name, topic)
+
+    def _open(self, name: str) -> _Topic:
+        topic = self._topics.get(name)
+        if topic is None:
+            table = Table(name)
+            topic = self._topics[name] = _Topic(table, asyncio.create_task(_keep_reading(self.reader_of(name), table)))
+        if topic.ending is not None:
+            topic.ending.cancel()
+            topic.ending = None
+        topic.pages += 1
+        return topic
+
+    def _leave(self, name: str, topic: _Topic) -> None:
+        topic.pages -= 1
+        if topic.pages == 0:
+            topic.ending = asyncio.get_running_loop().call_later(LINGER, self._close, name)
+
+    def _close(self, name: str) -> None:
+        self._topics.pop(name).reading.cancel()

@@ -1,0 +1,228 @@
+"""A2A 1.0 (a2a-protocol.org): a context is a conversation, and a task is a turn with its saga.
+
+Tasks are read from Temporal, not from this process, so they and their cancellation survive its restart.
+"""
+
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass
+from importlib.metadata import version
+from uuid import uuid4
+
+from a2a.helpers.proto_helpers import get_message_text, new_text_artifact, new_text_message
+from a2a.server.context import ServerCallContext
+from a2a.server.events.event_queue import Event
+from a2a.server.request_handlers.request_handler import RequestHandler
+from a2a.types.a2a_pb2 import (
+    AgentCapabilities,
+    AgentCard,
+    AgentInterface,
+    AgentSkill,
+    CancelTaskRequest,
+    DeleteTaskPushNotificationConfigRequest,
+    GetExtendedAgentCardRequest,
+    GetTaskPushNotificationConfigRequest,
+    GetTaskRequest,
+    ListTaskPushNotificationConfigsRequest,
+    ListTaskPushNotificationConfigsResponse,
+    ListTasksRequest,
+    ListTasksResponse,
+    Message,
+    SendMessageRequest,
+    SubscribeToTaskRequest,
+    Task,
+    TaskArtifactUpdateEvent,
+    TaskPushNotificationConfig,
+    TaskState,
+    TaskStatus,
+    TaskStatusUpdateEvent,
+)
+from a2a.utils.errors import (
+    InvalidParamsError,
+    PushNotificationNotSupportedError,
+    TaskNotFoundError,
+    UnsupportedOperationError,
+)
+from temporalio.service import RPCError
+from typing_extensions import override
+
+from countermand.agents.conversation.state import TurnTicket
+from countermand.agents.team.packs import teams
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import SagaState
+from countermand.saga.recovery.sagas import SagaNotFound
+from countermand.servers.web.protocols.turns import Turns, ticket_of, waiting
+from countermand.servers.web.sagas import read_view
+from countermand.servers.web.views import SagaView
+
+_STATES = {
+    SagaState.COMMITTED: TaskState.TASK_STATE_COMPLETED,
+    SagaState.COMPENSATED: TaskState.TASK_STATE_FAILED,
+    SagaState.NEEDS_ATTENTION: TaskState.TASK_STATE_FAILED,
+}
+
+
+def agent_card(url: str) -> AgentCard:
+    """The server's card, for a client that reaches it at ``url``."""
+    return AgentCard(
+        name="Countermand",
+        description="Agents whose tool calls are steps of one transaction: committed, or undone in reverse order.",
+        version=version("countermand"),
+        supported_interfaces=[AgentInterface(url=f"{url}/a2a", protocol_binding="JSONRPC", protocol_version="1.0")],
+        capabilities=AgentCapabilities(streaming=True),
+        default_input_modes=["text/plain"],
+        default_output_modes=["text/plain"],
+        skills=[
+            AgentSkill(
+                id=name, name=name, description=f"The team {name}: {', '.join(sorted(team.tools))}", tags=["saga"]
+            )
+            for name, team in teams().items()
+        ],
+    )
+
+
+@dataclass(frozen=True)
+class Tasks(RequestHandler):
+    """Tasks of other agents, each a turn.
+
+    Attributes:
+        turns: Runs messages as turns.
+    """
+
+    turns: Turns
+
+    @override
+    async def on_message_send(self, params: SendMessageRequest, context: ServerCallContext) -> Task | Message:
+        ticket = await self._say(params.message, context)
+        if params.configuration.return_immediately:
+            return _task(ticket, None)
+        return await self._until_settled(ticket)
+
+    @override
+    async def on_message_send_stream(
+        self, params: SendMessageRequest, context: ServerCallContext
+    ) -> AsyncGenerator[Event]:
+        async for event in self._events(await self._say(params.message, context)):
+            yield event
+
+    @override
+    async def on_subscribe_to_task(
+        self, params: SubscribeToTaskRequest, context: ServerCallContext
+    ) -> AsyncGenerator[Event]:
+        async for event in self._events(_ticket(params.id)):
+            yield event
+
+    @override
+    async def on_get_task(self, params: GetTaskRequest, context: ServerCallContext) -> Task | None:
+        return await self._read(_ticket(params.id))
+
+    @override
+    async def on_cancel_task(self, params: CancelTaskRequest, context: ServerCallContext) -> Task | None:
+        ticket = _ticket(params.id)
+        await self._read(ticket)
+        handle = self.turns.desk.client.get_workflow_handle(ticket.saga_id)
+        await handle.cancel(reason="cancelled by the agent that requested it")
+        return await self._until_settled(ticket)
+
+    @override
+    async def on_list_tasks(self, params: ListTasksRequest, context: ServerCallContext) -> ListTasksResponse:
+        raise UnsupportedOperationError("tasks are not listed: keep their ids")
+
+    @override
+    async def on_get_extended_agent_card(
+        self, params: GetExtendedAgentCardRequest, context: ServerCallContext
+    ) -> AgentCard:
+        raise UnsupportedOperationError
+
+    @override
+    async def on_create_task_push_notification_config(
+        self, params: TaskPushNotificationConfig, context: ServerCallContext
+    ) -> TaskPushNotificationConfig:
+        raise PushNotificationNotSupportedError
+
+    @override
+    async def on_get_task_push_notification_config(
+        self, params: GetTaskPushNotificationConfigRequest, context: ServerCallContext
+    ) -> TaskPushNotificationConfig:
+        raise PushNotificationNotSupportedError
+
+    @override
+    async def on_list_task_push_notification_configs(
+        self, params: ListTaskPushNotificationConfigsRequest, context: ServerCallContext
+    ) -> ListTaskPushNotificationConfigsResponse:
+        raise PushNotificationNotSupportedError
+
+    @override
+    async def on_delete_task_push_notification_config(
+        self, params: DeleteTaskPushNotificationConfigRequest, context: ServerCallContext
+    ) -> None:
+        raise PushNotificationNotSupportedError
+
+    async def _say(self, message: Message, context: ServerCallContext) -> TurnTicket:
+        try:
+            # A message that is sent again has the same id, and is the same turn.
+            return await self.turns.say(
+                message.context_id or f"a2a-{uuid4().hex[:16]}",
+                get_message_text(message),
+                turn_id=message.message_id,
+                by=context.user.user_name,
+            )
+        except (CountermandError, ValueError) as error:
+            raise InvalidParamsError(str(error)) from error
+
+    async def _events(self, ticket: TurnTicket) -> AsyncGenerator[Event]:
+        yield _task(ticket, None)
+        text = ""
+        async for update in self.turns.follow(ticket):
+            if isinstance(update, str):
+                artifact = new_text_artifact(name="answer", text=update, artifact_id=f"{ticket.saga_id}:answer")
+                yield TaskArtifactUpdateEvent(
+                    task_id=ticket.saga_id, context_id=_context(ticket), artifact=artifact, append=bool(text)
+                )
+                text += update
+                continue
+            yield TaskStatusUpdateEvent(task_id=ticket.saga_id, context_id=_context(ticket), status=_status(update))
+            if waiting(update):
+                return
+
+    async def _until_settled(self, ticket: TurnTicket) -> Task:
+        """The task when it has ended, or when it waits for a person."""
+        async for update in self.turns.follow(ticket):
+            if isinstance(update, SagaView) and (not update.running or waiting(update)):
+                return _task(ticket, update)
+        raise TaskNotFoundError
+
+    async def _read(self, ticket: TurnTicket) -> Task:
+        try:
+            return _task(ticket, await read_view(self.turns.desk.client, ticket.saga_id))
+        except (SagaNotFound, RPCError) as error:
+            raise TaskNotFoundError from error
+
+
+def _ticket(task_id: str) -> TurnTicket:
+    ticket = ticket_of(task_id)
+    if ticket is None:
+        raise TaskNotFoundError
+    return ticket
+
+
+def _context(ticket: TurnTicket) -> str:
+    return ticket.saga_id.rpartition("/")[0]
+
+
+def _task(ticket: TurnTicket, saga: SagaView | None) -> Task:
+    task = Task(id=ticket.saga_id, context_id=_context(ticket), status=TaskStatus(state=TaskState.TASK_STATE_SUBMITTED))
+    if saga is not None:
+        task.status.CopyFrom(_status(saga))
+        if saga.text:
+            task.artifacts.append(new_text_artifact(name="answer", text=saga.text, artifact_id=f"{saga.id}:answer"))
+    return task
+
+
+def _status(saga: SagaView) -> TaskStatus:
+    if requests := waiting(saga):
+        words = f"Waits for a person's approval of {', '.join(one.tool for one in requests)}"
+        return TaskStatus(state=TaskState.TASK_STATE_AUTH_REQUIRED, message=new_text_message(words))
+    if saga.running or saga.state is None:
+        return TaskStatus(state=TaskState.TASK_STATE_WORKING)
+    state = TaskState.TASK_STATE_CANCELED if saga.cancelled else _STATES.get(saga.state, TaskState.TASK_STATE_WORKING)
+    return TaskStatus(state=state, message=new_text_message(saga.cause.message) if saga.cause else None)

@@ -1,0 +1,184 @@
+"""AG-UI 1.0 (docs.ag-ui.com): a run is a turn, an approval is an interrupt, and a saga with its undos an activity."""
+
+import json
+from collections.abc import AsyncGenerator, Iterator
+from dataclasses import dataclass, field
+
+from ag_ui.core import (
+    PROTOCOL_VERSION,
+    ActivitySnapshotEvent,
+    AssistantMessage,
+    BaseEvent,
+    Interrupt,
+    ResumeEntry,
+    RunAgentInput,
+    RunErrorEvent,
+    RunFinishedCancelledOutcome,
+    RunFinishedEvent,
+    RunFinishedInterruptOutcome,
+    RunFinishedSuccessOutcome,
+    RunStartedEvent,
+    TextMessageContentEvent,
+    TextMessageEndEvent,
+    TextMessageStartEvent,
+    TokenUsage,
+    ToolCallArgsEvent,
+    ToolCallEndEvent,
+    ToolCallResultEvent,
+    ToolCallStartEvent,
+    ToolMessage,
+    UserMessage,
+)
+from pydantic import BaseModel, ValidationError
+from temporalio.service import RPCError
+
+from countermand.agents.conversation.state import TurnTicket
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import ApprovalRequest
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.approvals import decide_approval
+from countermand.servers.web.protocols.turns import Turns, ticket_of, waiting
+from countermand.servers.web.views import SagaView, StepView, as_json
+
+ACTIVITY = "countermand.saga"
+"""The type of the activity whose content is a ``SagaView``: it shows the undos, for which AG-UI has no events."""
+
+
+class Answer(BaseModel):
+    """What a client sends to resume after an interrupt."""
+
+    approved: bool
+    reason: str = ""
+
+
+class _Invalid(CountermandError):
+    """The input is not one that this agent can run."""
+
+
+@dataclass
+class Run:
+    """One run of the agent: its events, in order.
+
+    Attributes:
+        turns: Runs messages as turns.
+        given: The client's input.
+        user: The name of the client's user, who sends messages and decides approvals.
+    """
+
+    turns: Turns
+    given: RunAgentInput
+    user: str
+    _started: set[str] = field(default_factory=set[str])
+    _answered: set[str] = field(default_factory=set[str])
+    _decided: set[str] = field(default_factory=set[str])
+    _message: str = ""
+
+    async def events(self) -> AsyncGenerator[BaseEvent]:
+        """The events, from the start of the run until it has finished. The saga continues if no one reads them."""
+        thread, run = self.given.thread_id, self.given.run_id
+        yield RunStartedEvent(thread_id=thread, run_id=run, protocol_version=PROTOCOL_VERSION)
+        for message in self.given.messages:
+            if isinstance(message, AssistantMessage):
+                self._started |= {call.id for call in message.tool_calls or ()}
+            elif isinstance(message, ToolMessage):
+                self._answered.add(message.tool_call_id)
+        try:
+            ticket = await self._resume(self.given.resume) if self.given.resume else await self._say()
+            async for update in self.turns.follow(ticket):
+                if isinstance(update, str):
+                    for event in self._speak(ticket, update):
+                        yield event
+                    continue
+                for event in self._show(update):
+                    yield event
+                # The first view may be older than the decisions that resumed this run.
+                requests = [request for request in waiting(update) if request.id not in self._decided]
+                if not update.running or requests:
+                    outcome = _outcome(update, requests)
+                    yield RunFinishedEvent(thread_id=thread, run_id=run, outcome=outcome, usage=_usage(update))
+                    return
+        except (CountermandError, RPCError, ValidationError) as error:
+            yield RunErrorEvent(message=as_one_line(error), code=type(error).__name__)
+
+    async def _say(self) -> TurnTicket:
+        said = next((one for one in reversed(self.given.messages) if isinstance(one, UserMessage)), None)
+        if said is None or not isinstance(said.content, str) or not said.content.strip():
+            raise _Invalid("the last user message must be a text")
+        return await self.turns.say(self.given.thread_id, said.content, turn_id=self.given.run_id, by=self.user)
+
+    async def _resume(self, entries: list[ResumeEntry]) -> TurnTicket:
+        ticket: TurnTicket | None = None
+        for entry in entries:
+            approval, _, digest = entry.interrupt_id.rpartition("@")
+            answer = Answer.model_validate(entry.payload) if entry.status == "resolved" else Answer(approved=False)
+            await decide_approval(
+                self.turns.desk.client,
+                approval,
+                granted=answer.approved,
+                by=self.user,
+                reason=answer.reason,
+                digest=digest,
+                signer=self.turns.approver,
+            )
+            self._decided.add(approval)
+            ticket = ticket_of(approval.rpartition(":")[0])
+        if ticket is None:
+            raise _Invalid("the interrupt does not belong to a conversation")
+        return ticket
+
+    def _speak(self, ticket: TurnTicket, words: str) -> Iterator[BaseEvent]:
+        if not self._message:
+            self._message = f"{ticket.saga_id}:{self.given.run_id}"
+            yield TextMessageStartEvent(message_id=self._message, role="assistant")
+        yield TextMessageContentEvent(message_id=self._message, delta=words)
+
+    def _show(self, saga: SagaView) -> Iterator[BaseEvent]:
+        if not saga.running and self._message:
+            yield TextMessageEndEvent(message_id=self._message)
+        for step in saga.steps:
+            yield from self._show_step(f"{saga.id}:{step.no}", step)
+        if saga.steps:
+            yield ActivitySnapshotEvent(
+                message_id=f"{saga.id}:saga", activity_type=ACTIVITY, content=saga.model_dump(mode="json"), replace=True
+            )
+
+    def _show_step(self, call: str, step: StepView) -> Iterator[BaseEvent]:
+        if step.started is None and step.outcome is None and step.approval is None:
+            return  # Its arguments are not in the history yet.
+        if call not in self._started:
+            self._started.add(call)
+            yield ToolCallStartEvent(tool_call_id=call, tool_call_name=step.tool)
+            yield ToolCallArgsEvent(tool_call_id=call, delta=json.dumps(step.args))
+            yield ToolCallEndEvent(tool_call_id=call)
+        if step.outcome is not None and call not in self._answered:
+            self._answered.add(call)
+            content = json.dumps(step.result) if step.result else f"{step.outcome}: {step.message}"
+            yield ToolCallResultEvent(message_id=f"{call}:result", tool_call_id=call, content=content)
+
+
+def _outcome(
+    saga: SagaView, requests: list[ApprovalRequest]
+) -> RunFinishedInterruptOutcome | RunFinishedCancelledOutcome | RunFinishedSuccessOutcome:
+    if requests:
+        return RunFinishedInterruptOutcome(interrupts=[_interrupt(request) for request in requests])
+    return RunFinishedCancelledOutcome() if saga.cancelled else RunFinishedSuccessOutcome()
+
+
+def _interrupt(request: ApprovalRequest) -> Interrupt:
+    """An approval. Its id has the digest of the call, so that the answer applies to exactly this call."""
+    cost = f" It costs {request.cost}." if request.cost else ""
+    return Interrupt(
+        id=f"{request.id}@{request.digest}",
+        reason="approval",
+        message=f"{request.agent or 'The plan'} wants to call {request.tool}.{cost} Undo: {request.undo}",
+        tool_call_id=request.id,
+        response_schema=Answer.model_json_schema(),
+        expires_at=request.expires.isoformat(),
+        metadata={"request": as_json(request)},
+    )
+
+
+def _usage(saga: SagaView) -> list[TokenUsage] | None:
+    if saga.usage is None or not saga.usage.input_tokens:
+        return None
+    return [TokenUsage(input_tokens=saga.usage.input_tokens, output_tokens=saga.usage.output_tokens)]

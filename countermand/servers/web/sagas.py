@@ -1,0 +1,178 @@
+"""Follows one saga: from its history, which is the ledger, so that a page needs no worker and no Redis to catch up."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Sequence
+from datetime import UTC, timedelta
+
+from pydantic import BaseModel
+from temporalio.api.enums.v1 import EventType
+from temporalio.api.history.v1 import HistoryEvent
+from temporalio.client import Client
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.saga.history.steps import recorded_steps
+from countermand.saga.history.unrecorded import STEP
+from countermand.saga.model.types import SagaState
+from countermand.saga.recovery.sagas import read_report, read_saga
+from countermand.servers.web.live import Table, repeated
+from countermand.servers.web.views import SagaView, as_json, is_final, step_views, total
+
+_QUERY_TIMEOUT = timedelta(seconds=1)
+
+GATHER = 0.1
+"""Seconds to collect events before a page is updated: a step is several events."""
+
+
+class _Said(BaseModel):
+    """The part of a turn's start input that a page shows."""
+
+    text: str = ""
+    by: str | None = None
+
+
+async def changes(client: Client, workflow_id: str) -> AsyncGenerator[list[HistoryEvent]]:
+    """Yield a workflow's history whenever it has grown, until the workflow closes. Temporal notifies; nothing polls.
+
+    Raises:
+        RPCError: The workflow does not exist, or Temporal does not respond.
+    """
+    pages = client.get_workflow_handle(workflow_id).fetch_history_events(wait_new_event=True)
+    events: list[HistoryEvent] = []
+    while True:
+        await pages.fetch_next_page()
+        if pages.current_page:
+            events += pages.current_page
+            yield events
+            await asyncio.sleep(GATHER)
+        if pages.next_page_token is None:
+            return
+
+
+async def follow_saga(client: Client, saga_id: str) -> AsyncGenerator[SagaView]:
+    """Yield a saga whenever it changes, until it has ended, including the recovery of one that was terminated.
+
+    Raises:
+        RPCError: The saga does not exist, or Temporal does not respond.
+    """
+    events: list[HistoryEvent] = []
+    async for events in changes(client, saga_id):
+        yield await _view(client, saga_id, events)
+    if events[-1].event_type == EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED:
+        return
+    while True:
+        view = await read_view(client, saga_id)
+        yield view
+        if not view.running:
+            return
+        await asyncio.sleep(1)
+
+
+async def read_view(client: Client, saga_id: str) -> SagaView:
+    """A saga as all its workflows record it: with its recovery, its revocation and the decisions on its residuals.
+
+    Raises:
+        SagaNotFound: No saga has this id.
+        RPCError: Temporal does not respond.
+    """
+    history = await client.get_workflow_handle(saga_id).fetch_history()
+    own = await _view(client, saga_id, history.events)
+    detail = await read_saga(client, saga_id)
+    # Other workflows may have undone steps since, but only the saga's own report has the reason of a refusal.
+    undos = {step.no: step.undo for step in step_views(detail.steps, None, {})}
+    steps = tuple(step.model_copy(update={"undo": undos.get(step.no, step.undo)}) for step in own.steps)
+    return own.model_copy(
+        update={
+            "state": detail.state,
+            # The janitor undoes a terminated saga after some seconds.
+            "running": detail.running or not is_final(detail.state),
+            "cause": detail.cause,
+            "cancelled": detail.cancelled,
+            "residuals": detail.residuals,
+            "steps": steps,
+        }
+    )
+
+
+async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) -> SagaView:
+    """A saga as its own workflow records it."""
+    start, last = events[0], events[-1]
+    running = last.event_type != EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED
+    result = None if running else await _result(client, start, last)
+    converter = client.data_converter
+    steps = await recorded_steps(events, converter)
+    report = result.saga if result else None
+    # Pages must not slow down the workers: a saga is asked only for what its history does not have.
+    if report is None and (not running or _waits(events) or any(step.undo_no for step in steps)):
+        report = await read_report(client, saga_id, within=_QUERY_TIMEOUT)
+    is_turn = start.workflow_execution_started_event_attributes.workflow_type.name == AgentSaga.__name__
+    given = start.workflow_execution_started_event_attributes.input.payloads
+    said = (await converter.decode(given, [_Said]))[0] if is_turn else _Said()
+    return SagaView(
+        id=saga_id,
+        state=report.state if report else SagaState.OPEN,
+        running=running,
+        cause=report.cause if report else None,
+        cancelled=report.cancelled if report else False,
+        steps=step_views(steps, report, _attempts(events)),
+        residuals=report.residuals if report else (),
+        started=start.event_time.ToDatetime(UTC),
+        ended=None if running else last.event_time.ToDatetime(UTC),
+        said=said.text,
+        by=said.by,
+        text=result.text if result else "",
+        ending=result.ending if result else "",
+        usage=total(result.usage) if result else None,
+    )
+
+
+def _waits(events: Sequence[HistoryEvent]) -> bool:
+    """Whether a timer is running, as it does while a call waits for an approval."""
+    timers: set[int] = set()
+    for event in events:
+        if event.event_type == EventType.EVENT_TYPE_TIMER_STARTED:
+            timers.add(event.event_id)
+        timers.discard(event.timer_fired_event_attributes.started_event_id)
+        timers.discard(event.timer_canceled_event_attributes.started_event_id)
+    return bool(timers)
+
+
+async def _result(client: Client, start: HistoryEvent, last: HistoryEvent) -> TurnResult | None:
+    """The result of an agent's turn; None for other sagas."""
+    if start.workflow_execution_started_event_attributes.workflow_type.name != AgentSaga.__name__:
+        return None
+    payloads = last.workflow_execution_completed_event_attributes.result.payloads
+    (result,) = await client.data_converter.decode(payloads, [TurnResult])
+    return result
+
+
+def _attempts(events: Sequence[HistoryEvent]) -> dict[int, int]:
+    """How often each step was tried. Temporal records the attempt when the activity has ended."""
+    steps: dict[int, int] = {}
+    attempts: dict[int, int] = {}
+    for event in events:
+        activity = event.activity_task_scheduled_event_attributes.activity_id
+        no = activity.removeprefix(STEP)
+        if activity.startswith(STEP) and no.isdigit():
+            steps[event.event_id] = int(no)
+        started = event.activity_task_started_event_attributes
+        if started.scheduled_event_id in steps:
+            attempts[steps[started.scheduled_event_id]] = started.attempt
+    return attempts
+
+
+async def follow_page(client: Client, saga_id: str, table: Table) -> None:
+    """Write a saga to a table, also after it has ended: it may be revoked, and its residuals decided."""
+    try:
+        async for view in follow_saga(client, saga_id):
+            table.put("saga", as_json(view))
+    except RPCError as error:
+        if error.status is not RPCStatusCode.NOT_FOUND:
+            raise
+        table.put("missing", value=True)
+        return
+
+    async def read(table: Table) -> None:
+        table.put("saga", as_json(await read_view(client, saga_id)))
+
+    await repeated(read)(table)

@@ -1,0 +1,135 @@
+"""Follows one conversation: its turns, each a saga, and the model's words as they arrive."""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from pydantic import BaseModel
+from temporalio.api.history.v1 import HistoryEvent
+from temporalio.client import Client
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.agents.context.step_feed import TEXT
+from countermand.agents.conversation.workflow import SHOWN_TURNS
+from countermand.cache.feed import BEGINNING, Feed
+from countermand.cache.values import FeedEvent
+from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.model.types import SagaState
+from countermand.saga.model.workflow_ids import REVOKE
+from countermand.servers.web.live import Table
+from countermand.servers.web.sagas import changes, follow_saga, read_view
+from countermand.servers.web.views import SagaView, as_json
+
+RETRY_AFTER = 0.3
+"""Seconds until a session or a turn is read again that does not exist yet."""
+
+FEED_RETRY = 2.0
+"""Seconds until the feed is read again after Redis was unavailable."""
+
+
+class _Start(BaseModel):
+    """The relevant part of ``SessionInput``."""
+
+    turn_ids: tuple[str, ...] = ()
+    queued: tuple[object, ...] = ()
+
+
+@dataclass
+class SessionReader:
+    """Writes a session to a table: ``turn/<number>`` has a turn's saga, ``words/<saga id>`` what its model says.
+
+    Attributes:
+        client: Connected with ``CountermandPlugin``.
+        feed: The feed of the sessions.
+        session: The session.
+        table: Where to write.
+    """
+
+    client: Client
+    feed: Feed
+    session: str
+    table: Table
+    _turns: dict[int, asyncio.Task[None]] = field(default_factory=dict[int, asyncio.Task[None]])
+    _committed: list[int] = field(default_factory=list[int])
+
+    async def run(self) -> None:
+        """Follow the session until it is closed and its last turn has ended."""
+        words = asyncio.create_task(self._read_words())
+        try:
+            await self._follow()
+            await asyncio.gather(*self._turns.values())
+        finally:
+            for task in (words, *self._turns.values()):
+                task.cancel()
+
+    async def _follow(self) -> None:
+        while True:
+            try:
+                async for events in changes(self.client, self.session):
+                    self._start_turns(await self._newest_turn(events))
+                described = await self.client.get_workflow_handle(self.session).describe()
+                if described.close_time is not None:
+                    self.table.put("closed", value=True)
+                    return
+            except RPCError as error:
+                # A new conversation has no workflow before its first message.
+                if error.status is not RPCStatusCode.NOT_FOUND:
+                    raise
+                await asyncio.sleep(RETRY_AFTER)
+
+    async def _newest_turn(self, events: Sequence[HistoryEvent]) -> int:
+        """The number of the newest turn that was started, in this run of the session or before it."""
+        given = events[0].workflow_execution_started_event_attributes.input.payloads
+        (start,) = await self.client.data_converter.decode(given, [_Start])
+        begun = [event.start_child_workflow_execution_initiated_event_attributes.workflow_id for event in events]
+        turns = [saga.removeprefix(self._saga_id("")) for saga in begun]
+        return max((int(turn) for turn in turns if turn.isdecimal()), default=len(start.turn_ids) - len(start.queued))
+
+    def _start_turns(self, newest: int) -> None:
+        for turn in range(max(1, newest - SHOWN_TURNS + 1), newest + 1):
+            if turn not in self._turns:
+                self._turns[turn] = asyncio.create_task(self._follow_turn(turn))
+
+    async def _follow_turn(self, turn: int) -> None:
+        state, seen_running = await self._follow_saga(turn)
+        # "Cancel the order I just placed" undoes the sagas of earlier turns.
+        earlier = [*self._committed] if seen_running else []
+        if state is SagaState.COMMITTED:
+            self._committed.append(turn)
+            earlier.append(turn)
+        for one in earlier:
+            saga_id = self._saga_id(one)
+            if await describe_workflow(self.client, f"{REVOKE}{saga_id}") is not None:
+                self._put(one, await read_view(self.client, saga_id))
+
+    async def _follow_saga(self, turn: int) -> tuple[SagaState | None, bool]:
+        """Show a turn's saga until it has ended; returns its state, and whether it was running before."""
+        seen_running = False
+        while True:
+            state: SagaState | None = None
+            try:
+                async for view in follow_saga(self.client, self._saga_id(turn)):
+                    state, seen_running = view.state, seen_running or view.running
+                    self._put(turn, view)
+            except RPCError:
+                # The turn's workflow does not exist yet, or Temporal is being restarted.
+                await asyncio.sleep(RETRY_AFTER)
+            else:
+                return state, seen_running
+
+    def _saga_id(self, turn: int | str) -> str:
+        return f"{self.session}/t{turn}"
+
+    def _put(self, turn: int, view: SagaView) -> None:
+        self.table.put(f"turn/{turn}", as_json(view))
+
+    async def _read_words(self) -> None:
+        """Collect the words of each answer. Without Redis, pages show an answer when its turn has ended."""
+        while True:
+            words: dict[str, str] = {}
+            async for event in self.feed.tail(self.session, BEGINNING):
+                if isinstance(event, FeedEvent) and event.kind == TEXT:
+                    saga = str(event.data.get("saga", ""))
+                    words[saga] = words.get(saga, "") + str(event.data.get("text", ""))
+                    self.table.put(f"words/{saga}", words[saga])
+            await asyncio.sleep(FEED_RETRY)

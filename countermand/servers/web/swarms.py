@@ -1,0 +1,111 @@
+"""Follows swarms: the list of batches, and the progress of one batch line by line."""
+
+import asyncio
+from collections import deque
+from contextlib import aclosing
+
+from pydantic import JsonValue
+from temporalio.client import Client, WorkflowExecutionStatus
+from temporalio.service import RPCError
+
+from countermand.agents.swarm import client as swarms
+from countermand.agents.swarm.batch_store import load_lines
+from countermand.agents.swarm.line import saga_id
+from countermand.agents.swarm.report import read_report
+from countermand.agents.swarm.state import SwarmStatus
+from countermand.agents.swarm.status import SWARM, NoSuchSwarm, SwarmUnresponsive
+from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.types import JsonObject, in_major_units
+from countermand.servers.web.live import Reader, Table, repeated
+from countermand.servers.web.views import as_json
+
+MAX_LISTED = 30
+
+RATE_WINDOW = 30.0
+"""Seconds over which the number of lines per minute is measured."""
+
+
+def listed(client: Client) -> Reader:
+    """The newest swarms with their status."""
+
+    async def read(table: Table) -> None:
+        newest = [one async for one in client.list_workflows("WorkflowType = 'Swarm'", limit=MAX_LISTED)]
+        running = {
+            one.id.removeprefix(SWARM): one.status is WorkflowExecutionStatus.RUNNING for one in reversed(newest)
+        }
+
+        async def describe(batch: str) -> JsonObject | None:
+            try:
+                return {**_status(await swarms.status(client, batch)), "live": running[batch]}
+            except (NoSuchSwarm, SwarmUnresponsive):
+                return None
+
+        found = await bounded_gather(describe, reversed(running))
+        table.put("swarms", [one for one in found if one])
+
+    return repeated(read)
+
+
+def one(client: Client, batch: str) -> Reader:
+    """One swarm: ``status``, ``line/<place>`` for every line that has ended, and ``failures`` at the end."""
+
+    async def read(table: Table) -> None:
+        while True:
+            await _follow(client, batch, table)
+            # It has ended or paused; an operator may resume it.
+            await asyncio.sleep(2)
+
+    return read
+
+
+async def _follow(client: Client, batch: str, table: Table) -> None:
+    loop = asyncio.get_running_loop()
+    ends: deque[tuple[float, int]] = deque()
+    lines = None
+    async with aclosing(swarms.watch(client, batch)) as watched:
+        async for status, ended in watched:
+            if lines is None:
+                lines = await load_lines(client, status.batch)
+            for attempt in ended:
+                line = lines[attempt.place]
+                table.put(
+                    f"line/{attempt.place}",
+                    {
+                        "number": line.number,
+                        "id": line.id,
+                        "text": line.text,
+                        "state": attempt.state,
+                        "attempt": attempt.attempt,
+                        "saga": saga_id(batch, line, attempt.attempt),
+                    },
+                )
+            ends.append((loop.time(), status.attempts))
+            while ends[-1][0] - ends[0][0] > RATE_WINDOW:
+                ends.popleft()
+            seconds = ends[-1][0] - ends[0][0]
+            rate = 60 * (ends[-1][1] - ends[0][1]) / seconds if seconds else 0
+            table.put("status", {**_status(status), "rate": round(rate)})
+    try:
+        report = await read_report(client, batch)
+    except RPCError:
+        return  # Its lines are no longer stored.
+    table.put("failures", [as_json(failure) for failure in report.failures])
+
+
+def _status(status: SwarmStatus) -> JsonObject:
+    states: JsonObject = {state.value: count for state, count in status.states.items()}
+    return {
+        "id": status.batch.id,
+        "lines": status.lines,
+        "ended": status.ended,
+        "running": status.running,
+        "states": states,
+        "paused": status.paused,
+        "cancelled": status.cancelled,
+        "taken": _amounts(status.taken),
+        "returned": _amounts(status.returned),
+    }
+
+
+def _amounts(amounts: dict[str, int]) -> list[JsonValue]:
+    return [in_major_units(amount, currency) for currency, amount in sorted(amounts.items())]

@@ -1,0 +1,178 @@
+"""What pages show of a saga: its steps, each with its undo, its money and the reason it was allowed."""
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+
+from pydantic import BaseModel, JsonValue, ValidationError
+
+from countermand.agents.models.usage import Usage
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.masking import masked
+from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.types import (
+    UNFINISHED,
+    ApprovalRequest,
+    Cause,
+    Compensation,
+    Effect,
+    Frozen,
+    JsonObject,
+    Money,
+    Outcome,
+    ProbeAnswer,
+    Residual,
+    SagaReport,
+    SagaState,
+    StepReport,
+)
+from countermand.saga.policy.approvals import describe_undo
+
+
+class UndoView(Frozen):
+    """The undo of a step. ``no`` is its place in the rollback, from 1."""
+
+    state: Compensation
+    no: int | None
+    how: str
+    started: datetime | None
+    ended: datetime | None
+
+
+class StepView(Frozen):
+    """A step, with its undo. ``outcome`` is None while the call runs or waits for an approval."""
+
+    no: int
+    tool: str
+    agent: str | None
+    rule: str
+    effect: Effect | None
+    args: JsonObject
+    result: JsonObject | None
+    message: str
+    outcome: Outcome | None
+    attempts: int
+    probe: ProbeAnswer | None
+    money: str
+    started: datetime | None
+    ended: datetime | None
+    undo: UndoView
+    approval: ApprovalRequest | None = None
+
+
+class SagaView(Frozen):
+    """A saga as pages show it, ``running`` until it has a final state. The last fields are set for turns only."""
+
+    id: str
+    state: SagaState | None
+    running: bool
+    cause: Cause | None
+    cancelled: bool
+    steps: tuple[StepView, ...]
+    residuals: tuple[Residual, ...]
+    started: datetime | None
+    ended: datetime | None
+    said: str = ""
+    by: str | None = None
+    text: str = ""
+    ending: str = ""
+    usage: Usage | None = None
+
+
+def step_views(
+    recorded: Iterable[RecordedStep], report: SagaReport | None, attempts: Mapping[int, int]
+) -> tuple[StepView, ...]:
+    """The steps of a saga: from its histories, and from its own report, which also knows what is about to happen."""
+    by_no = {step.no: step for step in recorded}
+    reported = {step.no: step for step in report.steps} if report else {}
+    waiting = {request.id: request for request in report.approvals} if report else {}
+    return tuple(
+        _step_view(no, by_no.get(no), reported.get(no), waiting, attempts.get(no, 1))
+        for no in sorted(by_no.keys() | reported.keys())
+    )
+
+
+def _step_view(
+    no: int,
+    recorded: RecordedStep | None,
+    report: StepReport | None,
+    waiting: Mapping[str, ApprovalRequest],
+    attempts: int,
+) -> StepView:
+    approval = waiting.get(report.key) if report else None
+    name = recorded.tool if recorded else report.tool if report else ""
+    tool = declared().get(name)
+    result = recorded.result if recorded else None
+    return StepView(
+        no=no,
+        tool=name,
+        agent=recorded.call.agent if recorded else report.agent if report else None,
+        rule=recorded.call.rule if recorded else approval.rule if approval else "",
+        effect=tool.effect if tool else None,
+        args=_masked(recorded.args if recorded else approval.args if approval else {}),
+        result=_masked(result) if result else None,
+        message=recorded.message if recorded else "",
+        outcome=report.outcome if report else recorded.outcome if recorded and recorded.ended else None,
+        attempts=attempts,
+        probe=recorded.probe if recorded else None,
+        money=_money(tool, result) or (str(approval.cost) if approval and approval.cost else ""),
+        started=recorded.started if recorded else None,
+        ended=recorded.ended if recorded else None,
+        undo=_undo_view(tool, recorded, report),
+        approval=approval,
+    )
+
+
+def _undo_view(tool: AnyTool | None, recorded: RecordedStep | None, report: StepReport | None) -> UndoView:
+    newest = report or recorded
+    return UndoView(
+        state=newest.compensation if newest else Compensation.NONE,
+        no=newest.undo_no if newest else None,
+        how=describe_undo(tool) if tool else "",
+        started=recorded.undo_started if recorded else None,
+        ended=recorded.undo_ended if recorded else None,
+    )
+
+
+def _money(tool: AnyTool | None, result: JsonObject | None) -> str:
+    """The amount that a step held, captured or refunded."""
+    if tool is None or tool.money is None or not result:
+        return ""
+    try:
+        return str(Money.model_validate(result.get(tool.money_fields[0])))
+    except ValidationError:
+        return ""
+
+
+def is_final(state: SagaState | None) -> bool:
+    """Whether a saga has ended."""
+    return state is not None and state not in UNFINISHED
+
+
+def total(usage: Mapping[str, Usage]) -> Usage | None:
+    """The usage of all models together."""
+    whole = Usage()
+    for one in usage.values():
+        whole = whole.plus(one)
+    return whole if usage else None
+
+
+def as_json(view: BaseModel) -> JsonObject:
+    """A view in JSON's types."""
+    return view.model_dump(mode="json")
+
+
+def _masked(value: JsonObject) -> JsonObject:
+    """Mask secrets in a step's arguments or result: a provider may have returned one."""
+    return {name: _mask(item) for name, item in value.items()}
+
+
+def _mask(value: JsonValue) -> JsonValue:
+    match value:
+        case str():
+            return masked(value)
+        case list():
+            return [_mask(item) for item in value]
+        case dict():
+            return _masked(value)
+        case _:
+            return value

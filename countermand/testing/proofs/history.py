@@ -1,0 +1,266 @@
+"""Reads a Temporal history as a trace of the model."""
+
+import json
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Self, TypeVar
+
+from pydantic import Field
+from temporalio.api.common.v1 import Payloads
+from temporalio.api.enums.v1 import EventType
+from temporalio.api.history.v1 import HistoryEvent
+from temporalio.converter import DataConverter
+
+from countermand.saga.execution.resets import steps_of_all_runs
+from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.history.local_markers import LocalMarker, local_marker
+from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.history.unrecorded import STEP_ID
+from countermand.saga.model.activity_inputs import REFUSED, ProbeOutput, StepInput, UndoInput, UndoOutput
+from countermand.saga.model.tool import AnyTool, tool_named
+from countermand.saga.model.types import Compensation, Effect, Frozen, Outcome, ProbeAnswer, SagaState
+from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
+from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSaga
+from countermand.testing.proofs import executor
+from countermand.testing.proofs.state import Call, Ledger, Run, RunState, Step, Tool, Undo
+from countermand.testing.proofs.trace import NotAPath, Trace
+
+T = TypeVar("T")
+
+_EARLIER = steps_of_all_runs.__name__
+_PROBE = ".probe"
+_GATEWAY = "GatewaySaga"
+"""In its sagas, any call can be stopped and undone by itself."""
+
+_UNDOS: Mapping[Compensation, Undo] = {
+    Compensation.NONE: "",
+    Compensation.PENDING: "failed",
+    Compensation.FAILED: "failed",
+    Compensation.NOOP: "done",
+    Compensation.DONE: "done",
+}
+
+_CALLS: Mapping[Outcome, Call] = {Outcome.DONE: "done", Outcome.REFUSED: "refused", Outcome.UNKNOWN: "unknown"}
+
+_STATES: Mapping[SagaState, RunState] = {
+    SagaState.COMPENSATING: "compensating",
+    SagaState.COMMITTED: "committed",
+    SagaState.COMPENSATED: "compensated",
+    SagaState.NEEDS_ATTENTION: "needs attention",
+}
+
+
+class Checked(Frozen):
+    """Whether a history is a path of the model; if not, ``message`` says what is wrong with which event."""
+
+    steps: int = Field(description="Calls with effects. A workflow without any is not a saga, or did nothing.")
+    event: int | None = None
+    message: str = ""
+
+
+async def check_history(events: Iterable[HistoryEvent], converter: DataConverter) -> Checked:
+    """Check one run of a saga's workflow, of its recovery or of its revocation.
+
+    Args:
+        events: The run's history. It may end early.
+        converter: The workers' data converter, including the codec.
+
+    Raises:
+        ToolMissing: This process has not loaded the tool of a step.
+    """
+    events = list(events)
+    if events[0].workflow_execution_started_event_attributes.workflow_type.name == ResidualsWorkflow.__name__:
+        # An operator decides about its steps, in any order.
+        return Checked(steps=0)
+    reader = await _Reader.of(events, converter)
+    for event in events:
+        try:
+            await reader.read(event)
+        except NotAPath as error:
+            return Checked(steps=len(reader.effects), event=event.event_id, message=str(error))
+    return Checked(steps=len(reader.effects))
+
+
+class _Reader:
+    """Feeds the events of a history to a trace; ``effects`` are the steps that have any."""
+
+    def __init__(
+        self,
+        begun: Run,
+        effects: Mapping[int, Tool],
+        earlier: Ledger,
+        unsent: Collection[int],
+        converter: DataConverter,
+    ) -> None:
+        tools: list[Tool] = [effects.get(no, "fenced") for no in range(len(begun.steps))]
+        self.effects = effects
+        self._trace = Trace(begun, tools, unsent)
+        self._earlier = earlier
+        self._converter = converter
+        self._activities: dict[int, tuple[str, int]] = {}
+        self._undone_next: dict[int, list[int]] = {}
+        self._repeated: set[int] = set()
+
+    @classmethod
+    async def of(cls, events: Sequence[HistoryEvent], converter: DataConverter) -> Self:
+        """The reader of a history, which knows its steps in advance."""
+        started = events[0].workflow_execution_started_event_attributes
+        taken_over: Sequence[RecordedStep] = ()
+        if started.workflow_type.name == RecoverySaga.__name__:
+            taken_over = (await _decode(converter, started.input, RecoveryInput)).steps
+        elif started.workflow_type.name == RevokeSaga.__name__:
+            taken_over = (await _decode(converter, started.input, RevokeInput)).steps
+        earlier = await _steps_of_earlier_runs(events, converter)
+        recorded = [*taken_over, *earlier, *await recorded_steps(events, converter)]
+        optional = started.workflow_type.name == _GATEWAY
+        effects: dict[int, Tool] = {
+            step.no - 1: "optional" if optional else _kind(tool)
+            for step in recorded
+            if (tool := tool_named(step.tool)).effect is not Effect.READ
+        }
+        size = max((step.no for step in recorded), default=0)
+        begun = Run("open", _ledger(taken_over, effects, size))
+        if started.workflow_type.name == RevokeSaga.__name__:
+            begun = executor.revoke(begun, tuple(effects.get(no, "fenced") for no in range(size)))
+        unsent = _undone_and_not_called(events) - {step.no - 1 for step in (*taken_over, *earlier)}
+        return cls(begun, effects, _ledger(earlier, effects, size), unsent, converter)
+
+    async def read(self, event: HistoryEvent) -> None:
+        """Read the next event. Raises ``NotAPath``."""
+        if (marker := local_marker(event)) is not None:
+            self._read_local(marker)
+        match event.event_type:
+            case EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
+                await self._schedule(event)
+            case (
+                EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED
+                | EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED
+                | EventType.EVENT_TYPE_ACTIVITY_TASK_TIMED_OUT
+                | EventType.EVENT_TYPE_ACTIVITY_TASK_CANCELED
+            ):
+                await self._close(event)
+            case EventType.EVENT_TYPE_UPSERT_WORKFLOW_SEARCH_ATTRIBUTES:
+                changed = event.upsert_workflow_search_attributes_event_attributes.search_attributes.indexed_fields
+                if SAGA_STATE.name in changed:
+                    state = _STATES.get(SagaState(json.loads(changed[SAGA_STATE.name].data)))
+                    if state is not None:
+                        self._trace.entered(state)
+            case EventType.EVENT_TYPE_WORKFLOW_EXECUTION_CANCEL_REQUESTED:
+                self._trace.cancelled()
+            case (
+                EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED
+                | EventType.EVENT_TYPE_WORKFLOW_EXECUTION_FAILED
+                | EventType.EVENT_TYPE_WORKFLOW_EXECUTION_CANCELED
+                | EventType.EVENT_TYPE_WORKFLOW_EXECUTION_CONTINUED_AS_NEW
+            ):
+                self._trace.closed()
+            case _:
+                pass
+
+    async def _schedule(self, event: HistoryEvent) -> None:
+        task = event.activity_task_scheduled_event_attributes
+        if (step := STEP_ID.match(task.activity_id)) is not None:
+            no = int(step["no"]) - 1
+            if no in self.effects:
+                self._activities[event.event_id] = ("undo" if step["undo"] else "call", no)
+                if step["undo"]:
+                    self._trace.undoes(no)
+                    given = await _decode(self._converter, task.input, UndoInput)
+                    self._undone_next[event.event_id] = [other.call.step_no - 1 for other in given.followed_by]
+                elif no not in self._repeated:
+                    self._trace.called(no)
+        elif task.activity_type.name == _EARLIER:
+            self._trace.read_earlier(self._earlier)
+        elif task.activity_type.name.endswith(_PROBE):
+            given = await _decode(self._converter, task.input, StepInput)
+            self._activities[event.event_id] = ("probe", given.call.step_no - 1)
+
+    async def _close(self, event: HistoryEvent) -> None:
+        what, no = self._activities.get(_scheduled_event(event), ("", 0))
+        done = event.activity_task_completed_event_attributes
+        failure = event.activity_task_failed_event_attributes.failure
+        success = event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED
+        match what:
+            case "call":
+                refused = failure.application_failure_info.type == REFUSED
+                self._trace.answered(no, "done" if success else "refused" if refused else "unknown")
+            case "undo":
+                self._trace.undone(no, success=success)
+                if success:
+                    await self._undo_next(event)
+            case "probe" if success:
+                answer = (await _decode(self._converter, done.result, ProbeOutput)).answer
+                if answer is not ProbeAnswer.UNKNOWN:
+                    self._trace.probed(no, landed=answer is ProbeAnswer.LANDED)
+            case _:
+                pass
+
+    async def _undo_next(self, event: HistoryEvent) -> None:
+        """Read the undos of further steps that the same activity made."""
+        output = await _decode(self._converter, event.activity_task_completed_event_attributes.result, UndoOutput)
+        for no, _ in zip(self._undone_next[_scheduled_event(event)], output.followed_by, strict=False):
+            self._trace.undoes(no)
+            self._trace.undone(no, success=True)
+
+    def _read_local(self, marker: LocalMarker) -> None:
+        """Read a local activity. If it failed, a regular one repeats it, unless the call was refused or stopped."""
+        step = STEP_ID.match(marker.id)
+        if step is None or (no := int(step["no"]) - 1) not in self.effects:
+            return
+        self._trace.called(no)
+        if marker.failure is None:
+            self._trace.answered(no, "done")
+        elif marker.failure.application_failure_info.type == REFUSED:
+            self._trace.answered(no, "refused")
+        else:
+            self._repeated.add(no)
+
+
+def _undone_and_not_called(events: Iterable[HistoryEvent]) -> set[int]:
+    """The steps whose undo has an event and whose call has none."""
+    called: set[int] = set()
+    undone: set[int] = set()
+    for event in events:
+        marker = local_marker(event)
+        activity_id = marker.id if marker else event.activity_task_scheduled_event_attributes.activity_id
+        if (step := STEP_ID.match(activity_id)) is not None:
+            (undone if step["undo"] else called).add(int(step["no"]) - 1)
+    return undone - called
+
+
+async def _steps_of_earlier_runs(events: Iterable[HistoryEvent], converter: DataConverter) -> Sequence[RecordedStep]:
+    """What the workflow last read of its earlier runs; empty if it read nothing."""
+    reads = {
+        event.event_id
+        for event in events
+        if event.activity_task_scheduled_event_attributes.activity_type.name == _EARLIER
+    }
+    results = [
+        event.activity_task_completed_event_attributes.result
+        for event in events
+        if event.activity_task_completed_event_attributes.scheduled_event_id in reads
+    ]
+    return await _decode(converter, results[-1], tuple[RecordedStep, ...]) if results else ()
+
+
+def _scheduled_event(event: HistoryEvent) -> int:
+    """The event that scheduled the activity that this event closes."""
+    attributes = getattr(event, event.WhichOneof("attributes") or "")
+    return attributes.scheduled_event_id
+
+
+def _ledger(steps: Iterable[RecordedStep], effects: Mapping[int, Tool], size: int) -> Ledger:
+    known = {step.no - 1: Step(_CALLS[step.outcome], _UNDOS[step.compensation]) for step in steps}
+    return tuple(known.get(no, Step()) if no in effects else Step() for no in range(size))
+
+
+def _kind(tool: AnyTool) -> Tool:
+    if tool.effect is Effect.IRREVERSIBLE:
+        return "irreversible"
+    if tool.on_failure == "continue":
+        return "optional"
+    return "fenced" if tool.rejects_late_calls else "unfenced"
+
+
+async def _decode(converter: DataConverter, payloads: Payloads, hint: type[T]) -> T:
+    return (await converter.decode(payloads.payloads, [hint]))[0]

@@ -1,0 +1,48 @@
+"""What a provider does with a request. A tool's contract, which ``countermand tool check`` verifies."""
+
+from countermand.testing.proofs.rules import Rule, Rules
+from countermand.testing.proofs.state import Effect, State
+
+
+def change(state: State, no: int, effect: Effect) -> State:
+    """The state with another effect of one step."""
+    return state._replace(effects=(*state.effects[:no], effect, *state.effects[no + 1 :]))
+
+
+def call(state: State, no: int, rules: Rules) -> tuple[State, bool]:
+    """A call arrives; returns whether it succeeded. It has its effect once, and none after its undo."""
+    effect = state.effects[no]
+    if effect.tombstone:
+        return state, False
+    if effect.made and Rule.STEP_KEY in rules:
+        # The same key gets the same answer.
+        return state, True
+    return change(state, no, effect._replace(made=effect.made + 1)), True
+
+
+def undo(state: State, no: int, rules: Rules) -> tuple[State, bool]:
+    """An undo arrives; returns whether it succeeded. Without an effect there is nothing to undo."""
+    effect = state.effects[no]
+    if effect.outage == "now":
+        return state, False
+    effective = effect.in_effect or (effect.made > 0 and Rule.UNDO_KEY not in rules)
+    if effective and _overtakes(state, no):
+        state = state._replace(overtaken=True)
+    tombstone = state.tools[no] != "unfenced" and Rule.TOMBSTONE in rules
+    return change(state, no, effect._replace(undone=effect.undone + effective, tombstone=tombstone)), True
+
+
+def _overtakes(state: State, no: int) -> bool:
+    """Whether an undo takes effect before that of a later step, and that one is no residual."""
+    if state.tools[no] == "optional":
+        return False
+    residuals = {
+        later
+        for ledger in (state.earlier, *(run.steps for run in state.runs))
+        for later, step in enumerate(ledger)
+        if step.undo in {"residual", "given up"}
+    }
+    return any(
+        effect.in_effect and state.tools[later] != "irreversible" and later not in residuals
+        for later, effect in enumerate(state.effects[no + 1 :], start=no + 1)
+    )

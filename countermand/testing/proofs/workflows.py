@@ -1,0 +1,263 @@
+"""The steps of the workflows: the saga's own, its recovery and revocation, the janitor, and an operator."""
+
+from collections.abc import Iterator
+from typing import Literal
+
+from countermand.testing.proofs import executor, providers
+from countermand.testing.proofs.histories import all_runs
+from countermand.testing.proofs.rules import Rule, Rules
+from countermand.testing.proofs.state import IN_ORDER, RUNNING, SENT, Ledger, Request, Run, State, Tool
+
+Successors = Iterator[tuple[str, State]]
+"""What may happen next: its name, and the state that follows."""
+
+Role = Literal["saga", "recovery", "revocation"]
+ROLES: tuple[Role, ...] = ("saga", "recovery", "revocation")
+
+
+def record(state: State, role: Role, run: Run, *, local: bool = False) -> State:
+    """Change a run, by a command or an event that Temporal records; if ``local``, only in its worker's memory."""
+    match role:
+        case "saga":
+            return state._replace(saga=run) if local else state._replace(saga=run, history=run)
+        case "recovery":
+            return state._replace(recovery=run)
+        case "revocation":
+            return state._replace(revocation=run)
+
+
+def abandon(state: State, run: Run) -> State:
+    """Nobody waits for the answers to a run's requests any more; they may still arrive."""
+    late: set[Request] = {(no, "call") for no, step in enumerate(run.steps) if step.call in SENT}
+    for no, step in enumerate(run.steps):
+        if step.undo in SENT:
+            late |= undo_requests(run, state.tools, no)
+    return state._replace(late=state.late | late) if late else state
+
+
+def undo_requests(run: Run, tools: tuple[Tool, ...], no: int) -> set[Request]:
+    """The requests of an undo's activity: it may undo the next steps too, one after the other."""
+    requests: set[Request] = {(other, "undo next") for other in executor.undone_with(run, tools, no)}
+    requests.add((no, "undo"))
+    return requests
+
+
+def wait_for_attempts(state: State, no: int, rules: Rules) -> State:
+    """Wait for as long as an attempt may run: after that, none is on its way."""
+    return state._replace(late=state.late - {(no, "call")}) if Rule.TIME_LIMIT in rules else state
+
+
+def saga(state: State, rules: Rules) -> Successors:
+    """The workflow's own code: a plan if there are local calls, else a model, which may decide anything."""
+    if state.saga.state in {"open", "failed"}:
+        yield from (_plan if "local" in state.tools else _model)(state, rules)
+
+
+def _model(state: State, rules: Rules) -> Successors:
+    if not executor.pivoted(state.saga, state.tools):
+        for no in range(len(state.tools)):
+            if executor.may_call(state.saga, state.tools, no, rules):
+                yield from _call(state, no, rules)
+    yield from _commit(state, rules)
+    if not executor.is_busy(state.saga):
+        yield from _go_back(state, rules)
+    yield from _roll_back(state, rules)
+
+
+def _plan(state: State, rules: Rules) -> Successors:
+    run = state.saga
+    no = next((no for no, step in enumerate(run.steps) if step.call != "done"), None)
+    if no is None:
+        yield from _commit(state, rules)
+    elif executor.may_call(run, state.tools, no, rules):
+        yield from _call(state, no, rules)
+    if run.state == "failed" or run.cancelled or any(step.call in {"refused", "unknown"} for step in run.steps):
+        yield from _roll_back(state, rules)
+
+
+def _commit(state: State, rules: Rules) -> Successors:
+    run = state.saga
+    if not executor.may_commit(run, state.tools, rules):
+        return
+    if run.reset and _conflict(state, len(state.tools), rules):
+        yield "the reset run finds a conflict", record(state, "saga", run._replace(state="failed"))
+    else:
+        yield "commit", record(state, "saga", run._replace(state="committed"))
+
+
+def _go_back(state: State, rules: Rules) -> Successors:
+    run = state.saga
+    conflict = run.reset and Rule.RESET_BACK in rules and _conflict(state, len(state.tools), rules)
+    for savepoint in range(len(state.tools)):
+        back = executor.go_back(run, state.tools, savepoint, rules)
+        if back is not None and any(step.undo in {"due", "due again"} for step in back.steps):
+            if conflict:
+                yield "the reset run finds a conflict", record(state, "saga", run._replace(state="failed"))
+                return
+            yield f"go back to step {savepoint}", record(state, "saga", back)
+
+
+def _call(state: State, no: int, rules: Rules) -> Successors:
+    run = state.saga
+    if run.reset and _conflict(state, no, rules):
+        yield "the reset run finds a conflict", record(state, "saga", run._replace(state="failed"))
+        return
+    repeated = run.reset and Rule.RESET_REPEATS in rules and all_runs(state, rules)[no].may_be_in_effect
+    if state.tools[no] == "local" and Rule.FIRST_TASK in rules:
+        repeated = run.reset or run.task_lost
+    if state.tools[no] == "local" and not repeated:
+        yield f"call {no + 1} locally", record(state, "saga", executor.change(run, no, call="local"), local=True)
+        return
+    sent = executor.change(run, no, call="sent again" if repeated else "sent")
+    yield f"call {no + 1}", record(state, "saga", sent, local=Rule.RECORD_FIRST not in rules)
+
+
+def _conflict(state: State, before: int, rules: Rules) -> bool:
+    """Whether a reset run can't continue from what its earlier runs did: ``reset_conflict``."""
+    earlier = all_runs(state, rules)
+    if before < len(earlier) and earlier[before].undo and Rule.RESET_UNDONE in rules:
+        return True
+    return any(
+        (Rule.RESET_UNDOS in rules and step.call == "done" and step.may_be_in_effect and known.undo != "")
+        or (Rule.RESET_CALLS in rules and not step.call and known.may_be_in_effect)
+        for step, known in zip(state.saga.steps[:before], earlier, strict=False)
+    )
+
+
+def _roll_back(state: State, rules: Rules) -> Successors:
+    run = state.saga
+    if any(tool == "irreversible" and step.call in SENT for tool, step in zip(state.tools, run.steps, strict=True)):
+        # It is left to finish.
+        return
+    unsure = (run.reset and Rule.RESET_CALLS in rules) or (run.task_lost and Rule.LOST_TASK in rules)
+    after = begin_rollback(state, "saga", run, all_runs(state, rules) if unsure else (), rules)
+    if "local" in state.tools and after.saga.state == "compensating":
+        # Only the first undo records that the saga is rolled back.
+        after = after._replace(history=state.history)
+    yield "roll back", after
+
+
+def begin_rollback(state: State, role: Role, run: Run, earlier: Ledger, rules: Rules) -> State:
+    """Stop what runs, find out about irreversible steps, and begin to undo: ``roll_back``."""
+    if Rule.STOP_FIRST in rules:
+        state, run = abandon(state, run), executor.stopped(run)
+    whole = executor.with_orphans(run, earlier) if earlier else run
+    orphans = whole != run
+    for no, tool in enumerate(state.tools):
+        if tool == "irreversible" and whole.steps[no].call == "unknown":
+            state = wait_for_attempts(state, no, rules)
+            whole = executor.change(whole, no, call="done" if state.effects[no].in_effect else "refused")
+    return record(state, role, executor.roll_back(whole, state.tools, rules, orphans=orphans))
+
+
+def undo(state: State, role: Role, run: Run, rules: Rules) -> Successors:
+    """Undo the next step, or close the rollback."""
+    for no, step in enumerate(run.steps):
+        if executor.may_undo(run, no, rules):
+            unsure = state.tools[no] == "unfenced" and step.call == "unknown" and Rule.WAIT in rules
+            after = wait_for_attempts(state, no, rules) if unsure else state
+            yield f"undo {no + 1}", record(after, role, executor.change(run, no, undo="sent"))
+    if run.state in {"going back", "compensating"} and not any(step.undo in IN_ORDER for step in run.steps):
+        ended = executor.closed(run)
+        yield f"the {role} is {ended.state}", record(state, role, ended)
+    if run.state == "needs attention" and Rule.RESIDUALS in rules:
+        yield "its residuals are held", record(state, role, run._replace(state="held"))
+
+
+def answers(state: State, role: Role, run: Run, rules: Rules) -> Successors:
+    """A provider answers a request, and the workflow receives the answer."""
+    for no, step in enumerate(run.steps):
+        if step.call in SENT:
+            yield from _answer_call(state, role, run, no, rules)
+        if step.undo in SENT:
+            after, success = providers.undo(state, no, rules)
+            ended = executor.undone(run, no, success=success, rules=rules)
+            yield f"{no + 1} is undone" if success else f"{no + 1} can't be undone", record(after, role, ended)
+            for other in executor.undone_with(run, state.tools, no) if success else ():
+                after, success = providers.undo(after, other, rules)
+                if not success:
+                    break
+                ended = executor.undone(ended, other, success=True, rules=rules)
+                yield f"{no + 1} is undone, and {other + 1} with it", record(after, role, ended)
+
+
+def _answer_call(state: State, role: Role, run: Run, no: int, rules: Rules) -> Successors:
+    call = run.steps[no].call
+    refused = "unknown" if call == "sent again" and Rule.REFUSED_AGAIN in rules else "refused"
+    after, success = providers.call(state, no, rules)
+    ended = executor.answered(run, state.tools, no, "done" if success else refused)
+    yield f"{no + 1} is {'done' if success else 'refused'}", record(after, role, ended, local=call == "local")
+    if not state.effects[no].made:
+        ended = executor.answered(run, state.tools, no, refused)
+        yield f"{no + 1} is declined", record(state, role, ended, local=call == "local")
+
+
+def needs_recovery(state: State) -> bool:
+    """Whether the saga's workflow is lost, and no recovery has undone it since: ``decide_recovery``."""
+    recovered = state.recovery.state not in {"", "lost"} and not state.recovery.reset
+    return state.saga.state == "lost" and not recovered and state.recovery.state not in RUNNING
+
+
+def janitor(state: State, rules: Rules) -> Successors:
+    """The janitor recovers what was lost, from the histories."""
+    reset_beside = state.saga.reset and state.saga.state in RUNNING and not state.recovery.state
+    if (needs_recovery(state) and Rule.JANITOR in rules) or (reset_beside and Rule.ONE_RUN not in rules):
+        yield "the janitor recovers the saga", recover(state, all_runs(state, rules), rules)
+    if state.stalled:
+        # Temporal starts no second workflow with the id of a running or a completed one.
+        free = state.recovery.state in {"", "lost"} or needs_recovery(state)
+        after = state._replace(stalled=())
+        yield "the slow janitor continues", recover(after, state.stalled, rules) if free else after
+    if state.revocation.state == "lost":
+        yield "the janitor resumes the revocation", revoke(state, rules)
+    for role, run in zip(ROLES, state.runs, strict=True):
+        if run.state == "lost residuals":
+            yield "the janitor holds the residuals", record(state, role, run._replace(state="held"))
+
+
+def recover(state: State, steps: Ledger, rules: Rules) -> State:
+    """Start a recovery with these steps. It has sent none of their requests itself."""
+    return begin_rollback(state, "recovery", executor.stopped(Run("open", steps)), (), rules)
+
+
+def revoke(state: State, rules: Rules) -> State:
+    """Start a revocation."""
+    return record(state, "revocation", executor.revoke(Run("open", all_runs(state, rules)), state.tools))
+
+
+def operator(state: State, rules: Rules) -> Successors:
+    """An operator decides each residual."""
+    for role, run in zip(ROLES, state.runs, strict=True):
+        if run.state != "held":
+            continue
+        for no, step in enumerate(run.steps):
+            if step.undo == "residual":
+                yield f"an operator gives up {no + 1}", record(state, role, executor.change(run, no, undo="given up"))
+                if state.tools[no] != "irreversible" and state.effects[no].outage != "now":
+                    # By then, no attempt can run any more.
+                    after, _ = providers.undo(wait_for_attempts(state, no, rules), no, rules)
+                    yield f"an operator undoes {no + 1}", record(after, role, executor.change(run, no, undo="done"))
+
+
+def environment(state: State, rules: Rules) -> Successors:
+    """Late requests arrive, and outages end."""
+    for no, what in sorted(state.late):
+        if what == "undo next" and any(other > no and undo != "call" for other, undo in state.late):
+            continue
+        after, _ = providers.call(state, no, rules) if what == "call" else providers.undo(state, no, rules)
+        yield f"the late {what} of {no + 1} arrives", after._replace(late=after.late - {(no, what)})
+    for no, effect in enumerate(state.effects):
+        if effect.outage == "now":
+            yield f"the outage of {no + 1} ends", providers.change(state, no, effect._replace(outage="over"))
+
+
+def progress(state: State, rules: Rules) -> Successors:
+    """Everything that happens without a fault."""
+    yield from saga(state, rules)
+    for role, run in zip(ROLES, state.runs, strict=True):
+        if run.state in RUNNING:
+            yield from undo(state, role, run, rules)
+            yield from answers(state, role, run, rules)
+    yield from janitor(state, rules)
+    yield from operator(state, rules)
+    yield from environment(state, rules)

@@ -1,0 +1,233 @@
+"""Play back the recorded responses of the model, and the recorded failures of tools, in a new run."""
+
+import asyncio
+import json
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from itertools import takewhile
+
+from pydantic import JsonValue
+from temporalio import activity
+from temporalio.api.enums.v1 import EventType
+from temporalio.api.history.v1 import HistoryEvent
+from temporalio.client import WorkflowHistory
+from temporalio.contrib.pydantic import pydantic_data_converter
+from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
+from typing_extensions import override
+
+from countermand.agents.models.normalize import Thought
+from countermand.agents.turn.think import THINK, LocalThought, ThinkRequest, output_of
+from countermand.saga.execution.activities import heartbeats
+from countermand.saga.history.local_markers import LocalMarker, local_marker
+from countermand.saga.history.steps import failure_message, recorded_steps
+from countermand.saga.model.activity_inputs import REFUSED, StepInput, UndoInput
+from countermand.saga.model.types import Compensation, Frozen
+from countermand.testing.replay.differences import differences
+
+_LANDED = b'"answer":"landed"'
+
+
+class ActivityEnd(Frozen):
+    """How a recorded activity ended. ``failure`` is its type and message, None if the activity completed."""
+
+    failure: tuple[str, str] | None = None
+    cancelled: bool = False
+
+
+@dataclass
+class Recording:
+    """What a history records about the outside world.
+
+    Attributes:
+        thoughts: The model's requests and responses, by ``_request_key``.
+        calls: How each tool activity ended, by activity type and idempotency key.
+        landed: Idempotency keys of calls that took effect.
+        cancel_in: The tool activity during which the workflow was cancelled.
+        reason: The reason given for that cancel.
+    """
+
+    thoughts: dict[str, tuple[ThinkRequest, Thought]] = field(default_factory=dict)
+    calls: defaultdict[tuple[str, str], list[ActivityEnd]] = field(default_factory=lambda: defaultdict(list))
+    landed: set[str] = field(default_factory=set)
+    cancel_in: tuple[str, str] | None = None
+    reason: str = ""
+
+    def as_far_as_recorded(self, undo: UndoInput) -> UndoInput:
+        """An undo that is followed only by those that the recorded activity included: others have their own."""
+        alone = {key for _, key in self.calls}
+        included = takewhile(lambda one: one.call.key not in alone, undo.followed_by)
+        return undo.model_copy(update={"followed_by": tuple(included)})
+
+
+async def read_recording(history: WorkflowHistory) -> Recording:
+    """Read the recording from a history."""
+    scheduled: dict[int, HistoryEvent] = {}
+    recording = Recording()
+    for step in await recorded_steps(history.events, pydantic_data_converter):
+        if step.compensation is Compensation.DONE:
+            recording.landed.add(step.call.step_key)
+    last: tuple[str, str] | None = None
+    for event in history.events:
+        if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
+            scheduled[event.event_id] = event
+            last = await _tool_call(event) or last
+        elif event.event_type == EventType.EVENT_TYPE_WORKFLOW_EXECUTION_CANCEL_REQUESTED:
+            recording.cancel_in = recording.cancel_in or last
+            recording.reason = event.workflow_execution_cancel_requested_event_attributes.cause
+        elif (start := _scheduled_event(event, scheduled)) is not None:
+            await _add(recording, start, event)
+        elif (marker := local_marker(event)) is not None:
+            await _add_local(recording, marker)
+    return recording
+
+
+async def _add(recording: Recording, start: HistoryEvent, end: HistoryEvent) -> None:
+    task = start.activity_task_scheduled_event_attributes
+    done = end.activity_task_completed_event_attributes.result.payloads
+    call = await _tool_call(start)
+    if call is None and task.activity_type.name == THINK and done:
+        request, thought = (
+            (await pydantic_data_converter.decode(task.input.payloads, [ThinkRequest]))[0],
+            (await pydantic_data_converter.decode(done, [Thought]))[0],
+        )
+        recording.thoughts[_request_key(request)] = (request, thought)
+    elif call is not None:
+        if done and _LANDED in done[0].data:
+            recording.landed.add(call[1])
+        recording.calls[call].append(await _end_of(end))
+
+
+async def _add_local(recording: Recording, marker: LocalMarker) -> None:
+    """Add a model's response or a refused call. After any other failure a regular activity repeated the call."""
+    if marker.type == THINK and marker.result:
+        (local,) = await pydantic_data_converter.decode(marker.result, [LocalThought])
+        recording.thoughts[_request_key(local.request)] = (local.request, local.thought)
+    if marker.failure is None:
+        return
+    details = marker.failure.application_failure_info.details.payloads
+    if marker.failure.application_failure_info.type == REFUSED and details:
+        (given,) = await pydantic_data_converter.decode(details, [StepInput])
+        refused = (REFUSED, await failure_message(pydantic_data_converter, marker.failure))
+        recording.calls[marker.type, given.call.key].append(ActivityEnd(failure=refused))
+
+
+async def _end_of(end: HistoryEvent) -> ActivityEnd:
+    match end.event_type:
+        case EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
+            failure = end.activity_task_failed_event_attributes.failure
+            kind = failure.application_failure_info.type or "Failure"
+            return ActivityEnd(failure=(kind, await failure_message(pydantic_data_converter, failure)))
+        case EventType.EVENT_TYPE_ACTIVITY_TASK_TIMED_OUT:
+            return ActivityEnd(failure=("TimedOut", "timed out, as in the recorded run"))
+        case EventType.EVENT_TYPE_ACTIVITY_TASK_CANCELED:
+            return ActivityEnd(cancelled=True)
+        case _:
+            return ActivityEnd()
+
+
+class Playback(Interceptor):
+    """Makes activities end as recorded: failed calls fail again, and successful calls run against the new providers."""
+
+    def __init__(self, recording: Recording) -> None:
+        self._recording = recording
+
+    @override
+    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
+        return _PlaybackInbound(next, self._recording)
+
+
+class _PlaybackInbound(ActivityInboundInterceptor):
+    def __init__(self, inner: ActivityInboundInterceptor, recording: Recording) -> None:
+        super().__init__(inner)
+        self._recording = recording
+
+    @override
+    async def execute_activity(self, input: ExecuteActivityInput) -> object:
+        given: object = input.args[0] if input.args else None
+        if isinstance(given, ThinkRequest):
+            return output_of(given, _thought(self._recording, given), seconds=0)
+        if not isinstance(given, StepInput | UndoInput):
+            return await super().execute_activity(input)
+        if isinstance(given, UndoInput):
+            given = self._recording.as_far_as_recorded(given)
+            input.args = [given]
+        call = (activity.info().activity_type, given.call.key)
+        known = self._recording.calls[call]
+        end = known.pop(0) if len(known) > 1 else known[0] if known else None
+        if call == self._recording.cancel_in:
+            self._recording.cancel_in = None
+            saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
+            await saga.cancel(reason=self._recording.reason)
+        if end is None or not (end.failure or end.cancelled):
+            return await super().execute_activity(input)
+        if given.call.key in self._recording.landed:
+            await super().execute_activity(input)
+        if end.failure is not None:
+            raise _failure(*end.failure, *([given] if activity.info().is_local else []))
+        async with heartbeats():
+            # Wait for the cancel, which arrives with a heartbeat.
+            return await asyncio.Event().wait()
+
+
+def _failure(kind: str, message: str, *details: StepInput | UndoInput) -> ApplicationError:
+    return ApplicationError(message, *details, type=kind, non_retryable=True, category=ApplicationErrorCategory.BENIGN)
+
+
+def _thought(recording: Recording, request: ThinkRequest) -> Thought:
+    """The recorded response to the same request, with the ids and times of this run."""
+    recorded = recording.thoughts.get(_request_key(request))
+    if recorded is None:
+        last = request.delta[-1].text[:200] if request.delta else ""
+        raise _failure(
+            "NotRecorded",
+            f"no recorded response for this request of agent {request.agent}; its last message: {last!r}",
+        )
+    then, thought = recorded
+    renamed = {
+        was: now
+        for old, new in zip(then.delta, request.delta, strict=True)
+        for _, was, now in differences(_json(old.text), _json(new.text))
+        if isinstance(was, str) and isinstance(now, str)
+    }
+    text = thought.model_dump_json()
+    for was, now in renamed.items():
+        text = text.replace(json.dumps(was)[1:-1], json.dumps(now)[1:-1])
+    return Thought.model_validate_json(text)
+
+
+def _request_key(request: ThinkRequest) -> str:
+    """Identify a request by its agent and messages: the customer's text counts, generated ids don't."""
+    read = [
+        (message.type, message.name, getattr(message, "status", None), message.text if message.type == "human" else "")
+        for message in request.delta
+    ]
+    return json.dumps([request.agent, read])
+
+
+def _json(text: str) -> JsonValue:
+    try:
+        return json.loads(text)
+    except ValueError:
+        return text
+
+
+async def _tool_call(event: HistoryEvent) -> tuple[str, str] | None:
+    """The activity type and idempotency key of a tool's call, undo or probe; None for other activities."""
+    task = event.activity_task_scheduled_event_attributes
+    given: list[JsonValue] = await pydantic_data_converter.decode(task.input.payloads)
+    call = given[0].get("call") if given and isinstance(given[0], dict) else None
+    key = call.get("key") if isinstance(call, dict) else None
+    return (task.activity_type.name, key) if isinstance(key, str) else None
+
+
+def _scheduled_event(event: HistoryEvent, scheduled: dict[int, HistoryEvent]) -> HistoryEvent | None:
+    return next((scheduled[no] for no in _scheduled_ids(event) if no in scheduled), None)
+
+
+def _scheduled_ids(event: HistoryEvent) -> Iterator[int]:
+    yield event.activity_task_completed_event_attributes.scheduled_event_id
+    yield event.activity_task_failed_event_attributes.scheduled_event_id
+    yield event.activity_task_timed_out_event_attributes.scheduled_event_id
+    yield event.activity_task_canceled_event_attributes.scheduled_event_id

@@ -1,0 +1,245 @@
+"""The audit journal: a workflow collects a saga's entries in order, and submits them when the saga closes."""
+
+import asyncio
+from datetime import datetime, timedelta
+from typing import Literal, TypedDict
+
+from pydantic import JsonValue
+from temporalio import workflow
+from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import ActivityError, WorkflowAlreadyStartedError
+
+from countermand.saga.audit.append_workflow import APPEND, AuditSaga
+from countermand.saga.audit.chain import Receipt
+from countermand.saga.audit.entries import (
+    ApprovalEntry,
+    CloseEntry,
+    DecisionEntry,
+    Entry,
+    MessageEntry,
+    OutcomeEntry,
+    RecoveryEntry,
+    ResidualEntry,
+    RevokeEntry,
+    SagaEntries,
+    StepEntry,
+    UndoEntry,
+    VerdictEntry,
+    digest,
+)
+from countermand.saga.execution.step import Step
+from countermand.saga.execution.uninterrupted import uninterrupted
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.types import Outcome, SagaOptions, SagaReport, SagaState
+from countermand.saga.model.workflow_ids import AUDIT
+
+
+class _Base(TypedDict):
+    seq: int
+    time: datetime
+    actor: str
+
+
+_FINAL_STATES = (SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION)
+
+
+_APPEND_TIMEOUT = timedelta(seconds=2)
+"""How long a saga's result waits for the log, at most."""
+
+
+class Journal:
+    """One workflow's entries about one saga. Records nothing if ``options.audit`` is off."""
+
+    def __init__(self, saga_id: str, options: SagaOptions) -> None:
+        self._saga_id = saga_id
+        self._enabled = options.audit
+        self._fast = options.fast_path
+        self._entries: list[Entry] = []
+        self._with_outcome: set[Step] = set()
+
+    def record_message(self, text: str, *, by: str) -> None:
+        """A person sent the message that the saga acts on. ``by`` is their account."""
+        if self._enabled:
+            self._entries.append(MessageEntry(**self._base(f"operator:{by}"), text=digest(text)))
+
+    def record_decision(self, agent: str, *, model: str, prompt: str, reply: JsonValue) -> None:
+        """A model replied. ``prompt`` is the digest of everything it received."""
+        if self._enabled:
+            self._entries.append(
+                DecisionEntry(**self._base(f"agent:{agent}"), model=model, prompt=prompt, reply=digest(reply))
+            )
+
+    def record_verdict(
+        self,
+        tool: str,
+        args: str,
+        *,
+        rule: str,
+        verdict: Literal["allowed", "refused", "needs_approval"],
+        step_no: int | None = None,
+    ) -> None:
+        """The guard's verdict on a call. ``args`` is a digest; ``step_no`` is None unless the call becomes a step."""
+        if self._enabled:
+            self._entries.append(
+                VerdictEntry(**self._base("guard"), step_no=step_no, tool=tool, args=args, rule=rule, verdict=verdict)
+            )
+
+    def record_step(self, step: Step, *, needs_approval: bool = False) -> None:
+        """A call became a step. Records the guard's verdict and the step."""
+        if not self._enabled:
+            return
+        actor = f"agent:{step.call.agent}" if step.call.agent else "executor"
+        args = args_digest(step)
+        verdict = "needs_approval" if needs_approval else "allowed"
+        self.record_verdict(step.tool.name, args, rule=step.call.rule, verdict=verdict, step_no=step.no)
+        self._entries.append(
+            StepEntry(
+                **self._base(actor),
+                step_no=step.no,
+                key=step.call.step_key,
+                tool=step.tool.name,
+                effect=step.tool.effect,
+                args=args,
+            )
+        )
+
+    def record_approval(self, step: Step, *, granted: bool, by: str, reason: str) -> None:
+        """A step was approved, refused, or not decided in time. ``by`` is an actor."""
+        if self._enabled:
+            hashed = digest(reason) if reason else None
+            self._entries.append(ApprovalEntry(**self._base(by), step_no=step.no, granted=granted, reason=hashed))
+
+    def record_recovered_steps(self, steps: list[Step]) -> None:
+        """Record the steps of a workflow that closed before it could submit its entries."""
+        for step in steps:
+            self.record_step(step)
+            self.record_outcome(step)
+
+    def record_outcome(self, step: Step) -> None:
+        """A forward call has an outcome. Recorded once per step."""
+        if self._enabled and step not in self._with_outcome:
+            self._with_outcome.add(step)
+            self._entries.append(
+                OutcomeEntry(
+                    **self._base("executor"),
+                    step_no=step.no,
+                    key=step.call.step_key,
+                    outcome=step.outcome or Outcome.UNKNOWN,
+                    result=result_digest(step),
+                )
+            )
+
+    def record_undo(self, step: Step, actor: str = "executor") -> None:
+        """A compensation finished or failed."""
+        if self._enabled:
+            self._entries.append(
+                UndoEntry(
+                    **self._base(actor),
+                    step_no=step.no,
+                    undo_no=step.undo_no or 1,
+                    key=step.call.step_key,
+                    compensation=step.compensation,
+                )
+            )
+
+    def record_recovery(self, closed_as: str, state: SagaState) -> None:
+        """The janitor recovers a saga whose workflow closed as ``closed_as`` in ``state``."""
+        if self._enabled:
+            self._entries.append(
+                RecoveryEntry.model_validate({**self._base("janitor"), "closed_as": closed_as, "found": state})
+            )
+
+    def record_revocation(self, by: str, reason: str) -> None:
+        """A committed saga is being revoked."""
+        if self._enabled:
+            self._entries.append(RevokeEntry(**self._base(by), reason=digest(reason)))
+
+    def record_residual(self, step: Step, *, decision: str, by: str, reason: str) -> None:
+        """An effect remains (``decision="left"``), or an operator decided on it."""
+        if self._enabled:
+            self._entries.append(
+                ResidualEntry.model_validate(
+                    {
+                        **self._base(by),
+                        "step_no": step.no,
+                        "key": step.call.step_key,
+                        "tool": step.tool.name,
+                        "decision": decision,
+                        "reason": digest(reason) if reason else None,
+                    }
+                )
+            )
+
+    async def _submit(self, entries: SagaEntries) -> None:
+        if not (self._fast and await _append(entries)):
+            await _start_audit_saga(entries)
+
+    async def close(self, report: SagaReport) -> None:
+        """Write all entries to the log, or submit them to a child workflow, which retries until they are in the log.
+
+        Does not wait for an unavailable log, so it does not delay the saga's result.
+        """
+        if not self._enabled or report.state not in _FINAL_STATES:
+            return
+        cause = report.cause
+        self._entries.append(
+            CloseEntry.model_validate(
+                {
+                    **self._base("executor"),
+                    "state": report.state,
+                    "cancelled": report.cancelled,
+                    "cause": cause.kind if cause else None,
+                    "cause_step": cause.step_no if cause else None,
+                    "message": digest(cause.message) if cause else None,
+                }
+            )
+        )
+        submitted, self._entries = SagaEntries(saga_id=self._saga_id, entries=tuple(self._entries)), []
+        # Await the child's start, not its result: the server drops a child that has not started when its parent closes.
+        await uninterrupted(asyncio.create_task(self._submit(submitted)))
+
+    def _base(self, actor: str) -> _Base:
+        return {"seq": len(self._entries) + 1, "time": workflow.now(), "actor": actor}
+
+
+async def _append(entries: SagaEntries) -> bool:
+    """Append the entries with one activity; returns whether the log has them.
+
+    Not as a local activity: if its workflow task were lost, the log could say that a saga committed which did not.
+    """
+    try:
+        await workflow.execute_activity(
+            APPEND,
+            entries,
+            result_type=Receipt,
+            schedule_to_close_timeout=_APPEND_TIMEOUT,
+            retry_policy=RetryPolicy(maximum_attempts=1),
+        )
+    except ActivityError:
+        return False
+    return True
+
+
+async def _start_audit_saga(entries: SagaEntries) -> None:
+    try:
+        await workflow.start_child_workflow(
+            AuditSaga.run,
+            entries,
+            id=f"{AUDIT}{workflow.info().workflow_id}",
+            id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
+            parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+        )
+    except WorkflowAlreadyStartedError:
+        workflow.logger.warning("a reset run is still submitting; `countermand audit verify` reports missing entries")
+
+
+def args_digest(step: Step | RecordedStep) -> str:
+    """The digest of a step's arguments, even if the step was carried without them."""
+    return step.left_out.args if step.left_out else digest(step.args)
+
+
+def result_digest(step: Step | RecordedStep) -> str | None:
+    """The digest of a step's result, if it has one."""
+    if step.left_out is not None:
+        return step.left_out.result
+    return None if step.result is None else digest(step.result)

@@ -1,0 +1,302 @@
+"""Reads a saga's steps from Temporal's history, which is the only ledger."""
+
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime
+from typing import TypeVar
+
+from pydantic import Field
+from temporalio.api.common.v1 import Payloads
+from temporalio.api.enums.v1 import EventType
+from temporalio.api.failure.v1 import Failure
+from temporalio.api.history.v1 import ActivityTaskScheduledEventAttributes as Scheduled
+from temporalio.api.history.v1 import HistoryEvent
+from temporalio.converter import DataConverter
+from temporalio.exceptions import FailureError
+
+from countermand.saga.history.local_markers import LocalMarker, local_marker
+from countermand.saga.history.unrecorded import STEP_ID, Unrecorded
+from countermand.saga.model.activity_inputs import (
+    REFUSED,
+    LocalOutput,
+    ProbeOutput,
+    StepInput,
+    UndoInput,
+    UndoOutput,
+)
+from countermand.saga.model.sizes import truncated
+from countermand.saga.model.types import (
+    Compensation,
+    Frozen,
+    JsonObject,
+    Outcome,
+    ProbeAnswer,
+    Reference,
+    Text,
+    ToolCall,
+)
+
+T = TypeVar("T")
+
+_PROBE = ".probe"
+
+
+class RecordedStep(Frozen):
+    """One step as recorded in history. The outcome of a call that was in flight is ``unknown``.
+
+    If ``left_out`` is set, the step was carried without its arguments and result; the saga's histories have them.
+    """
+
+    tool: str
+    call: ToolCall
+    args: JsonObject
+    outcome: Outcome
+    result: JsonObject | None = None
+    compensation: Compensation = Compensation.NONE
+    undo_no: int | None = None
+    started: datetime | None = None
+    ended: datetime | None = None
+    undo_started: datetime | None = None
+    undo_ended: datetime | None = None
+    failed_undo: datetime | None = Field(
+        default=None, description="When an undo was done that the provider later reverted."
+    )
+    probe: ProbeAnswer | None = Field(
+        default=None,
+        exclude_if=lambda answer: answer is None,
+        description="What the provider said about a call without an answer.",
+    )
+    message: Text = ""
+    left_out: Reference = None
+
+    @property
+    def no(self) -> int:
+        """The step's number, from 1."""
+        return self.call.step_no
+
+
+async def recorded_steps(events: Iterable[HistoryEvent], converter: DataConverter) -> list[RecordedStep]:
+    """The steps of one run, in order.
+
+    Args:
+        events: The run's complete history.
+        converter: The workers' data converter, including the codec.
+    """
+    steps: dict[int, RecordedStep] = {}
+    calls: dict[int, int] = {}
+    undos: dict[int, list[int]] = {}
+    probes: dict[int, int] = {}
+    unrecorded = Unrecorded()
+    for event in events:
+        when = event.event_time.ToDatetime(UTC)
+        await unrecorded.read(event, converter)
+        if (marker := local_marker(event)) is not None:
+            await _add_local(steps, marker, converter)
+            continue
+        if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
+            task = event.activity_task_scheduled_event_attributes
+            step = STEP_ID.match(task.activity_id)
+            if step is None:
+                if task.activity_type.name in {f"{known.tool}{_PROBE}" for known in steps.values()}:
+                    probes[event.event_id] = (await _decode(converter, task.input, StepInput)).call.step_no
+                continue
+            if step["undo"]:
+                undos[event.event_id] = await _start_undos(steps, task, converter, when)
+            else:
+                calls[event.event_id] = int(step["no"])
+                steps[int(step["no"])] = await _start_forward(task, converter, when)
+            continue
+        probed = steps.get(probes.get(_scheduled_event_id(event) or 0, 0))
+        if probed is not None:
+            steps[probed.no] = await _close_probe(probed, event, converter)
+        closed = _scheduled_event_id(event) or 0
+        if (no := calls.get(closed)) is not None:
+            steps[no] = await _close_forward(steps[no], event, converter, when)
+        if closed in undos:
+            await _close_undos(steps, undos[closed], event, converter, when)
+    _add_unrecorded(steps, unrecorded)
+    return [steps[no] for no in sorted(steps)]
+
+
+def _add_unrecorded(steps: dict[int, RecordedStep], unrecorded: Unrecorded) -> None:
+    """Add the calls that may have been made, with an unknown outcome."""
+    for saga_id, no, tool, args in unrecorded.calls({no: step.result for no, step in steps.items()}):
+        call = ToolCall(saga_id=saga_id, step_no=no, key=f"{saga_id}:{no}")
+        steps[no] = RecordedStep(tool=tool, call=call, args=args, outcome=Outcome.UNKNOWN)
+
+
+async def _add_local(steps: dict[int, RecordedStep], marker: LocalMarker, converter: DataConverter) -> None:
+    """Add what a marker records: a call with its outcome."""
+    step = STEP_ID.match(marker.id)
+    if step is None:
+        return
+    no = int(step["no"])
+    if marker.result:
+        output = await _decode(converter, Payloads(payloads=marker.result), LocalOutput)
+        steps[no] = RecordedStep(
+            tool=marker.type,
+            call=output.step.call,
+            args=output.step.args,
+            outcome=Outcome.DONE,
+            result=output.result,
+            started=marker.began,
+            ended=marker.ended,
+        )
+    elif marker.failure is not None and marker.failure.application_failure_info.type == REFUSED:
+        # Any other failure was followed by a regular activity, or by an undo.
+        given = await _decode(converter, marker.failure.application_failure_info.details, StepInput)
+        steps[no] = RecordedStep(
+            tool=marker.type,
+            call=given.call,
+            args=given.args,
+            outcome=Outcome.REFUSED,
+            started=marker.began,
+            ended=marker.ended,
+            message=truncated(await failure_message(converter, marker.failure)),
+        )
+
+
+def merge_runs(runs: Iterable[list[RecordedStep]]) -> list[RecordedStep]:
+    """The union of the steps of several runs: resets leave earlier runs, recoveries and revocations add undos.
+
+    If runs disagree on a step, the more certain outcome and compensation win.
+    """
+    steps: dict[tuple[int, str], RecordedStep] = {}
+    for step in (step for run in runs for step in run):
+        known = steps.get((step.no, step.tool))
+        steps[step.no, step.tool] = step if known is None else _merge(known, step)
+    return sorted(steps.values(), key=lambda step: (step.no, step.tool))
+
+
+_BY_CERTAINTY = (Outcome.REFUSED, Outcome.UNKNOWN, Outcome.DONE)
+
+
+def _merge(one: RecordedStep, other: RecordedStep) -> RecordedStep:
+    # After a reset, one run may have made the call that was refused in the other.
+    forward = max(one, other, key=lambda step: (_BY_CERTAINTY.index(step.outcome), step.left_out is None))
+    undo = max(one, other, key=_undo_certainty)
+    return _change(
+        forward,
+        started=min(filter(None, (one.started, other.started)), default=None),
+        compensation=undo.compensation,
+        # An operator's retry keeps the place of the undo that failed.
+        undo_no=one.undo_no or other.undo_no,
+        undo_started=undo.undo_started,
+        undo_ended=undo.undo_ended,
+    )
+
+
+def _undo_certainty(step: RecordedStep) -> tuple[int, float]:
+    """Orders undos by certainty. Of two that were done the later counts: the earlier one failed afterwards."""
+    order = (Compensation.NONE, Compensation.PENDING, Compensation.FAILED, Compensation.NOOP, Compensation.DONE)
+    return order.index(step.compensation), step.undo_ended.timestamp() if step.undo_ended else 0.0
+
+
+def _scheduled_event_id(event: HistoryEvent) -> int | None:
+    """The id of the activity's scheduled event if this event closes an activity, or None."""
+    match event.event_type:
+        case EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
+            return event.activity_task_completed_event_attributes.scheduled_event_id
+        case EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
+            return event.activity_task_failed_event_attributes.scheduled_event_id
+        case EventType.EVENT_TYPE_ACTIVITY_TASK_TIMED_OUT:
+            return event.activity_task_timed_out_event_attributes.scheduled_event_id
+        case EventType.EVENT_TYPE_ACTIVITY_TASK_CANCELED:
+            return event.activity_task_canceled_event_attributes.scheduled_event_id
+        case _:
+            return None
+
+
+async def _start_forward(task: Scheduled, converter: DataConverter, when: datetime) -> RecordedStep:
+    given = await _decode(converter, task.input, StepInput)
+    return RecordedStep(
+        tool=task.activity_type.name, call=given.call, args=given.args, outcome=Outcome.UNKNOWN, started=when
+    )
+
+
+async def _start_undos(
+    steps: dict[int, RecordedStep], task: Scheduled, converter: DataConverter, when: datetime
+) -> list[int]:
+    """Add the undos that an activity may make; returns the numbers of their steps, in this order."""
+    given = await _decode(converter, task.input, UndoInput)
+    for one in (given, *given.followed_by):
+        steps[one.call.step_no] = _undoing(steps, one, when)
+    return [one.call.step_no for one in (given, *given.followed_by)]
+
+
+def _undoing(steps: Mapping[int, RecordedStep], given: UndoInput, when: datetime) -> RecordedStep:
+    step = steps.get(given.call.step_no)
+    if step is None:
+        # This workflow only undoes: a recovery, a revocation, or an operator's decision.
+        step = RecordedStep(
+            tool=given.tool,
+            call=given.call.model_copy(update={"key": given.call.step_key}),
+            args=given.args,
+            outcome=Outcome.DONE if _has_result(given) else Outcome.UNKNOWN,
+            result=given.result,
+            started=when,
+            left_out=given.left_out,
+        )
+    undo_no = step.undo_no or 1 + max((other.undo_no or 0 for other in steps.values()), default=0)
+    return _change(step, compensation=Compensation.PENDING, undo_no=undo_no, undo_started=when)
+
+
+def _has_result(given: UndoInput) -> bool:
+    return given.result is not None or (given.left_out is not None and given.left_out.result is not None)
+
+
+async def _close_forward(
+    step: RecordedStep, event: HistoryEvent, converter: DataConverter, when: datetime
+) -> RecordedStep:
+    if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
+        payloads = event.activity_task_completed_event_attributes.result
+        result = await _decode(converter, payloads, JsonObject)
+        return _change(step, outcome=Outcome.DONE, result=result, ended=when)
+    if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
+        failure = event.activity_task_failed_event_attributes.failure
+        refused = failure.application_failure_info.type == REFUSED
+        outcome = Outcome.REFUSED if refused else Outcome.UNKNOWN
+        return _change(step, outcome=outcome, ended=when, message=truncated(await failure_message(converter, failure)))
+    return _change(step, ended=when, message="timed out or cancelled")
+
+
+async def _close_probe(step: RecordedStep, event: HistoryEvent, converter: DataConverter) -> RecordedStep:
+    """Add a probe's answer. If the call landed, the probe's result is the call's result."""
+    if step.result is not None or event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
+        return step
+    found = await _decode(converter, event.activity_task_completed_event_attributes.result, ProbeOutput)
+    step = _change(step, probe=found.answer)
+    if found.answer is not ProbeAnswer.LANDED or found.result is None:
+        return step
+    return _change(step, outcome=Outcome.DONE, result=found.result)
+
+
+async def _close_undos(
+    steps: dict[int, RecordedStep], numbers: list[int], event: HistoryEvent, converter: DataConverter, when: datetime
+) -> None:
+    """Add how an activity's undos ended. A step that it did not get to is undone by another activity."""
+    if event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
+        failed = event.activity_task_failed_event_attributes.failure
+        message = truncated(await failure_message(converter, failed)) if failed.message else "timed out or cancelled"
+        first = numbers[0]
+        steps[first] = _change(steps[first], compensation=Compensation.FAILED, undo_ended=when, message=message)
+        return
+    first = await _decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
+    for no, undone in zip(numbers, (first, *first.followed_by), strict=False):
+        compensation = Compensation.DONE if undone.effective else Compensation.NOOP
+        steps[no] = _change(steps[no], compensation=compensation, undo_ended=when)
+
+
+async def failure_message(converter: DataConverter, failure: Failure) -> str:
+    """A failure's message, decrypted if failures are encrypted."""
+    decoded = Failure()
+    decoded.CopyFrom(failure)
+    error = await converter.decode_failure(decoded)
+    return error.message if isinstance(error, FailureError) else str(error)
+
+
+def _change(step: RecordedStep, **fields: object) -> RecordedStep:
+    return step.model_copy(update=fields)
+
+
+async def _decode(converter: DataConverter, payloads: Payloads, hint: type[T]) -> T:
+    return (await converter.decode(payloads.payloads, [hint]))[0]

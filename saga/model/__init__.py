@@ -1,0 +1,1 @@
+"""The values that all layers share: tools, plans, outcomes, reports and errors."""

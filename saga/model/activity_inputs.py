@@ -1,0 +1,95 @@
+"""Inputs and outputs of a step's activities: the wire format of calls, probes, prices and undos."""
+
+from enum import StrEnum
+
+from pydantic import Field
+
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Frozen, JsonObject, ProbeAnswer, Reference, ToolCall, Undone
+
+REFUSED = "ToolRefused"
+UNAVAILABLE = "ToolUnavailable"
+RESULT_TOO_LARGE = "ResultTooLarge"
+"""The call was made, but its result is larger than the tool's ``max_bytes`` and can't be kept in history."""
+
+RESULT_INVALID = "ResultInvalid"
+"""The call was made, but its result can't be read back from a payload."""
+
+
+class Earlier(StrEnum):
+    """An attempt before this activity, by a local activity or before a reset: it has ended, or it may still run."""
+
+    ENDED = "ended"
+    MAY_RUN = "may_run"
+
+
+class StepInput(Frozen):
+    """The input of a forward call or a probe; where ``left_out`` is set, the probe reads the arguments from history.
+
+    ``earlier`` is set if this is not the first attempt, although the activity is new.
+    """
+
+    call: ToolCall
+    args: JsonObject
+    left_out: Reference = None
+    earlier: Earlier | None = Field(default=None, exclude_if=lambda earlier: earlier is None)
+
+
+class LocalResult(Frozen):
+    """The result of a local activity, with how long it took.
+
+    The workflow can't measure that: its clock may differ in a replay.
+    """
+
+    seconds: float = 0
+
+
+class LocalOutput(LocalResult):
+    """The result of a forward call as a local activity. Temporal records no input of these, so it has the call."""
+
+    step: StepInput
+    result: JsonObject
+
+
+class UndoInput(Frozen):
+    """The input of a compensation; ``result`` is None when the forward call's outcome is unknown.
+
+    Where ``left_out`` is set, the compensation reads arguments and result from the saga's histories. ``followed_by``
+    are the steps that the same activity undoes next, in this order, as long as that is quick.
+    """
+
+    tool: str
+    call: ToolCall
+    args: JsonObject
+    result: JsonObject | None
+    left_out: Reference = None
+    followed_by: tuple["UndoInput", ...] = Field(default=(), exclude_if=lambda steps: not steps)
+
+
+class UndoOutput(Undone):
+    """The result of a compensation; ``followed_by`` has those of the next steps that the activity undid as well."""
+
+    followed_by: tuple[Undone, ...] = Field(default=(), exclude_if=lambda undone: not undone)
+
+
+class ProbeOutput(Frozen):
+    """A probe's answer, with the forward call's result if it landed and the result is not too large."""
+
+    answer: ProbeAnswer
+    result: JsonObject | None = None
+
+
+class PriceInput(Frozen):
+    """The arguments of a call that has not been made yet."""
+
+    args: JsonObject
+
+
+def probe_name(tool: AnyTool) -> str:
+    """The activity type of a tool's probe."""
+    return f"{tool.name}.probe"
+
+
+def price_name(tool: AnyTool) -> str:
+    """The activity type of a tool's price."""
+    return f"{tool.name}.price"

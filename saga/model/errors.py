@@ -1,0 +1,81 @@
+"""The errors, and what to do about each.
+
+::
+
+    CountermandError
+    ├── ToolError                    raised by tools; the type decides what follows
+    │   ├── ToolRefused              the model chooses differently: the call certainly had no effect
+    │   └── ToolUnavailable          retried; after the last attempt the outcome is unknown
+    ├── ToolDeclarationError         fix the tool's declaration; raised before anything runs
+    ├── ToolMissing                  load the pack of a tool that a team or a history names
+    └── SagaFailed                   final: the saga can only be rolled back now
+    SagaRolledBack                   final: the saga was rolled back; carries its report, and fails a workflow that does
+                                     not catch it
+"""
+
+from datetime import timedelta
+
+from temporalio.exceptions import ApplicationError
+
+from countermand.saga.model.types import Cause, SagaReport
+
+
+class CountermandError(Exception):
+    """Base of all errors that Countermand raises on purpose."""
+
+
+class ToolError(CountermandError):
+    """A tool call failed in a way that the tool itself understands."""
+
+
+class ToolRefused(ToolError):
+    """The call certainly had no effect. The model reads the message, and may choose differently."""
+
+
+class ToolUnavailable(ToolError):
+    """The provider could not answer now; the call may have had its effect.
+
+    Args:
+        message: The provider's error.
+        retry_after: How long to wait before the next attempt, if the provider says so (Retry-After, RFC 9110).
+    """
+
+    def __init__(self, message: str, *, retry_after: timedelta | None = None) -> None:
+        super().__init__(message)
+        self.retry_after = retry_after
+
+
+class ToolDeclarationError(CountermandError):
+    """A tool's declaration is wrong or incomplete; the message names the tool and how to fix it."""
+
+
+class ToolMissing(CountermandError):
+    """A team or a history names tools that this process has not loaded; ``names`` lists them."""
+
+    def __init__(self, *names: str) -> None:
+        named = ", ".join(map(repr, sorted(names)))
+        super().__init__(
+            f"unknown tool {named}: load the pack that declares it, by COUNTERMAND_TOOLS=<its module> or by installing "
+            "it, for the worker and for this command"
+        )
+        self.names = names
+
+
+class SagaFailed(CountermandError):
+    """The saga takes no further steps and can only be rolled back; ``cause`` says why."""
+
+    def __init__(self, cause: Cause) -> None:
+        super().__init__(cause.message)
+        self.cause = cause
+
+
+class SagaRolledBack(ApplicationError):
+    """The saga was rolled back.
+
+    It is a Temporal failure: a workflow that does not catch it fails, instead of retrying its task forever.
+    """
+
+    def __init__(self, report: SagaReport) -> None:
+        message = report.cause.message if report.cause else "the saga was rolled back"
+        super().__init__(message, report.model_dump(mode="json"), type="SagaRolledBack", non_retryable=True)
+        self.report = report

@@ -1,0 +1,138 @@
+"""A fixed plan: its steps, how their arguments are filled, and which of its calls a worker may make unrecorded."""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from pydantic import BaseModel, Field, JsonValue, ValidationError
+
+from countermand.saga.model.errors import SagaFailed
+from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen, JsonObject, SagaOptions
+
+PLANNED_SAGA = "PlannedSaga"
+"""The type of the workflow that runs a plan. Its history begins with the plan."""
+
+
+class PlannedStep(Frozen):
+    """One tool call of a plan.
+
+    ``args`` are literal values. ``results`` fill an argument from an earlier step's result, by that step's number and
+    the result's field: ``{"payment_id": (2, "payment_id")}``. A list of such pairs fills a list.
+    """
+
+    tool: str
+    args: dict[str, JsonValue] = Field(default_factory=dict)
+    results: dict[str, tuple[int, str] | list[tuple[int, str]]] = Field(default_factory=dict)
+
+    @property
+    def sources(self) -> set[int]:
+        """The numbers of the steps whose results it needs."""
+        return {no for source in self.results.values() for no, _ in (source if isinstance(source, list) else [source])}
+
+
+class Plan(Frozen):
+    """Steps in order, numbered from 1; the steps of an inner tuple run in parallel."""
+
+    steps: tuple[PlannedStep | tuple[PlannedStep, ...], ...] = Field(min_length=1)
+    options: SagaOptions = SagaOptions()
+
+    def groups(self) -> list[tuple[PlannedStep, ...]]:
+        """The steps as groups; the groups run one after the other."""
+        return [(step,) if isinstance(step, PlannedStep) else step for step in self.steps]
+
+
+def filled_args(step: PlannedStep, tool: AnyTool, results: Mapping[int, JsonObject]) -> BaseModel:
+    """A step's arguments, filled from earlier results, by step number, and validated.
+
+    Raises:
+        SagaFailed: They don't fit the tool; the message names the tool, the field and the reason.
+    """
+    filled: dict[str, JsonValue] = dict(step.args)
+    for name, source in step.results.items():
+        if isinstance(source, list):
+            filled[name] = [results.get(no, {})[field] for no, field in source]
+        else:
+            filled[name] = results.get(source[0], {})[source[1]]
+    validate_args(tool, filled)
+    return tool.args.model_validate(filled)
+
+
+def validate_args(tool: AnyTool, args: dict[str, JsonValue], filled_later: Collection[str] = ()) -> None:
+    """Check arguments, except those that are filled later. Raises as ``filled_args``."""
+    try:
+        tool.args.model_validate(args)
+    except ValidationError as error:
+        for one in error.errors():
+            if not one["loc"] or one["loc"][0] not in filled_later:
+                where = ".".join(str(part) for part in one["loc"]) or "arguments"
+                raise invalid_plan(f"the plan's call of {tool.name}: {where}: {one['msg']}") from error
+
+
+def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, AnyTool]]]) -> None:
+    """Refuse a plan that can't be completed, before its first effect.
+
+    Raises:
+        SagaFailed: The message names the step's tool, the field and the reason.
+    """
+    before: list[AnyTool] = []
+    for group in groups:
+        for step, tool in group:
+            pivot = next((other for other in before if other.effect is Effect.IRREVERSIBLE), None)
+            if pivot is not None and tool.effect is Effect.COMPENSABLE:
+                raise invalid_plan(
+                    f"the plan calls {tool.name} after {pivot.name}, which can't be undone: put that last"
+                )
+            for source in step.results.values():
+                for step_no, name in source if isinstance(source, list) else [source]:
+                    if not 1 <= step_no <= len(before) or name not in _result_fields(before[step_no - 1]):
+                        raise invalid_plan(
+                            f"the plan's call of {tool.name} takes {name!r} from step {step_no}, "
+                            "which has no such result before"
+                        )
+            validate_args(tool, step.args, filled_later=step.results)
+        before += [tool for _, tool in group]
+
+
+def _result_fields(tool: AnyTool) -> set[str]:
+    return {*tool.result.model_fields, *tool.result.model_computed_fields}
+
+
+def invalid_plan(message: str) -> SagaFailed:
+    """The error of a plan that can't be completed."""
+    return SagaFailed(Cause(kind=CauseKind.INVALID, message=message))
+
+
+def unrecorded_calls(
+    plan: Plan, recorded: Collection[int], results: Mapping[int, JsonObject]
+) -> Iterator[tuple[int, str, JsonObject]]:
+    """The number, tool and arguments of each call that a worker may have made before Temporal recorded anything.
+
+    A worker makes calls as local activities until it reaches one that needs a regular activity: scheduling that one
+    records everything before it. So the list ends with the first group that has such a call. A call that is listed but
+    was never made does no harm, because undoing it is a no-op; a missing one would stay in effect.
+
+    Args:
+        plan: The saga's plan.
+        recorded: The numbers of the steps that the history has.
+        results: The results that the history has, by step number.
+    """
+    no = 0
+    for group in plan.groups():
+        ends_here = False
+        for step in group:
+            no += 1
+            tool = declared().get(step.tool)
+            if no in recorded:
+                continue
+            if tool is None:
+                # Whoever undoes the saga needs the tool's pack, and reports that it is missing.
+                yield no, step.tool, step.args
+            elif not tool.runs_locally or not step.sources <= results.keys():
+                ends_here = ends_here or not (tool.runs_locally and tool.effect is Effect.READ)
+            elif tool.effect is not Effect.READ:
+                try:
+                    yield no, step.tool, filled_args(step, tool, results).model_dump(mode="json")
+                except (SagaFailed, KeyError):
+                    # The saga stopped here too, before the call.
+                    return
+        if ends_here:
+            return

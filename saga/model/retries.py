@@ -1,0 +1,24 @@
+"""Timeouts and retries of a tool's forward call, its undo and its probe."""
+
+from datetime import timedelta
+
+from pydantic import Field
+
+from countermand.saga.model.types import Frozen
+
+
+class CallPolicy(Frozen):
+    """The timeout and retries of an activity."""
+
+    start_to_close: timedelta = timedelta(seconds=10)
+    initial_interval: timedelta = timedelta(milliseconds=200)
+    maximum_interval: timedelta = timedelta(seconds=5)
+    max_attempts: int | None = Field(
+        default=None, description="None: ``SagaOptions.max_attempts`` for forward calls, unlimited for others."
+    )
+
+
+FORWARD_POLICY = CallPolicy()
+UNDO_POLICY = CallPolicy(max_attempts=5, initial_interval=timedelta(seconds=0.5))
+"""Retries for 7.5 seconds, in which a provider can restart: a failed undo needs a person."""
+PROBE_POLICY = CallPolicy(max_attempts=3)

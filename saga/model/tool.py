@@ -1,0 +1,193 @@
+"""A tool as the executor sees it: a forward function, and how its effect is undone."""
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from types import CodeType, MappingProxyType
+from typing import Any, Generic, Literal, TypeAlias, TypeVar
+
+from pydantic import BaseModel, JsonValue
+
+from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
+from countermand.saga.model.masking import secret_field
+from countermand.saga.model.retries import FORWARD_POLICY, UNDO_POLICY, CallPolicy
+from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
+from countermand.saga.model.types import Effect, ListedEffect, Money, Probed, ToolCall, Undone
+
+ArgsT = TypeVar("ArgsT", bound=BaseModel)
+ResultT = TypeVar("ResultT", bound=BaseModel)
+
+Approval = Literal["never", "always", "irreversible"]
+OnFailure = Literal["rollback", "continue"]
+MoneyMove = Literal["hold", "capture", "refund"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Tool(Generic[ArgsT, ResultT]):
+    """A named operation that an agent may call; made by the ``@tool`` decorator, which checks it.
+
+    Attributes:
+        name: What agents call it; also the Temporal activity's type.
+        description: What the model reads.
+        effect: ``read``, ``compensable`` or ``irreversible``.
+        args: The arguments' model, the tool's schema for the LLM.
+        result: The result's model.
+        forward: Does it. Raises ``ToolRefused`` or ``ToolUnavailable``.
+        undo: Undoes it; a no-op if the call never had an effect. Its last argument is the call's result, or None when
+            the outcome is unknown.
+        undo_name: The compensation's name; also the Temporal activity's type of the undo.
+        probe: Asks whether the call landed; read-only.
+        policy: Timeout and retries of the forward call.
+        undo_policy: Timeout and retries of the undo.
+        on_failure: Whether a call that still fails after its retries fails the saga, or is reported to the model.
+        approval: When a person must approve a call first.
+        parallel: Whether other calls of the same model message may run in parallel with it.
+        after: Names of tools whose calls in the same message must have ended before it runs.
+        rejects_late_calls: Whether the provider refuses a forward call that arrives after its undo. If not, the
+            executor waits for ``start_to_close`` before it trusts "not landed".
+        price: What a call costs, by its arguments; read-only. Limits and approvals by amount need it.
+        free: Whether an effect costs nothing, or is paid for by another call.
+        purchase: The argument that names what is bought. Tools that serve the same purchase are counted once.
+        paid_by: The tool that pays for the same purchase; agents must call it first.
+        argument_ids: The kinds of things that arguments name, where their names don't show it; None for an argument
+            that the tool checks itself.
+        result_ids: The same for the fields of the result.
+        untrusted_output: Whether the result carries text from third parties, which must not instruct an agent.
+        money: What a call does with the amount in its result: holds, captures or refunds it.
+        list_effects: Lists this tool's effects that are in effect at the provider, for ``reconcile``.
+        max_bytes: The limit for its arguments, and for its result, as JSON: both are kept in history.
+        canary: The arguments of a harmless call, with which drills prove the undo.
+        provider: The account that it calls, where all calls to that account share a limit per second.
+    """
+
+    name: str
+    description: str
+    effect: Effect
+    args: type[ArgsT]
+    result: type[ResultT]
+    forward: Callable[[ToolCall, ArgsT], Awaitable[ResultT]] = field(repr=False)
+    undo: Callable[[ToolCall, ArgsT, ResultT | None], Awaitable[Undone]] | None = field(default=None, repr=False)
+    undo_name: str | None = None
+    probe: Callable[[ToolCall, ArgsT], Awaitable[Probed[ResultT]]] | None = field(default=None, repr=False)
+    policy: CallPolicy = FORWARD_POLICY
+    undo_policy: CallPolicy = UNDO_POLICY
+    on_failure: OnFailure = "rollback"
+    approval: Approval = "irreversible"
+    parallel: bool = False
+    after: tuple[str, ...] = ()
+    rejects_late_calls: bool = True
+    price: Callable[[ArgsT], Awaitable[Money]] | None = field(default=None, repr=False)
+    free: bool = False
+    purchase: str | None = None
+    paid_by: str | None = None
+    argument_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
+    result_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
+    untrusted_output: bool = False
+    money: MoneyMove | None = None
+    list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None = field(default=None, repr=False)
+    max_bytes: int = MAX_BYTES
+    canary: "Canary | None" = field(default=None, repr=False, compare=False)
+    provider: str | None = None
+
+    @property
+    def runs_locally(self) -> bool:
+        """Whether its first attempt may be a local activity, which is limited to a second.
+
+        Only if a late call is refused after its undo, and if it is not declared to be slow, to be made once, or to
+        count against a provider's rate, which a task queue limits.
+        """
+        fast = self.policy.start_to_close <= FORWARD_POLICY.start_to_close
+        return (
+            fast
+            and self.policy.max_attempts != 1
+            and self.rejects_late_calls
+            and self.effect is not Effect.IRREVERSIBLE
+            and self.provider is None
+        )
+
+    @property
+    def money_fields(self) -> list[str]:
+        """The fields of the result that are ``Money``."""
+        return [name for name, field in self.result.model_fields.items() if field.annotation is Money]
+
+
+# A table of tools holds tools with different argument types, which Python's type system can't express.
+AnyTool: TypeAlias = Tool[Any, Any]
+
+Canary: TypeAlias = Mapping[str, JsonValue | tuple[AnyTool, str] | list[tuple[AnyTool, str]]]
+"""Arguments by name: a value, or the field of another tool's result, ``(quote_order, "quote_id")``, or several."""
+
+_declared: dict[str, AnyTool] = {}
+
+
+def declare(tool: AnyTool) -> None:
+    """Register a tool in this process, so that workflows find it by its name.
+
+    Raises:
+        ToolDeclarationError: Another tool or compensation has the same name, a secret would be kept in history, or
+            ``max_bytes`` or ``money`` can't be used.
+    """
+    if not 0 < tool.max_bytes <= STORED_MAX_BYTES:
+        raise ToolDeclarationError(
+            f"tool {tool.name!r}: max_bytes is {tool.max_bytes:,}, and can be 1 to {STORED_MAX_BYTES:,}: "
+            "keep larger values in your own store, and pass a reference"
+        )
+    for what, model in (("argument", tool.args), ("result", tool.result)):
+        if field := secret_field(model):
+            raise ToolDeclarationError(
+                f"tool {tool.name!r}: its {what} {field!r} is a secret, and calls are kept in history: "
+                "pass a reference, and read the secret from your vault or environment in the tool"
+            )
+    if tool.money is not None and len(tool.money_fields) != 1:
+        raise ToolDeclarationError(
+            f"tool {tool.name!r}: money={tool.money!r} needs a result with one field of type Money, "
+            f"{tool.result.__name__} has {len(tool.money_fields)}"
+        )
+    for other in _declared.values():
+        if other.name == tool.name and _origin(other.forward) != _origin(tool.forward):
+            raise ToolDeclarationError(f"tool {tool.name!r} is declared twice: give one of them another name")
+        if tool.undo and other.undo_name == tool.undo_name and _origin(other.undo) != _origin(tool.undo):
+            raise ToolDeclarationError(
+                f"tool {tool.name!r}: its compensation {tool.undo_name!r} is also the name of another "
+                f"compensation, that of {other.name!r}: rename one"
+            )
+    # Temporal's sandbox imports a workflow's module again; the worker's declaration came first and is kept.
+    _declared.setdefault(tool.name, tool)
+
+
+def check_costs(name: str, effect: Effect, *, priced: bool, free: bool) -> None:
+    """Check that limits know what a tool costs.
+
+    Raises:
+        ToolDeclarationError: It has an effect, but neither a price nor ``free=True``; or it has both.
+    """
+    if effect is not Effect.READ and priced == free:
+        raise ToolDeclarationError(
+            f"tool {name!r} has an effect, and limits must know what it costs: "
+            "pass either price=<async function (args) -> Money>, or free=True"
+        )
+
+
+def _origin(function: object) -> tuple[str, str]:
+    """The file and name of a function; equal for the copies that the sandbox makes.
+
+    Not its module: the sandbox gives a program's ``__main__`` another name.
+    """
+    code: CodeType | None = getattr(function, "__code__", None)
+    return code.co_filename if code else "", getattr(function, "__qualname__", "")
+
+
+def tool_named(name: str) -> AnyTool:
+    """The tool with that name.
+
+    Raises:
+        ToolMissing: This process has not loaded it.
+    """
+    try:
+        return _declared[name]
+    except KeyError:
+        raise ToolMissing(name) from None
+
+
+def declared() -> Mapping[str, AnyTool]:
+    """All tools declared in this process, by name."""
+    return MappingProxyType(_declared)

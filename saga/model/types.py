@@ -1,0 +1,287 @@
+"""The types that all packages share: calls, outcomes, causes and reports; immutable."""
+
+from dataclasses import dataclass
+from datetime import datetime
+from decimal import Decimal
+from enum import StrEnum
+from typing import Annotated, Generic, TypeVar
+
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
+
+from countermand.saga.model.ijson import MAX_INTEGER
+from countermand.saga.model.sizes import truncated
+
+ResultT = TypeVar("ResultT", bound=BaseModel)
+
+ID_PATTERN = r"^[A-Za-z0-9._-]{1,64}$"
+"""The ids of sessions, batches and lines."""
+
+JsonObject = dict[str, JsonValue]
+"""A model, dumped to JSON's types."""
+
+JSON_OBJECT: TypeAdapter[JsonObject] = TypeAdapter(JsonObject)
+"""Checks that a value is a JSON object."""
+
+Text = Annotated[str, AfterValidator(truncated)]
+"""An explanation for people; truncated where it is too long for a payload."""
+
+
+class Frozen(BaseModel):
+    """Base of every value that crosses a boundary: immutable, and without unknown fields."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+
+_DIGITS = {
+    **dict.fromkeys(("bif", "clp", "djf", "gnf", "isk", "jpy", "kmf", "krw", "pyg", "rwf", "ugx", "uyi", "vnd"), 0),
+    **dict.fromkeys(("vuv", "xaf", "xof", "xpf"), 0),
+    **dict.fromkeys(("bhd", "iqd", "jod", "kwd", "lyd", "omr", "tnd"), 3),
+}
+"""Digits of the minor unit, by ISO 4217; all other currencies have two."""
+
+
+def in_major_units(amount: int, currency: str) -> str:
+    """An amount in minor units as people write it."""
+    digits = _DIGITS.get(currency, 2)
+    whole, rest = divmod(abs(amount), 10**digits)
+    fraction = f".{rest:0{digits}d}" if digits else ""
+    return f"{'-' if amount < 0 else ''}{whole:,}{fraction} {currency.upper()}"
+
+
+def in_minor_units(amount: Decimal, currency: str) -> Decimal:
+    """An amount in major units as minor ones, with their fraction."""
+    return amount.scaleb(_DIGITS.get(currency, 2))
+
+
+class Money(Frozen):
+    """An amount in integer minor units of a currency (ISO 4217, lower case), as large as JSON carries exactly."""
+
+    amount: int = Field(ge=0, le=MAX_INTEGER)
+    currency: str = Field(pattern=r"^[a-z]{3}$")
+
+    def __str__(self) -> str:
+        return in_major_units(self.amount, self.currency)
+
+
+class Limit(Frozen):
+    """A limit by number and by total amount; None means no limit."""
+
+    count: int | None = Field(default=None, ge=0)
+    money: Money | None = None
+
+
+class Effect(StrEnum):
+    """What a tool does to the world."""
+
+    READ = "read"
+    COMPENSABLE = "compensable"
+    IRREVERSIBLE = "irreversible"
+
+
+class Outcome(StrEnum):
+    """The outcome of a forward call. ``REFUSED``: certainly no effect. ``UNKNOWN``: it may have had its effect."""
+
+    DONE = "done"
+    REFUSED = "refused"
+    UNKNOWN = "unknown"
+
+
+class Compensation(StrEnum):
+    """The state of a step's undo. ``NOOP``: there was nothing to undo."""
+
+    NONE = "none"
+    PENDING = "pending"
+    DONE = "done"
+    NOOP = "noop"
+    FAILED = "failed"
+
+
+class SagaState(StrEnum):
+    """The state of a saga; the last three are final."""
+
+    OPEN = "open"
+    COMPENSATING = "compensating"
+    COMMITTED = "committed"
+    COMPENSATED = "compensated"
+    NEEDS_ATTENTION = "needs_attention"
+
+
+UNFINISHED = frozenset({SagaState.OPEN, SagaState.COMPENSATING})
+"""The states of a saga that has not ended: one whose workflow closed in them needs recovery."""
+
+
+class CauseKind(StrEnum):
+    """Why a saga was rolled back."""
+
+    REFUSED = "refused"
+    UNAVAILABLE = "unavailable"
+    UNKNOWN = "unknown"
+    CANCELLED = "cancelled"
+    TERMINATED = "terminated"
+    REVOKED = "revoked"
+    ABORTED = "aborted"
+    NOT_COMMITTED = "not_committed"
+    LIMIT = "limit"
+    MODEL = "model"
+    INVALID = "invalid"
+    BUG = "bug"
+
+
+class Cause(Frozen):
+    """Why a saga was rolled back, and at which step if one caused it."""
+
+    kind: CauseKind
+    step_no: int | None = None
+    message: Text
+
+
+class ToolCall(Frozen):
+    """The context of one call to a tool, its undo or its probe.
+
+    ``key`` is the idempotency key to send downstream; ``step_key`` names the step: for a forward call both are
+    ``<saga id>:<step_no>``, for an undo ``key`` is ``<step_key>:undo``. Never derived from run id or attempt.
+    """
+
+    saga_id: str
+    step_no: int = Field(ge=1)
+    key: str
+    attempt: int = Field(default=1, ge=1)
+    session: str | None = None
+    agent: str | None = None
+    rule: str = Field(default="plan", description="The guard's rule that allowed the call.")
+
+    @property
+    def step_key(self) -> str:
+        """The idempotency key of the forward call."""
+        return f"{self.saga_id}:{self.step_no}"
+
+
+class LeftOut(Frozen):
+    """The digests of a step's arguments and result, where these are too large to be passed on and stay in history."""
+
+    args: str
+    result: str | None
+
+
+Reference = Annotated[LeftOut | None, Field(default=None, exclude_if=lambda value: value is None)]
+"""Set where a step's arguments and result are left out; not serialised otherwise, as in older histories."""
+
+Sender = Annotated[str | None, Field(default=None, pattern=ID_PATTERN, exclude_if=lambda name: name is None)]
+"""The account of the person who sent a message or a batch; not serialised if unknown, as in older histories."""
+
+
+class Undone(Frozen):
+    """The result of a compensation; ``effective`` is false if there was nothing to undo."""
+
+    effective: bool
+    detail: Text = ""
+
+
+class ProbeAnswer(StrEnum):
+    """Whether the call with this key had its effect."""
+
+    LANDED = "landed"
+    NOT_LANDED = "not_landed"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True)
+class Probed(Generic[ResultT]):
+    """A probe's answer, with the forward call's result if it landed."""
+
+    answer: ProbeAnswer
+    result: ResultT | None = None
+
+
+class EffectStatus(StrEnum):
+    """The status of an effect. ``PASSED_ON``: a later call took it over, as a capture does with a hold."""
+
+    IN_EFFECT = "stands"
+    PASSED_ON = "passed_on"
+
+
+class ListedEffect(Frozen):
+    """An effect of a tool as its provider lists it now; undone effects are not listed."""
+
+    key: str = Field(description="The forward call's idempotency key.")
+    kind: str
+    id: str
+    amount: int | None = Field(
+        default=None, description="Minor units of the currency, where money is held or captured."
+    )
+    currency: str | None = None
+    status: EffectStatus = EffectStatus.IN_EFFECT
+    args: JsonObject = Field(
+        default={}, description="The forward call's arguments, as far as the provider returns them."
+    )
+
+
+class StepReport(Frozen):
+    """One step of a saga's report."""
+
+    no: int
+    key: str
+    agent: str | None
+    tool: str
+    outcome: Outcome | None = Field(description="None while the call runs.")
+    compensation: Compensation
+    undo_no: int | None = Field(description="The undo's place in the order of undos, from 1.")
+
+
+class Residual(Frozen):
+    """An effect that remains although its saga did not commit."""
+
+    step_no: int
+    key: str
+    tool: str
+    message: Text
+
+
+class ApprovalRequest(Frozen):
+    """A call that waits for a person's approval; ``digest`` binds the approval to exactly this call."""
+
+    id: str = Field(description="The step's key.")
+    tool: str
+    agent: str | None
+    args: JsonObject
+    digest: str = Field(description="sha256: of the tool's name and the arguments, as RFC 8785 JSON.")
+    rule: str = Field(description="The guard's rule that requires it.")
+    cost: Money | None
+    undo: str = Field(description="What undoing the call would do, in words.")
+    expires: datetime
+    requester: Sender = Field(default=None, description="The person who can't approve it, by the team's four_eyes.")
+
+
+class SagaReport(Frozen):
+    """A saga's state, steps and residuals; the ``saga`` object of ``countermand chat --json``."""
+
+    id: str
+    state: SagaState
+    cause: Cause | None = None
+    cancelled: bool = False
+    steps: tuple[StepReport, ...] = ()
+    residuals: tuple[Residual, ...] = ()
+    approvals: tuple[ApprovalRequest, ...] = Field(
+        default=(), description="The calls that wait for a person's approval now."
+    )
+
+
+class SagaOptions(Frozen):
+    """How a saga runs; travels in the workflow's start input.
+
+    Attributes:
+        max_attempts: Attempts at a forward call whose tool sets no other number.
+        visibility: Whether the search attribute ``SagaState`` is set, which recovery needs. Switch it off only if the
+            server has no such attribute (a workflow on the time-skipping test server hangs on it).
+        audit: Whether every decision and effect is written to the audit log.
+        approver: The public key (Ed25519, base64) that must sign decisions about approvals and residuals. Set it where
+            others can send updates to Temporal too, as on a shared machine's development server.
+        fast_path: Whether first attempts run as local activities, and the audit log is written without a workflow,
+            where that is safe: faster, with the same guarantees. docs/performance.md says where.
+    """
+
+    max_attempts: int = Field(default=3, ge=1, le=100)
+    visibility: bool = True
+    audit: bool = False
+    approver: str = Field(default="", exclude_if=lambda approver: not approver)
+    fast_path: bool = Field(default=False, exclude_if=lambda fast: not fast)

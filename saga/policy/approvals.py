@@ -1,0 +1,272 @@
+"""Approvals: a call waits until a person grants or refuses exactly this call, or the request expires."""
+
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from enum import StrEnum
+from typing import TYPE_CHECKING
+
+from pydantic import Field
+from temporalio import workflow
+from temporalio.client import Client, WorkflowQueryFailedError, WorkflowUpdateFailedError
+from temporalio.exceptions import ApplicationError
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.saga.audit.entries import digest
+from countermand.saga.execution.step import Step
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ijson import canonical
+from countermand.saga.model.signatures import NOT_SIGNED, Signature, is_signed, sign
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, Effect, Frozen, Money
+
+if TYPE_CHECKING:
+    from countermand.saga.audit.chain import Signer
+
+QUERY_TIMEOUT = timedelta(seconds=5)
+
+_NO_ANSWER = {
+    RPCStatusCode.NOT_FOUND,
+    RPCStatusCode.DEADLINE_EXCEEDED,
+    RPCStatusCode.CANCELLED,  # the client's own timeout
+    RPCStatusCode.FAILED_PRECONDITION,  # no worker has served the task queue recently
+}
+"""The errors of a query to a saga that does not exist, or that no worker responds for."""
+
+
+class ApprovalStatus(StrEnum):
+    """How a request was closed. ``withdrawn``: its saga ended or began to roll back before anyone decided."""
+
+    GRANTED = "granted"
+    REFUSED = "refused"
+    EXPIRED = "expired"
+    WITHDRAWN = "withdrawn"
+
+
+class ApprovalDecision(Frozen):
+    """A person's decision on a request. ``digest`` is that of the call they reviewed."""
+
+    id: str
+    digest: str
+    by: str = Field(pattern=ID_PATTERN, description="The account of the person who decided.")
+    reason: str = Field(default="", max_length=1000)
+    signature: Signature = ""
+
+    def signed_content(self, *, granted: bool) -> bytes:
+        """What the signature covers: everything, and the answer."""
+        return canonical({**self.model_dump(exclude={"signature"}), "granted": granted})
+
+
+class ClosedApproval(Frozen):
+    """A closed request. Deciding it again returns the first decision."""
+
+    id: str
+    answer: ApprovalStatus
+    by: str | None = None
+    reason: str = ""
+    at: datetime
+
+
+class ApprovalsReport(Frozen):
+    """All approval requests of a saga."""
+
+    pending: tuple[ApprovalRequest, ...]
+    answered: tuple[ClosedApproval, ...]
+
+
+class NotApprovable(CountermandError):
+    """The request can't be decided; the message says why."""
+
+
+class Approvals:
+    """The approval requests of one saga, in its workflow.
+
+    Args:
+        approver: The public key that must have signed a decision, in base64; empty accepts every decision.
+    """
+
+    def __init__(self, approver: str = "") -> None:
+        self._approver = approver
+        self._requests: dict[str, ApprovalRequest] = {}
+        self._closed: dict[str, ClosedApproval] = {}
+
+    @property
+    def pending(self) -> tuple[ApprovalRequest, ...]:
+        """The requests that are still open."""
+        return tuple(request for request in self._requests.values() if request.id not in self._closed)
+
+    @property
+    def answered(self) -> tuple[ClosedApproval, ...]:
+        """The closed requests, in the order of closing."""
+        return tuple(self._closed.values())
+
+    def register_handlers(self) -> None:
+        """Register the workflow's updates ``approve`` and ``refuse``, and its query ``approvals``."""
+        workflow.set_update_handler("approve", self._approve, validator=self._check_approve)
+        workflow.set_update_handler("refuse", self._refuse, validator=self._check_refuse)
+        workflow.set_query_handler("approvals", self._report)
+
+    async def request(
+        self,
+        step: Step,
+        *,
+        rule: str,
+        cost: Money | None,
+        expires_in: timedelta,
+        stopped: Callable[[], bool],
+        requester: str | None = None,
+    ) -> ClosedApproval:
+        """Request approval of a registered step, and wait for the decision.
+
+        Args:
+            step: The step, not launched yet.
+            rule: The guard's rule that requires the approval.
+            cost: The price of the call, if known.
+            expires_in: After this time the request expires.
+            stopped: Whether the saga is stopping, which withdraws the request.
+            requester: The account that can't grant the request, only refuse it.
+        """
+        request = ApprovalRequest(
+            id=step.call.step_key,
+            tool=step.tool.name,
+            agent=step.call.agent,
+            args=step.args,
+            digest=digest({"tool": step.tool.name, "args": step.args}),
+            rule=rule,
+            cost=cost,
+            undo=describe_undo(step.tool),
+            expires=workflow.now() + expires_in,
+            requester=requester,
+        )
+        self._requests[request.id] = request
+        undecided = ApprovalStatus.WITHDRAWN
+        try:
+            await workflow.wait_condition(lambda: request.id in self._closed or stopped(), timeout=expires_in)
+        except TimeoutError:
+            undecided = ApprovalStatus.EXPIRED
+        finally:
+            # Also if the wait is cancelled, so that a late decision is rejected.
+            if request.id not in self._closed:
+                self._closed[request.id] = ClosedApproval(id=request.id, answer=undecided, at=workflow.now())
+        return self._closed[request.id]
+
+    def _approve(self, decision: ApprovalDecision) -> ClosedApproval:
+        return self._decide(decision, ApprovalStatus.GRANTED)
+
+    def _refuse(self, decision: ApprovalDecision) -> ClosedApproval:
+        return self._decide(decision, ApprovalStatus.REFUSED)
+
+    def _decide(self, decision: ApprovalDecision, answer: ApprovalStatus) -> ClosedApproval:
+        closed = ClosedApproval(
+            id=decision.id, answer=answer, by=decision.by, reason=decision.reason, at=workflow.now()
+        )
+        return self._closed.setdefault(decision.id, closed)
+
+    def _check_approve(self, decision: ApprovalDecision) -> None:
+        self._check(decision, granted=True)
+
+    def _check_refuse(self, decision: ApprovalDecision) -> None:
+        self._check(decision, granted=False)
+
+    def _check(self, decision: ApprovalDecision, *, granted: bool) -> None:
+        request = self._requests.get(decision.id)
+        if request is None:
+            raise ApplicationError(f"unknown approval {decision.id!r}")
+        if decision.digest != request.digest:
+            raise ApplicationError(f"{decision.id}: the tool or the arguments differ from the call that was reviewed")
+        if granted and decision.by == request.requester:
+            raise ApplicationError(f"{decision.id}: {decision.by} requested it, so another person must approve it")
+        if not is_signed(decision.signed_content(granted=granted), decision.signature, self._approver):
+            raise ApplicationError(f"{decision.id}: {NOT_SIGNED} 'countermand approvals'")
+        if (problem := _too_late(self._closed.get(decision.id))) is not None:
+            raise ApplicationError(problem)
+
+    def _report(self) -> ApprovalsReport:
+        return ApprovalsReport(pending=self.pending, answered=self.answered)
+
+
+def describe_undo(tool: AnyTool) -> str:
+    """What undoing a call does: the first line of the compensation's docstring."""
+    if tool.undo is None:
+        return "nothing: it can't be undone" if tool.effect is Effect.IRREVERSIBLE else "nothing: it only reads"
+    return (tool.undo.__doc__ or tool.undo_name or "").strip().partition("\n")[0]
+
+
+def _too_late(closed: ClosedApproval | None) -> str | None:
+    if closed is None or closed.answer in {ApprovalStatus.GRANTED, ApprovalStatus.REFUSED}:
+        return None
+    return f"{closed.id}: too late, it was {closed.answer} at {closed.at.isoformat(timespec='seconds')}"
+
+
+async def pending_approvals(client: Client, *, limit: int = 200) -> list[ApprovalRequest]:
+    """The open requests of all running agent sagas, newest saga first. Skips sagas that don't answer."""
+    query = "WorkflowType IN ('AgentSaga', 'GatewaySaga') AND ExecutionStatus = 'Running'"
+    found: list[ApprovalRequest] = []
+    async for execution in client.list_workflows(query, limit=limit):
+        if (report := await _read(client, execution.id)) is not None:
+            found += report.pending
+    return found
+
+
+async def decide_approval(
+    client: Client,
+    approval_id: str,
+    *,
+    granted: bool,
+    by: str,
+    reason: str = "",
+    digest: str | None = None,
+    signer: "Signer | None" = None,
+) -> ClosedApproval:
+    """Grant or refuse a request. If it was decided before, return that decision.
+
+    Args:
+        client: Connected with ``CountermandPlugin``.
+        approval_id: The request's id, ``<saga id>:<step number>``.
+        granted: Whether the call may run.
+        by: The account of the person who decided.
+        reason: Why. The agent sees the reason of a refusal.
+        digest: The digest of the call that was reviewed; None accepts the call as it is now.
+        signer: Signs the decision, for a saga with ``SagaOptions.approver``.
+
+    Raises:
+        NotApprovable: The request is unknown or closed, or the call is not the one that was reviewed.
+    """
+    saga_id = approval_id.rpartition(":")[0]
+    report = await _read(client, saga_id) if saga_id else None
+    if report is None:
+        raise NotApprovable(f"unknown approval {approval_id!r}: 'countermand approvals list' shows the open ones")
+    current = next((request.digest for request in report.pending if request.id == approval_id), "")
+    closed = next((one for one in report.answered if one.id == approval_id), None)
+    if closed is not None:
+        if (problem := _too_late(closed)) is not None:
+            raise NotApprovable(problem)
+        return closed
+    decision = ApprovalDecision(id=approval_id, digest=digest or current, by=by, reason=reason)
+    if signer is not None:
+        decision = decision.model_copy(update={"signature": sign(decision.signed_content(granted=granted), signer)})
+    update = client.get_workflow_handle(saga_id).execute_update(
+        "approve" if granted else "refuse", decision, result_type=ClosedApproval
+    )
+    try:
+        answered = await if_found(update)
+    except WorkflowUpdateFailedError as error:
+        raise NotApprovable(str(error.cause)) from error
+    if answered is None:
+        raise NotApprovable(f"{approval_id}: too late, its saga has ended")
+    return answered
+
+
+async def _read(client: Client, saga_id: str) -> ApprovalsReport | None:
+    """A saga's requests; None if the saga does not exist, or no worker can answer."""
+    try:
+        return await client.get_workflow_handle(saga_id).query(
+            "approvals", result_type=ApprovalsReport, rpc_timeout=QUERY_TIMEOUT
+        )
+    except WorkflowQueryFailedError:
+        # It is stuck, or no saga with approvals.
+        return None
+    except RPCError as error:
+        if error.status in _NO_ANSWER:
+            return None
+        raise

@@ -1,0 +1,195 @@
+"""A tenant's day: one workflow holds a reservation for every order of all sagas, and counts what model calls use."""
+
+from datetime import UTC, date, datetime, time, timedelta
+from enum import StrEnum
+
+from pydantic import Field
+from temporalio import workflow
+from temporalio.client import Client, WorkflowHandle
+
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.types import ID_PATTERN, Frozen, Limit, Money
+from countermand.saga.model.workflow_ids import LIMITS
+from countermand.saga.policy.model_budgets import Used
+
+GRACE_PERIOD = timedelta(days=2)
+"""How long after its end a day still accepts reservations, of late approvals, and releases."""
+
+
+class ReservationState(StrEnum):
+    """The state of a reservation. ``released`` is final: a late reservation with the same key is refused."""
+
+    HELD = "held"
+    FULL = "full"
+    RELEASED = "released"
+
+
+class Reservation(Frozen):
+    """A request to count one order against the limit. ``key`` is the step's, so a retry does not count twice."""
+
+    key: str
+    price: Money
+    limit: Limit
+
+
+class ReservationResult(Frozen):
+    """The result of a reservation. ``reason`` is shown to the customer."""
+
+    key: str
+    place: ReservationState
+    price: Money | None = None
+    reason: str = ""
+
+
+class ModelUse(Frozen):
+    """What one model call used. ``key`` identifies the call, so a retry does not count twice."""
+
+    key: str
+    used: Used
+
+
+class LimitsInput(Frozen):
+    """The tenant's day, and what is counted so far."""
+
+    tenant: str = Field(pattern=ID_PATTERN)
+    day: date
+    reserved: tuple[ReservationResult, ...] = ()
+    used: Used = Field(default=Used(), exclude_if=lambda used: used == Used())
+
+
+@workflow.defn(name="LimitsWorkflow")
+class LimitsWorkflow:
+    """One tenant's day. Handles reservations and releases one at a time, in order of arrival."""
+
+    @workflow.init
+    def __init__(self, start: LimitsInput) -> None:
+        self._start = start
+        self._reserved = {one.key: one for one in start.reserved}
+        self._used = start.used
+        # Of this run only, so that the state stays small: a call whose retry reaches the next run counts twice.
+        self._counted: set[str] = set()
+        self._closes = datetime.combine(start.day, time(), UTC) + timedelta(days=1) + GRACE_PERIOD
+
+    @workflow.run
+    async def run(self, start: LimitsInput) -> None:
+        """Run until ``GRACE_PERIOD`` after the end of the day."""
+        try:
+            await workflow.wait_condition(
+                workflow.info().is_continue_as_new_suggested, timeout=max(timedelta(), self._closes - workflow.now())
+            )
+        except TimeoutError:
+            return
+        carried = tuple(one for one in self._reserved.values() if one.place is not ReservationState.FULL)
+        workflow.continue_as_new(start.model_copy(update={"reserved": carried, "used": self._used}))
+
+    @workflow.signal(name="reserve")
+    def reserve(self, wanted: Reservation) -> None:
+        """Reserve, if the limit allows it."""
+        if wanted.key in self._reserved:
+            return
+        reason = self._refusal(wanted)
+        place = ReservationState.FULL if reason else ReservationState.HELD
+        self._reserved[wanted.key] = ReservationResult(key=wanted.key, place=place, price=wanted.price, reason=reason)
+
+    @workflow.signal(name="release")
+    def release(self, key: str) -> None:
+        """Release a reservation. One with the same key that arrives later is refused."""
+        self._reserved[key] = ReservationResult(key=key, place=ReservationState.RELEASED, reason="its saga was undone")
+
+    @workflow.query(name="reserved")
+    def reserved(self, key: str) -> ReservationResult | None:
+        """The result of a reservation, or None."""
+        return self._reserved.get(key)
+
+    @workflow.query(name="held")
+    def held(self) -> tuple[ReservationResult, ...]:
+        """The reservations that count against the limit."""
+        return tuple(one for one in self._reserved.values() if one.place is ReservationState.HELD)
+
+    @workflow.signal(name="count_model_use")
+    def count_model_use(self, call: ModelUse) -> None:
+        """Count a model call."""
+        if call.key not in self._counted:
+            self._counted.add(call.key)
+            self._used = self._used.plus(call.used)
+
+    @workflow.signal(name="restart_model_use")
+    def restart_model_use(self) -> None:
+        """Count model calls from zero again: a person has allowed the budget once more."""
+        self._used = Used()
+
+    @workflow.query(name="model_use")
+    def model_use(self) -> Used:
+        """What model calls have used."""
+        return self._used
+
+    def _refusal(self, wanted: Reservation) -> str:
+        """Why the limit does not allow the order; empty if it does."""
+        held = self.held()
+        count, money, day = wanted.limit.count, wanted.limit.money, self._start.day.isoformat()
+        if workflow.now() >= self._closes:
+            # Its reservations may be gone by now. An approval can come this late.
+            return f"the limit of {day}, which this order counts against, is closed: order again"
+        if count is not None and len(held) >= count:
+            return f"the limit of {count} orders on {day} is reached; it resets at midnight UTC"
+        if money is None:
+            return ""
+        if wanted.price.currency != money.currency:
+            return f"the daily limit of {money} can't be applied to a price of {wanted.price}: the currencies differ"
+        spent = sum(one.price.amount for one in held if one.price and one.price.currency == money.currency)
+        if spent + wanted.price.amount > money.amount:
+            left = Money(amount=max(0, money.amount - spent), currency=money.currency)
+            return f"the limit of {money} on {day} leaves {left}, and this costs {wanted.price}"
+        return ""
+
+
+async def reserve(client: Client, start: LimitsInput, wanted: Reservation, *, task_queue: str) -> ReservationResult:
+    """Reserve in a tenant's day. Repeating a key returns its first result."""
+    handle = await _signal(client, start, "reserve", wanted, task_queue=task_queue)
+    # A query sees every signal sent before it.
+    result = await handle.query(LimitsWorkflow.reserved, wanted.key)
+    if result is None:
+        raise LookupError(f"reservation {wanted.key}: the limits workflow has not processed it")
+    return result
+
+
+async def find_reservation(client: Client, tenant: str, day: date, key: str) -> ReservationResult | None:
+    """The result of a reservation, or None if there is none."""
+    handle = client.get_workflow_handle_for(LimitsWorkflow.run, _workflow_id(tenant, day))
+    return await if_found(handle.query(LimitsWorkflow.reserved, key))
+
+
+async def release(client: Client, start: LimitsInput, key: str, *, task_queue: str) -> ReservationResult | None:
+    """Release a reservation, and return its result from before."""
+    before = await find_reservation(client, start.tenant, start.day, key)
+    await _signal(client, start, "release", key, task_queue=task_queue)
+    return before
+
+
+async def count_model_use(client: Client, start: LimitsInput, call: ModelUse, *, task_queue: str) -> Used:
+    """Count a model call in a tenant's day, and return what all have used."""
+    handle = await _signal(client, start, "count_model_use", call, task_queue=task_queue)
+    return await handle.query(LimitsWorkflow.model_use)
+
+
+async def restart_model_use(client: Client, start: LimitsInput, *, task_queue: str) -> None:
+    """Count a tenant's model calls of a day from zero again."""
+    await _signal(client, start, "restart_model_use", task_queue=task_queue)
+
+
+async def _signal(
+    client: Client, start: LimitsInput, name: str, *args: Frozen | str, task_queue: str
+) -> WorkflowHandle[LimitsWorkflow, None]:
+    """Send a signal to a tenant's day, starting its workflow if needed."""
+    return await client.start_workflow(
+        LimitsWorkflow.run,
+        start,
+        id=_workflow_id(start.tenant, start.day),
+        task_queue=task_queue,
+        start_signal=name,
+        start_signal_args=args,
+    )
+
+
+def _workflow_id(tenant: str, day: date) -> str:
+    return f"{LIMITS}{tenant}/{day.isoformat()}"

@@ -1,0 +1,47 @@
+"""Budgets for model calls: the tokens and the money that they may use until a person is asked."""
+
+from decimal import Decimal
+from typing import Self
+
+from pydantic import Field
+
+from countermand.saga.model.types import Frozen, Money, in_major_units
+
+
+class Used(Frozen):
+    """What model calls have used."""
+
+    tokens: int = 0
+    money: dict[str, Decimal] = Field(
+        default={}, description="In minor units, by currency; a call may cost a fraction of one."
+    )
+
+    def __str__(self) -> str:
+        amounts = [in_major_units(int(amount), currency) for currency, amount in self.money.items()]
+        return ", ".join([f"{self.tokens:,} tokens", *amounts])
+
+    def plus(self, more: Self) -> Self:
+        """The sum of both."""
+        none = Decimal()
+        money = {
+            currency: self.money.get(currency, none) + more.money.get(currency, none)
+            for currency in {**self.money, **more.money}
+        }
+        return self.model_copy(update={"tokens": self.tokens + more.tokens, "money": money})
+
+
+class Budget(Frozen):
+    """What model calls may use until a person is asked; None means no limit."""
+
+    tokens: int | None = Field(default=None, ge=1, description="Input and output tokens.")
+    money: Money | None = None
+
+    def __str__(self) -> str:
+        tokens = [] if self.tokens is None else [f"{self.tokens:,} tokens"]
+        return " or ".join([*tokens, *([] if self.money is None else [str(self.money)])])
+
+    def is_used_up(self, used: Used) -> bool:
+        """Whether the tokens or the money are used up."""
+        if self.tokens is not None and used.tokens >= self.tokens:
+            return True
+        return self.money is not None and used.money.get(self.money.currency, 0) >= self.money.amount

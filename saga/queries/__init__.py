@@ -1,1 +1,0 @@
-"""Reads sagas from Temporal's histories and visibility store."""

@@ -1,0 +1,231 @@
+"""Lists sagas, and reads one saga with its steps."""
+
+from collections.abc import Collection
+from datetime import datetime, timedelta
+
+from pydantic import Field
+from temporalio.client import (
+    Client,
+    WorkflowExecution,
+    WorkflowExecutionDescription,
+    WorkflowExecutionStatus,
+    WorkflowQueryFailedError,
+    WorkflowQueryRejectedError,
+)
+from temporalio.common import QueryRejectCondition
+from temporalio.service import RPCError
+
+from countermand.saga.execution.residuals import ResidualsReport
+from countermand.saga.history.ledgers import all_steps, describe_workflow, quoted
+from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.plan import PLANNED_SAGA
+from countermand.saga.model.types import Cause, Frozen, Residual, SagaReport, SagaState
+from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, saga_id_of, workflow_ids_of
+
+QUERY_TIMEOUT = timedelta(seconds=5)
+
+_ONLY_IF_NOT_CUT_OFF = QueryRejectCondition.NOT_COMPLETED_CLEANLY
+"""For queries to a saga's own workflow. After a termination its recovery knows more, and a worker that replays the
+workflow for a query must not continue it: before temporalio 1.36.1, it made the next local calls for real."""
+
+
+_GATEWAY = "GatewaySaga"
+
+NOT_OF_THE_GATEWAY = f"WorkflowType != '{_GATEWAY}'"
+"""For visibility queries. Only the gateway's own worker has the tools of gateway.yaml, and it recovers their sagas."""
+
+_LISTED_AT_ONCE = 50
+
+
+class SagaNotFound(CountermandError):
+    """No workflow has this id, or its retention has ended."""
+
+
+class SagaSummary(Frozen):
+    """A saga as listed: ``state`` is that of its newest workflow, the other fields are its own workflow's."""
+
+    id: str
+    state: SagaState
+    running: bool
+    started: datetime
+    closed: datetime | None
+
+
+class SagaDetail(Frozen):
+    """One saga: its steps from the histories of all its runs, its state and the cause of a rollback."""
+
+    id: str
+    state: SagaState | None
+    running: bool
+    cause: Cause | None
+    cancelled: bool
+    residuals: tuple[Residual, ...]
+    steps: tuple[RecordedStep, ...]
+
+
+class RecordedSaga(Frozen):
+    """A saga as its histories record it; reading it needs no worker."""
+
+    id: str
+    state: SagaState | None = Field(description="Of its workflow, or of its recovery or revocation.")
+    running: bool = Field(description="Whether one of these is running.")
+    residuals: SagaState | None = Field(description="Of the workflow that holds its residuals, if any.")
+    task_queue: str
+    steps: tuple[RecordedStep, ...]
+
+
+async def list_sagas(
+    client: Client, *, state: SagaState | None = None, prefix: str = "", limit: int
+) -> list[SagaSummary]:
+    """The newest sagas, optionally of one state, or whose id begins with a prefix."""
+    chosen = [f"SagaState = {quoted(state)}" if state else "SagaState IS NOT NULL"]
+    if prefix:
+        named = " OR ".join(f"WorkflowId STARTS_WITH {quoted(name)}" for name in workflow_ids_of(prefix))
+        chosen.append(f"({named})")
+    lines: dict[str, SagaSummary] = {}
+    names: set[str] = set()
+    async for execution in client.list_workflows(" AND ".join(chosen)):
+        names.add(saga_id_of(execution.id))
+        if len(names) == min(limit, _LISTED_AT_ONCE):
+            lines |= await _summaries(client, names - lines.keys(), state)
+            names.clear()
+        if len(lines) >= limit:
+            break
+    lines |= await _summaries(client, names - lines.keys(), state)
+    return sorted(lines.values(), key=lambda line: line.started, reverse=True)[:limit]
+
+
+async def _summaries(client: Client, saga_ids: Collection[str], state: SagaState | None) -> dict[str, SagaSummary]:
+    """The sagas of these ids that are in a state, or in any: a recovery, say, may have changed it."""
+    if not saga_ids:
+        return {}
+    ids = ", ".join(quoted(name) for saga_id in saga_ids for name in workflow_ids_of(saga_id))
+    workflows: dict[str, list[WorkflowExecution]] = {}
+    async for execution in client.list_workflows(f"WorkflowId IN ({ids}) AND SagaState IS NOT NULL"):
+        if not _left_alone(execution):
+            workflows.setdefault(saga_id_of(execution.id), []).append(execution)
+    found: dict[str, SagaSummary] = {}
+    for saga_id, started in workflows.items():
+        newest = max(started, key=lambda one: one.start_time)
+        own = max(started, key=lambda one: (one.id == saga_id, one.start_time))
+        shown = SagaState(newest.typed_search_attributes[SAGA_STATE])
+        if state in (None, shown):
+            found[saga_id] = SagaSummary(
+                id=saga_id,
+                state=shown,
+                running=own.status is WorkflowExecutionStatus.RUNNING and own.id == saga_id,
+                started=own.start_time,
+                closed=own.close_time,
+            )
+    return found
+
+
+async def final_states(client: Client) -> list[tuple[str, SagaState]]:
+    """The id and final state of every closed saga that Temporal lists, including closed recoveries and revocations."""
+    ends = ", ".join(quoted(state) for state in (SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION))
+    found: list[tuple[str, SagaState]] = []
+    async for execution in client.list_workflows(f"SagaState IN ({ends}) AND ExecutionStatus = 'Completed'"):
+        state = execution.typed_search_attributes.get(SAGA_STATE)
+        if state is not None:
+            found.append((saga_id_of(execution.id), SagaState(state)))
+    return found
+
+
+async def read_saga(client: Client, saga_id: str) -> SagaDetail:
+    """Read one saga, including its recovery, its revocation and the decisions on its residuals.
+
+    Raises:
+        SagaNotFound: No saga has this id.
+    """
+    found = await _workflows_of(client, saga_id)
+    if not found:
+        raise SagaNotFound(f"saga {saga_id!r} not found: 'countermand saga list' shows all sagas")
+    last = found[-1]
+    if last.id.startswith(RESIDUALS):
+        held = await read_residuals(client, last.id)
+        report = held.saga if held else None
+    else:
+        report = await read_report(client, last.id)
+    state = last.typed_search_attributes.get(SAGA_STATE)
+    return SagaDetail(
+        id=saga_id,
+        state=report.state if report else SagaState(state) if state else None,
+        running=any(one.status is WorkflowExecutionStatus.RUNNING and one.id == saga_id for one in found),
+        cause=report.cause if report else None,
+        cancelled=report.cancelled if report else False,
+        residuals=report.residuals if report else (),
+        steps=tuple(await all_steps(client, saga_id)),
+    )
+
+
+async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | None:
+    """Read a saga from its histories; None if it does not exist or its retention has ended."""
+    found = await _workflows_of(client, saga_id)
+    if not found:
+        return None
+    states = {one.id: one.typed_search_attributes.get(SAGA_STATE) for one in found}
+    residuals = states.pop(f"{RESIDUALS}{saga_id}", None)
+    state = list(states.values())[-1] if states else None
+    return RecordedSaga(
+        id=saga_id,
+        state=SagaState(state) if state else None,
+        running=any(one.id in states and one.status is WorkflowExecutionStatus.RUNNING for one in found),
+        residuals=SagaState(residuals) if residuals else None,
+        task_queue=found[0].task_queue,
+        steps=tuple(await all_steps(client, saga_id)),
+    )
+
+
+async def list_saga_ids(client: Client) -> set[str]:
+    """The ids of all sagas within Temporal's retention, without the gateway's."""
+    listed = [execution async for execution in client.list_workflows("SagaState IS NOT NULL")]
+    # A revocation of such a saga has the type of all others.
+    of_the_gateway = {execution.id for execution in listed if execution.workflow_type == _GATEWAY}
+    return {saga_id_of(execution.id) for execution in listed} - of_the_gateway
+
+
+def final_state(saga: WorkflowExecutionDescription, recovery: WorkflowExecutionDescription | None) -> SagaState | None:
+    """A saga's state after its newest run, or after the recovery that followed it."""
+    last = saga
+    if recovery is not None and recovery.status is WorkflowExecutionStatus.COMPLETED:
+        last = recovery if saga.close_time is not None and saga.close_time <= recovery.start_time else saga
+    state = last.typed_search_attributes.get(SAGA_STATE)
+    if state is None and last.workflow_type == PLANNED_SAGA and last.status is not WorkflowExecutionStatus.COMPLETED:
+        # Closed in its first workflow task, in which it may have made local calls.
+        return SagaState.OPEN
+    return SagaState(state) if state else None
+
+
+async def _workflows_of(client: Client, saga_id: str) -> list[WorkflowExecutionDescription]:
+    """A saga's workflows, in the order of their start, without a recovery that left it alone because it was reset."""
+    found = [await describe_workflow(client, name) for name in workflow_ids_of(saga_id)]
+    return [one for one in found if one is not None and not _left_alone(one)]
+
+
+def _left_alone(one: WorkflowExecution) -> bool:
+    """Whether a workflow is a recovery that found its saga running again."""
+    return one.id.startswith(RECOVER) and one.status is WorkflowExecutionStatus.FAILED
+
+
+async def read_report(client: Client, workflow_id: str, *, within: timedelta = QUERY_TIMEOUT) -> SagaReport | None:
+    """A workflow's report of its saga; None if no worker responds in time, or if the workflow was terminated."""
+    try:
+        return await client.get_workflow_handle(workflow_id).query(
+            "status", result_type=SagaReport, reject_condition=_ONLY_IF_NOT_CUT_OFF, rpc_timeout=within
+        )
+    except (RPCError, WorkflowQueryFailedError, WorkflowQueryRejectedError):
+        return None
+
+
+async def read_residuals(
+    client: Client, workflow_id: str, *, within: timedelta = QUERY_TIMEOUT
+) -> ResidualsReport | None:
+    """The residuals that a workflow holds, with their saga's report; None if no worker responds in time."""
+    try:
+        return await client.get_workflow_handle(workflow_id).query(
+            "report", result_type=ResidualsReport, rpc_timeout=within
+        )
+    except (RPCError, WorkflowQueryFailedError):
+        return None

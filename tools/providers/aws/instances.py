@@ -1,0 +1,178 @@
+"""EC2 instances: launched once for each step, and terminated.
+
+The client token is a digest of the step's key. EC2 keeps it until at least 24 hours after the termination, and refuses
+a launch that arrives late. Only a token that was never used can't be blocked: such an undo waits until no launch can
+still be running (``rejects_late_calls=False``), and asks repeatedly before it believes that there is no instance.
+Source: https://docs.aws.amazon.com/ec2/latest/devguide/ec2-api-idempotency.html.
+"""
+
+import hashlib
+from dataclasses import dataclass
+from datetime import timedelta
+
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.types import Frozen, ListedEffect, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.tools.providers.aws.connection import (
+    KEY_TAG,
+    TOOL_TAG,
+    Refused,
+    Response,
+    call,
+    call_all,
+    visible_within,
+)
+from countermand.tools.providers.aws.waiting import poll
+
+TERMINATION_DELAY = timedelta(seconds=15)
+"""Delay before an instance that is still shutting down is looked at again."""
+
+_GONE = frozenset({"shutting-down", "terminated"})
+
+
+@dataclass(frozen=True, kw_only=True)
+class Launch:
+    """What to launch; without a subnet, in the account's default one. ``tool`` launches it."""
+
+    tool: str
+    image_id: str
+    instance_type: str
+    count: int = 1
+    subnet_id: str | None = None
+
+
+class Instances(Frozen):
+    """Launched instances. They may still be starting."""
+
+    instance_ids: tuple[str, ...]
+
+
+class State(Response):
+    """An instance's state."""
+
+    name: str
+
+
+class Tag(Response):
+    """A tag."""
+
+    key: str
+    value: str
+
+
+class Instance(Response):
+    """An instance at EC2."""
+
+    instance_id: str
+    state: State
+    private_ip_address: str = ""
+    subnet_id: str = ""
+    vpc_id: str = ""
+    tags: tuple[Tag, ...] = ()
+
+
+class Reservation(Response):
+    """The instances of one launch."""
+
+    instances: tuple[Instance, ...] = ()
+
+
+class Reservations(Response):
+    """Launches."""
+
+    reservations: tuple[Reservation, ...] = ()
+
+
+async def launch(step: ToolCall, wanted: Launch) -> Instances:
+    """Launch instances."""
+    tags = [{"Key": KEY_TAG, "Value": step.step_key}, {"Key": TOOL_TAG, "Value": wanted.tool}]
+    subnet = {} if wanted.subnet_id is None else {"SubnetId": wanted.subnet_id}
+    made = await call(
+        "ec2",
+        "run_instances",
+        Reservation,
+        ImageId=wanted.image_id,
+        InstanceType=wanted.instance_type,
+        MinCount=wanted.count,
+        MaxCount=wanted.count,
+        ClientToken=_token(step),
+        TagSpecifications=[{"ResourceType": "instance", "Tags": tags}],
+        **subnet,
+    )
+    if any(instance.state.name in _GONE for instance in made.instances):
+        raise ToolRefused("the instances were terminated since")
+    return _result(made.instances)
+
+
+async def find_launch(step: ToolCall, _args: object) -> Probed[Instances]:
+    """Whether a step's instances were launched, and are not terminated."""
+    found = [instance for instance in await _launched(step) if instance.state.name not in _GONE]
+    return Probed(ProbeAnswer.LANDED, _result(found)) if found else Probed(ProbeAnswer.NOT_LANDED)
+
+
+async def terminate(step: ToolCall, result: Instances | None) -> Undone:
+    """Terminate a step's instances, and wait until they are terminated."""
+    ids = result.instance_ids if result else _result(await _launched(step)).instance_ids
+    if not ids:
+        return Undone(effective=False)
+
+    async def terminated() -> bool:
+        try:
+            return {instance.state.name for instance in await describe(*ids)} == {"terminated"}
+        except Refused as refused:
+            raise _not_visible(refused) from None
+
+    try:
+        await call("ec2", "terminate_instances", Response, InstanceIds=ids)
+    except Refused as refused:
+        raise _not_visible(refused) from None
+    if not await poll(terminated, within=visible_within()):
+        raise ToolUnavailable(f"{', '.join(ids)}: still shutting down", retry_after=TERMINATION_DELAY)
+    return Undone(effective=True, detail=f"terminated {', '.join(ids)}")
+
+
+async def describe(*instance_ids: str) -> list[Instance]:
+    """Instances by id."""
+    return _instances(await call_all("ec2", "describe_instances", Reservations, InstanceIds=instance_ids))
+
+
+async def list_instances(tool: str) -> list[ListedEffect]:
+    """The instances that a tool launched and that are not terminated, as one effect for each step."""
+    filters = [
+        {"Name": f"tag:{TOOL_TAG}", "Values": [tool]},
+        {"Name": "instance-state-name", "Values": ["pending", "running", "stopping", "stopped"]},
+    ]
+    launched: dict[str, list[str]] = {}
+    for instance in _instances(await call_all("ec2", "describe_instances", Reservations, Filters=filters)):
+        key = next(tag.value for tag in instance.tags if tag.key == KEY_TAG)
+        launched.setdefault(key, []).append(instance.instance_id)
+    return [ListedEffect(key=key, kind="instances", id=",".join(sorted(ids))) for key, ids in launched.items()]
+
+
+async def _launched(step: ToolCall) -> list[Instance]:
+    """The instances of a step; new ones can be missing from the list for some time."""
+    filters = [{"Name": "client-token", "Values": [_token(step)]}]
+
+    async def listed() -> list[Instance]:
+        return _instances(await call_all("ec2", "describe_instances", Reservations, Filters=filters))
+
+    return await poll(listed, within=visible_within())
+
+
+def _not_visible(refused: Refused) -> ToolRefused | ToolUnavailable:
+    """An instance that was launched but is not found may only not be visible yet."""
+    if refused.code == "InvalidInstanceID.NotFound":
+        return ToolUnavailable(str(refused), retry_after=TERMINATION_DELAY)
+    return refused
+
+
+def _token(step: ToolCall) -> str:
+    """A client token: at most 64 ASCII characters."""
+    return hashlib.sha256(step.step_key.encode()).hexdigest()
+
+
+def _instances(found: Reservations) -> list[Instance]:
+    return [instance for reservation in found.reservations for instance in reservation.instances]
+
+
+def _result(instances: list[Instance] | tuple[Instance, ...]) -> Instances:
+    return Instances(instance_ids=tuple(sorted(instance.instance_id for instance in instances)))

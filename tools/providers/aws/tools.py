@@ -1,0 +1,143 @@
+"""The AWS pack: importing this module declares its tools."""
+
+from datetime import timedelta
+from functools import partial
+from typing import Annotated
+
+from pydantic import Field, StringConstraints
+
+from countermand.saga.model.errors import ToolUnavailable
+from countermand.saga.model.types import Frozen, JsonObject, ToolCall, Undone
+from countermand.tools.decorator import tool
+from countermand.tools.providers.aws import instances, load_balancers, routes
+from countermand.tools.providers.aws.instances import Instances, Launch
+from countermand.tools.providers.aws.load_balancers import LoadBalancer
+from countermand.tools.providers.aws.routes import HostName, Routed, RouteHostName
+from countermand.tools.providers.aws.waiting import poll
+
+InstanceId = Annotated[str, StringConstraints(pattern=r"^i-[0-9a-f]{8,17}$")]
+
+LATEST = timedelta(seconds=15)
+"""Start-to-close of the calls that create something: the undo of an unknown one waits for this time."""
+
+READY_WITHIN = timedelta(minutes=5)
+
+
+class LaunchInstances(Frozen):
+    """Launch EC2 instances."""
+
+    image_id: Annotated[str, StringConstraints(pattern=r"^ami-[0-9a-f]{8,17}$")] = Field(description="The image.")
+    instance_type: Annotated[str, StringConstraints(pattern=r"^[a-z0-9-]+\.[a-z0-9-]+$")] = Field(
+        description="The instance type, such as t3.small."
+    )
+    count: int = Field(default=1, ge=1, le=100, description="Number of instances.")
+    subnet_id: Annotated[str, StringConstraints(pattern=r"^subnet-[0-9a-f]{8,17}$")] | None = Field(
+        default=None, description="The subnet; by default one of the default network."
+    )
+
+
+async def terminate_instances(call: ToolCall, _args: LaunchInstances, result: Instances | None) -> Undone:
+    """Terminate the instances."""
+    return await instances.terminate(call, result)
+
+
+@tool(
+    effect="compensable",
+    compensate=terminate_instances,
+    probe=instances.find_launch,
+    start_to_close=LATEST,
+    rejects_late_calls=False,
+    list_effects=partial(instances.list_instances, "launch_instances"),
+    # Its price depends on the account: bound it by a limit on the number of calls.
+    free=True,
+    argument_ids={"image_id": None, "subnet_id": None},
+    provider="ec2",
+)
+async def launch_instances(call: ToolCall, args: LaunchInstances) -> Instances:
+    """Launch EC2 instances. They start within a minute or two."""
+    return await instances.launch(call, Launch(tool="launch_instances", **args.model_dump()))
+
+
+class BalanceInstances(Frozen):
+    """Create a load balancer in front of instances."""
+
+    instance_ids: tuple[InstanceId, ...] = Field(min_length=1, description="The instances, as launched.")
+
+
+async def delete_balancer(call: ToolCall, _args: BalanceInstances, _result: LoadBalancer | None) -> Undone:
+    """Delete the load balancer and its target group."""
+    return await load_balancers.delete(call)
+
+
+@tool(
+    effect="compensable",
+    compensate=delete_balancer,
+    probe=load_balancers.find,
+    start_to_close=LATEST,
+    rejects_late_calls=False,
+    parallel=True,
+    list_effects=load_balancers.list_load_balancers,
+    free=True,
+    provider="elb",
+)
+async def balance_instances(call: ToolCall, args: BalanceInstances) -> LoadBalancer:
+    """Create a network load balancer in front of instances, on port 80. It starts within some minutes."""
+    return await load_balancers.create(call, args.instance_ids)
+
+
+class ReadHostName(Frozen):
+    """Read the address records of a host name."""
+
+    hostname: HostName = Field(description="The host name, fully qualified.")
+
+
+class HostNameRecords(Frozen):
+    """A host name's records in Route 53, exactly as AWS returns them."""
+
+    records: tuple[JsonObject, ...]
+
+
+@tool(effect="read", parallel=True, provider="route53")
+async def read_host_name(_call: ToolCall, args: ReadHostName) -> HostNameRecords:
+    """Read the current address records of a host name in Route 53. Needed before the host name is routed."""
+    return HostNameRecords(records=await routes.current_records(args.hostname))
+
+
+async def restore_host_name(call: ToolCall, args: RouteHostName, result: Routed | None) -> Undone:
+    """Restore the previous records, unless they were changed since."""
+    return await routes.restore(call, args, result)
+
+
+@tool(
+    effect="compensable",
+    compensate=restore_host_name,
+    probe=routes.find_replacement,
+    start_to_close=routes.SPREADS_WITHIN + timedelta(seconds=5),
+    rejects_late_calls=False,
+    list_effects=routes.list_routes,
+    free=True,
+    provider="route53",
+)
+async def route_host_name(call: ToolCall, args: RouteHostName) -> Routed:
+    """Lead a host name to load balancers. It is refused if the current records are not the given ones."""
+    return await routes.replace(call, args)
+
+
+class AwaitLoadBalancer(Frozen):
+    """Wait until a load balancer is active."""
+
+    load_balancer_arn: str = Field(pattern="^arn:aws", description="The load balancer.")
+
+
+class Active(Frozen):
+    """A load balancer that forwards traffic."""
+
+    load_balancer_arn: str
+
+
+@tool(effect="read", start_to_close=READY_WITHIN + LATEST, provider="elb")
+async def await_load_balancer(_call: ToolCall, args: AwaitLoadBalancer) -> Active:
+    """Wait until a load balancer is active, for up to 5 minutes."""
+    if not await poll(lambda: load_balancers.is_active(args.load_balancer_arn), within=READY_WITHIN):
+        raise ToolUnavailable(f"{args.load_balancer_arn} is not active yet")
+    return Active(load_balancer_arn=args.load_balancer_arn)

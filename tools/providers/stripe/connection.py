@@ -1,0 +1,132 @@
+"""The connection to Stripe: the account's key from the environment, and each error as an error type of tools.
+
+::
+
+    402, 400, 404 with Stripe's code            Refused: no effect
+    400 idempotency_error                       KeyReused: the key was used with other parameters
+    409, 429                                    ToolUnavailable, with a retry delay
+    a 5xx that the key replays                  StoredFailure: the same key returns it for at least 24 hours
+    other 5xx, no response                      ToolUnavailable: it may have had an effect
+
+Source: https://docs.stripe.com/api/errors and https://docs.stripe.com/error-low-level.
+"""
+
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from functools import lru_cache
+from http import HTTPStatus
+from typing import TypeVar
+
+import stripe
+from pydantic import SecretStr
+from pydantic_settings import BaseSettings, SettingsConfigDict
+
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+
+ResponseT = TypeVar("ResponseT")
+
+RESPONSE_TIMEOUT = timedelta(seconds=8)
+"""Timeout of one request; shorter than a tool's start-to-close, so that the tool can still report it."""
+
+IN_USE_DELAY = timedelta(seconds=3)
+"""Delay before a key that is in use is sent again; Stripe does not name one."""
+
+
+class StripeAccount(BaseSettings):
+    """The account that tools charge for: ``STRIPE_API_KEY``, in the worker's environment only."""
+
+    # A key from a file may end with a line end: the HTTP client would reject it, and log it.
+    model_config = SettingsConfigDict(
+        env_prefix="STRIPE_", env_file=".env", extra="ignore", frozen=True, str_strip_whitespace=True
+    )
+
+    api_key: SecretStr = SecretStr("")
+    api_base: str = "https://api.stripe.com"
+
+
+class Refused(ToolRefused):
+    """Stripe refused the call; ``code`` is its error code."""
+
+    def __init__(self, message: str, code: str | None) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class KeyReused(ToolUnavailable):
+    """The idempotency key was already used, with other parameters."""
+
+
+class StoredFailure(ToolUnavailable):
+    """The response of the key's first request was a server error, and the key will return nothing else."""
+
+
+_account: list[Callable[[], StripeAccount]] = [StripeAccount]
+
+
+def use_account(account: Callable[[], StripeAccount]) -> None:
+    """Take the account from a function instead of the environment; it is called for each request."""
+    _account[0] = account
+
+
+def client() -> stripe.StripeClient:
+    """The SDK's client for the account.
+
+    Raises:
+        ToolRefused: No account is configured.
+    """
+    account = _account[0]()
+    if not account.api_key:
+        raise ToolRefused("no Stripe account: set STRIPE_API_KEY in the worker's environment")
+    return _client(account.api_key.get_secret_value(), account.api_base)
+
+
+@lru_cache(maxsize=8)
+def _client(api_key: str, api_base: str) -> stripe.StripeClient:
+    return stripe.StripeClient(
+        api_key,
+        base_addresses={"api": api_base},
+        # Temporal retries, after asking whether an earlier attempt landed.
+        max_network_retries=0,
+        http_client=stripe.HTTPXClient(timeout=RESPONSE_TIMEOUT.total_seconds()),
+    )
+
+
+async def answered(response: Awaitable[ResponseT]) -> ResponseT:
+    """Stripe's response, or its error as one of a tool's."""
+    try:
+        return await response
+    except stripe.AuthenticationError:
+        # Stripe's message contains a part of the key.
+        raise ToolRefused("Stripe rejected the API key: check STRIPE_API_KEY") from None
+    except stripe.RateLimitError as error:
+        raise ToolUnavailable(_text(error), retry_after=_retry_after(error)) from None
+    except stripe.IdempotencyError as error:
+        raise _key_error(error) from None
+    except (stripe.CardError, stripe.InvalidRequestError, stripe.PermissionError) as error:
+        raise Refused(_text(error), error.code) from None
+    except stripe.StripeError as error:
+        raise _server_error(error) from None
+
+
+def _key_error(error: stripe.StripeError) -> ToolUnavailable:
+    if error.http_status == HTTPStatus.CONFLICT:
+        return ToolUnavailable(_text(error), retry_after=IN_USE_DELAY)
+    return KeyReused(_text(error))
+
+
+def _server_error(error: stripe.StripeError) -> ToolUnavailable:
+    if error.http_status == HTTPStatus.CONFLICT:
+        return _key_error(error)
+    replayed = (error.headers or {}).get("idempotent-replayed") == "true"
+    return StoredFailure(_text(error)) if replayed else ToolUnavailable(_text(error))
+
+
+def _text(error: stripe.StripeError) -> str:
+    """Stripe's message for people, with the request's id for its support."""
+    message = (error.user_message or type(error).__name__).split("\n")[0].removesuffix(".")
+    return f"Stripe: {message}" + (f" (request {error.request_id})" if error.request_id else "")
+
+
+def _retry_after(error: stripe.StripeError) -> timedelta | None:
+    seconds = str((error.headers or {}).get("retry-after", ""))
+    return timedelta(seconds=min(int(seconds[:9]), 60)) if seconds.isdecimal() else None

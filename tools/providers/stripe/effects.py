@@ -1,0 +1,52 @@
+"""The effects at Stripe, for ``countermand reconcile``."""
+
+import time
+from collections.abc import AsyncIterator
+
+from stripe import Charge, PaymentIntent
+
+from countermand.saga.model.types import EffectStatus, ListedEffect
+from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
+from countermand.tools.providers.stripe.amounts import from_stripe
+from countermand.tools.providers.stripe.connection import answered, client
+from countermand.tools.providers.stripe.payments import CAPTURE_KEY, KEY, TOOL, metadata_of
+
+
+async def list_holds(tool: str) -> list[ListedEffect]:
+    """The payments that a tool authorized; a captured one is passed on to its capture until it is refunded."""
+    return [
+        _effect(made, KEY, made.amount, captured=made.status == "succeeded")
+        async for made, left in _payments(KEY)
+        if metadata_of(made, TOOL) == tool and (made.status == "requires_capture" or left)
+    ]
+
+
+async def list_captures() -> list[ListedEffect]:
+    """The payments that steps captured, with what was not refunded."""
+    return [_effect(made, CAPTURE_KEY, left) async for made, left in _payments(CAPTURE_KEY) if left]
+
+
+async def _payments(key: str) -> AsyncIterator[tuple[PaymentIntent, int]]:
+    """The payments of steps whose sagas still have a history, and the amounts that the customers have paid."""
+    since = int(time.time() - RETENTION_AT_LEAST.total_seconds())
+    listed = await answered(
+        client().v1.payment_intents.list_async(
+            {"created": {"gte": since}, "limit": 100, "expand": ["data.latest_charge"]}
+        )
+    )
+    async for made in listed.auto_paging_iter():
+        if metadata_of(made, key):
+            charge = made.latest_charge
+            yield made, charge.amount_captured - charge.amount_refunded if isinstance(charge, Charge) else 0
+
+
+def _effect(made: PaymentIntent, key: str, amount: int, *, captured: bool = False) -> ListedEffect:
+    money = from_stripe(amount, made.currency)
+    return ListedEffect(
+        key=made.metadata[key],
+        kind="hold" if key == KEY else "capture",
+        id=made.id,
+        amount=money.amount,
+        currency=money.currency,
+        status=EffectStatus.PASSED_ON if captured else EffectStatus.IN_EFFECT,
+    )

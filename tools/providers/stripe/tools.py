@@ -1,0 +1,94 @@
+"""The Stripe pack: importing this module declares its tools."""
+
+from datetime import timedelta
+from functools import partial
+from typing import Annotated
+
+from pydantic import Field, StringConstraints
+
+from countermand.saga.model.types import Frozen, Money, Probed, ToolCall, Undone
+from countermand.tools.decorator import tool
+from countermand.tools.providers.stripe import payments
+from countermand.tools.providers.stripe.effects import list_captures, list_holds
+from countermand.tools.providers.stripe.payments import CardPayment, Charge
+
+PaymentId = Annotated[str, StringConstraints(pattern=r"^pi_[A-Za-z0-9_]+$", max_length=255)]
+PaymentMethod = Annotated[str, StringConstraints(pattern=r"^pm_[A-Za-z0-9_]+$", max_length=255)]
+CustomerId = Annotated[str, StringConstraints(pattern=r"^cus_[A-Za-z0-9_]+$", max_length=255)]
+
+SLOWEST = timedelta(seconds=30)
+"""The timeout of a call that waits for the card's bank."""
+
+
+class HoldCardPayment(Frozen):
+    """Hold an amount on a customer's card."""
+
+    amount: Money = Field(description="The amount to hold, in minor units.")
+    payment_method: PaymentMethod = Field(description="Stripe's id of the customer's payment method.")
+    customer: CustomerId | None = Field(default=None, description="Stripe's id of the customer, for a saved method.")
+    description: str = Field(default="", max_length=500, description="What the customer pays for.")
+
+
+class CaptureCardPayment(Frozen):
+    """Capture a held payment."""
+
+    payment_id: PaymentId = Field(description="The payment's id, as returned by hold_card_payment.")
+    amount: Money | None = Field(default=None, description="A part of the held amount; the rest is released.")
+
+
+async def release_card_payment(call: ToolCall, args: HoldCardPayment, result: CardPayment | None) -> Undone:
+    """Release the hold, or refund the payment if it was captured since."""
+    return await payments.release(call, None if result else _charge(args), result)
+
+
+async def _amount(args: HoldCardPayment) -> Money:
+    return args.amount
+
+
+@tool(
+    effect="compensable",
+    compensate=release_card_payment,
+    probe=payments.find_authorization,
+    price=_amount,
+    list_effects=partial(list_holds, "hold_card_payment"),
+    money="hold",
+    start_to_close=SLOWEST,
+    provider="stripe",
+)
+async def hold_card_payment(call: ToolCall, args: HoldCardPayment) -> CardPayment:
+    """Hold an amount on a customer's card, for up to 7 days. The card is not charged yet."""
+    return await payments.authorize(call, _charge(args))
+
+
+async def refund_card_payment(call: ToolCall, args: CaptureCardPayment, result: CardPayment | None) -> Undone:
+    """Refund the captured amount."""
+    return await payments.refund(call, args.payment_id, args.amount, result)
+
+
+async def _find_capture(call: ToolCall, args: CaptureCardPayment) -> Probed[CardPayment]:
+    return await payments.find_capture(call, args.payment_id)
+
+
+@tool(
+    effect="compensable",
+    compensate=refund_card_payment,
+    probe=_find_capture,
+    list_effects=list_captures,
+    money="capture",
+    free=True,
+    start_to_close=SLOWEST,
+    provider="stripe",
+)
+async def capture_card_payment(call: ToolCall, args: CaptureCardPayment) -> CardPayment:
+    """Capture a payment that hold_card_payment holds. This charges the card."""
+    return await payments.capture(call, args.payment_id, args.amount)
+
+
+def _charge(args: HoldCardPayment) -> Charge:
+    return Charge(
+        tool="hold_card_payment",
+        amount=args.amount,
+        payment_method=args.payment_method,
+        customer=args.customer,
+        description=args.description,
+    )

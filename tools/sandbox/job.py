@@ -1,0 +1,109 @@
+"""What every sandbox runs and returns: files and a command in, their outcome out.
+
+A backend is a function ``run(files, argv, limits)``. In every sandbox, ``inside.py`` runs the command and reports its
+outcome as JSON. A hostile program could forge that report, so it is checked here, and never written to a disk.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Annotated, Literal
+
+from pydantic import AfterValidator, ConfigDict, Field, ValidationError
+
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import Frozen
+from countermand.saga.model.wording import as_one_line
+from countermand.tools.sandbox.inside import LONGEST_PATH
+
+IsolationLevel = Literal["shared-kernel", "wasm", "vm"]
+"""What separates a job from the machine: the kernel that both use, a WebAssembly runtime, or a virtual machine with a
+kernel of its own."""
+
+SandboxName = Literal[IsolationLevel, "firecracker"]
+"""What an operator can choose: the tested backend of a level, or the unverified one."""
+
+INSIDE = Path(__file__).with_name("inside.py").read_text("utf-8")
+"""The program that runs a job inside of a sandbox."""
+
+
+class SandboxFailed(CountermandError):
+    """A sandbox could not run a job, or the job prevented the report of its outcome."""
+
+
+def _relative(path: str) -> str:
+    if not path.isprintable() or not 0 < len(path) <= LONGEST_PATH or {"", ".", ".."} & set(path.split("/")):
+        raise ValueError("not a relative path, such as data/input.csv")
+    return path
+
+
+FilePath = Annotated[str, AfterValidator(_relative)]
+"""The path of a file in a job's folder."""
+
+
+class Limits(Frozen):
+    """What a job may use. It is stopped after ``seconds``; beyond the other limits, its system calls fail."""
+
+    seconds: float = Field(default=10, gt=0, description="Time until the job is stopped.")
+    cpu_seconds: int = Field(default=10, ge=1, description="Processor time of one process.")
+    memory: int = Field(default=256_000_000, ge=1, description="Bytes of address space of one process.")
+    processes: int = Field(default=16, ge=8, description="Processes and threads, including up to 5 of the sandbox.")
+    disk: int = Field(default=64_000_000, ge=1, description="Bytes of all files together.")
+    output: int = Field(default=50_000, ge=1, description="Bytes returned of stdout, of stderr and of all files.")
+
+
+class _Encoded(Frozen):
+    model_config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+
+
+class Job(_Encoded):
+    """A command, and the files in its folder."""
+
+    files: Mapping[FilePath, bytes]
+    argv: Sequence[str] = Field(min_length=1)
+    limits: Limits
+
+
+class Outcome(_Encoded):
+    """The outcome of a job.
+
+    Attributes:
+        exit_code: As a shell reports it: 128 + the signal that ended the program.
+        files: The files that the job created or changed.
+        omitted: The number of further files: links, devices, and those beyond the limit.
+    """
+
+    exit_code: int = Field(ge=0, le=255)
+    stdout: str
+    stderr: str
+    files: dict[FilePath, bytes]
+    omitted: int = Field(ge=0)
+    timed_out: bool
+
+
+class SandboxResult(Outcome):
+    """The outcome of a job, and the sandbox that it ran in."""
+
+    backend: str
+    isolation_level: IsolationLevel
+
+
+Sandbox = Callable[[Mapping[str, bytes], Sequence[str], Limits], Awaitable[SandboxResult]]
+"""A backend: runs a command on some files within limits. Raises ``SandboxFailed``."""
+
+
+def largest_report(limits: Limits) -> int:
+    """The size in bytes that a true report can't exceed. JSON escapes a character of text with up to six."""
+    return 14 * limits.output + 100_000
+
+
+def parse_outcome(report: bytes) -> Outcome:
+    """Check the report from a sandbox.
+
+    Raises:
+        SandboxFailed: It is not a report. The message quotes its end, where programs write their errors.
+    """
+    try:
+        return Outcome.model_validate_json(report)
+    except ValidationError as error:
+        said = as_one_line(report[-300:].decode("utf-8", "replace")) or "nothing"
+        raise SandboxFailed(f"the sandbox did not report the job's outcome, but: {said}") from error

@@ -1,0 +1,94 @@
+"""The backend ``qemu-microvm``: a virtual machine for each job, with a kernel of its own.
+
+The machine has a processor, memory and a serial line, over which it reports the outcome: no network card and no disk.
+"""
+
+import os
+import shutil
+from asyncio import to_thread
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from countermand.tools.sandbox.guest import initial_file_system
+from countermand.tools.sandbox.job import Job, Limits, SandboxFailed, SandboxResult, largest_report, parse_outcome
+from countermand.tools.sandbox.process import PATH, read_report
+
+GRACE = 40.0
+"""Seconds beyond a job's own limit after which the machine is killed. Without KVM, it needs some to start."""
+
+HOW = (
+    "apt-get install qemu-system-x86 busybox-static linux-image-cloud-amd64, "
+    "or set COUNTERMAND_SANDBOX to wasm (only Python) or, for development, to shared-kernel"
+)
+"""How to get a sandbox if the programs or the kernel of this one are missing."""
+
+PROBE = 5.0
+"""Seconds in which a machine has to start with KVM. A device /dev/kvm does not mean that it does."""
+
+_accelerators: list[str] = []
+"""The accelerator that works here, once it is known."""
+
+
+async def run(files: Mapping[str, bytes], argv: Sequence[str], limits: Limits) -> SandboxResult:
+    """Run a command in a virtual machine of its own.
+
+    Raises:
+        SandboxFailed: The machine could not start, or the job prevented the report of its outcome.
+    """
+    job = Job(files=files, argv=argv, limits=limits)
+    if not _accelerators:
+        _accelerators.append("kvm" if await _has_kvm() else "tcg")
+    report = await _boot(job, _accelerators[0], limits.seconds + GRACE)
+    return SandboxResult(**dict(parse_outcome(report)), backend="qemu-microvm", isolation_level="vm")
+
+
+async def _has_kvm() -> bool:
+    try:
+        parse_outcome(await _boot(Job(files={}, argv=["true"], limits=Limits()), "kvm", PROBE))
+    except SandboxFailed:
+        return False
+    return True
+
+
+async def _boot(job: Job, accelerator: str, seconds: float) -> bytes:
+    """Start a machine, and return what it reports before it stops."""
+    qemu, busybox, python = map(find_program, ("qemu-system-x86_64", "busybox", "python3"))
+    kernel = _find_kernel()
+    system = await to_thread(initial_file_system, job.model_dump_json().encode(), python, busybox)
+    memory = job.limits.memory + job.limits.disk + 4 * len(system)
+    with os.fdopen(os.memfd_create("system"), "wb") as file:
+        file.write(system)
+        file.flush()
+        command = (
+            *("setpriv", "--pdeathsig", "KILL", qemu, "-M", "microvm,acpi=off", "-accel", accelerator, "-cpu", "max"),
+            *("-m", f"{memory // 2**20}M", "-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"),
+            *("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"),
+            *("-serial", "stdio", "-kernel", kernel, "-initrd", f"/proc/self/fd/{file.fileno()}"),
+            *("-append", f"quiet panic=-1 reboot=t disk={job.limits.disk}"),
+        )
+        return await read_report(
+            command,
+            seconds=seconds,
+            limit=largest_report(job.limits),
+            environment={"PATH": PATH},
+            pass_fds=(file.fileno(),),
+        )
+
+
+def find_program(program: str) -> Path:
+    """The path of a program of this machine.
+
+    Raises:
+        SandboxFailed: It is missing.
+    """
+    found = shutil.which(program, path=PATH)
+    if found is None:
+        raise SandboxFailed(f"the sandbox needs {program}: {HOW}")
+    return Path(found)
+
+
+def _find_kernel() -> Path:
+    kernels = sorted(Path("/boot").glob("vmlinuz-*-cloud-amd64"))
+    if not kernels:
+        raise SandboxFailed(f"the sandbox needs a Linux kernel in /boot: {HOW}")
+    return kernels[-1]
