@@ -8,7 +8,7 @@ from time import perf_counter
 import httpx2
 from pydantic import JsonValue
 
-from countermand.saga import Plan, PlannedStep, SagaOptions, ToolCall, ToolRefused
+from countermand.saga import Plan, PlannedStep, SagaOptions, StepContext, ToolRefused
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.tools.decorator import tool
 
@@ -95,40 +95,40 @@ def undo_ms(saga: str) -> float:
 # -- the same as tools -------------------------------------------------------------------------------------------------
 
 
-async def _no_probe(_call: ToolCall, _args: Order) -> Probed[Made]:
+async def _no_probe(_call: StepContext, _args: Order) -> Probed[Made]:
     """Never called, since no step ends as unknown."""
     return Probed(ProbeAnswer.UNKNOWN)
 
 
-async def _undo_pay(call: ToolCall, _args: Order, _result: Made | None) -> Undone:
+async def _undo_pay(call: StepContext, _args: Order, _result: Made | None) -> Undone:
     await void(call.step_key, call.key)
     return Undone(effective=True)
 
 
-@tool(effect="compensable", compensate=_undo_pay, probe=_no_probe, free=True)
-async def bench_pay(call: ToolCall, args: Order) -> Made:
+@tool(effect="compensable", undo=_undo_pay, probe=_no_probe, free=True)
+async def bench_pay(call: StepContext, args: Order) -> Made:
     """Authorize the payment."""
     return await pay(call.key, args.order)
 
 
-async def _undo_provision(call: ToolCall, _args: Order, _result: Made | None) -> Undone:
+async def _undo_provision(call: StepContext, _args: Order, _result: Made | None) -> Undone:
     await terminate(call.step_key, call.key)
     return Undone(effective=True)
 
 
-@tool(effect="compensable", compensate=_undo_provision, probe=_no_probe, free=True)
-async def bench_provision(call: ToolCall, args: Order) -> Made:
+@tool(effect="compensable", undo=_undo_provision, probe=_no_probe, free=True)
+async def bench_provision(call: StepContext, args: Order) -> Made:
     """Create the server."""
     return await provision(call.key, args.order)
 
 
-async def _undo_route(call: ToolCall, _args: Order, _result: Made | None) -> Undone:
+async def _undo_route(call: StepContext, _args: Order, _result: Made | None) -> Undone:
     await unregister(call.step_key, call.key)
     return Undone(effective=True)
 
 
-@tool(effect="compensable", compensate=_undo_route, probe=_no_probe, free=True)
-async def bench_route(call: ToolCall, args: Order) -> Made:
+@tool(effect="compensable", undo=_undo_route, probe=_no_probe, free=True)
+async def bench_route(call: StepContext, args: Order) -> Made:
     """Register the DNS record; always refused."""
     return await route(call.key, args.order)
 

@@ -23,7 +23,7 @@ with workflow.unsafe.imports_passed_through():
     from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT, heartbeats
     from countermand.saga.model.retries import FORWARD_POLICY
     from countermand.saga.model.tool import declared
-    from countermand.saga.model.types import JsonObject, ToolCall
+    from countermand.saga.model.types import JsonObject, StepContext
 
 PLAIN_GRAPH = "plain-agent"
 
@@ -55,7 +55,7 @@ async def ask(conversation: Conversation) -> AIMessage:
 async def call_tool(call: Call) -> JsonObject:
     """Call a tool."""
     tool = declared()[call.tool]
-    made = ToolCall(saga_id=call.key, step_no=1, key=call.key)
+    made = StepContext(saga_id=call.key, step_no=1, key=call.key)
     async with heartbeats():
         result = await tool.forward(made, tool.args.model_validate(call.args))
     return result.model_dump(mode="json")

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
         SagaOptions,
         SagaReport,
         SagaState,
-        ToolCall,
+        StepContext,
         Undone,
     )
     from countermand.saga.planned import Plan, PlannedSaga, PlannedStep
@@ -65,9 +65,9 @@ __all__ = [
     "SagaReport",
     "SagaRolledBack",
     "SagaState",
+    "StepContext",
     "Team",
     "Tool",
-    "ToolCall",
     "ToolRefused",
     "ToolUnavailable",
     "Undone",
@@ -106,7 +106,7 @@ __getattr__ = exports(
             "SagaOptions",
             "SagaReport",
             "SagaState",
-            "ToolCall",
+            "StepContext",
             "Undone",
         ),
         "countermand.tools.adapters": ("from_langchain", "from_mcp", "tool_for"),

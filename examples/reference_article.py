@@ -18,7 +18,7 @@ from countermand import (
     Probed,
     SagaOptions,
     SagaRolledBack,
-    ToolCall,
+    StepContext,
     Undone,
     tool,
     transaction,
@@ -67,7 +67,7 @@ class Route(Frozen):
     hostname: str
 
 
-async def refund_charge(call: ToolCall, _args: ChargePayment, _result: Receipt | None) -> Undone:
+async def refund_charge(call: StepContext, _args: ChargePayment, _result: Receipt | None) -> Undone:
     """Refund the payment, or void it if it was authorized but not captured."""
     try:
         return client.as_undone(await client.undo("payments.refund", call, UndoResult[payments.RefundAnswer]))
@@ -79,7 +79,7 @@ async def refund_charge(call: ToolCall, _args: ChargePayment, _result: Receipt |
     )
 
 
-async def find_payment(call: ToolCall, _args: ChargePayment) -> Probed[Receipt]:
+async def find_payment(call: StepContext, _args: ChargePayment) -> Probed[Receipt]:
     """Check whether the charge landed. An authorized payment may still be about to be captured."""
     authorized = await client.probe("payments.authorize", call, payments.Payment, _receipt)
     if authorized.result is None:
@@ -88,8 +88,8 @@ async def find_payment(call: ToolCall, _args: ChargePayment) -> Probed[Receipt]:
     return authorized if payment.status == "captured" else Probed(ProbeAnswer.UNKNOWN)
 
 
-@tool(effect="compensable", compensate=refund_charge, probe=find_payment, free=True)
-async def charge_payment(call: ToolCall, args: ChargePayment) -> Receipt:
+@tool(effect="compensable", undo=refund_charge, probe=find_payment, free=True)
+async def charge_payment(call: StepContext, args: ChargePayment) -> Receipt:
     """Authorize the amount on the customer's card, then capture it."""
     request = payments.Authorize(amount=args.amount, currency="usd", reference=args.order_id)
     authorized = await client.execute("payments.authorize", payments.Payment, request, key=call.key)
@@ -97,35 +97,35 @@ async def charge_payment(call: ToolCall, args: ChargePayment) -> Receipt:
     return _receipt(await client.execute("payments.capture", payments.Payment, capture, key=f"{call.key}:capture"))
 
 
-async def terminate_server(call: ToolCall, _args: ProvisionServer, _result: Server | None) -> Undone:
+async def terminate_server(call: StepContext, _args: ProvisionServer, _result: Server | None) -> Undone:
     """Terminate the server."""
     return client.as_undone(await client.undo("cloud.terminate_cluster", call, UndoResult[cloud.Cluster]))
 
 
-async def find_server(call: ToolCall, _args: ProvisionServer) -> Probed[Server]:
+async def find_server(call: StepContext, _args: ProvisionServer) -> Probed[Server]:
     """Check whether the call created a server."""
     return await client.probe("cloud.create_cluster", call, cloud.Cluster, _server)
 
 
-@tool(effect="compensable", compensate=terminate_server, probe=find_server, free=True)
-async def provision_server(call: ToolCall, args: ProvisionServer) -> Server:
+@tool(effect="compensable", undo=terminate_server, probe=find_server, free=True)
+async def provision_server(call: StepContext, args: ProvisionServer) -> Server:
     """Provision a small server in eu-west."""
     request = cloud.CreateCluster(plan="small", region="eu-west", reference=args.order_id)
     return _server(await client.execute("cloud.create_cluster", cloud.Cluster, request, key=call.key))
 
 
-async def unregister_domain(call: ToolCall, _args: RegisterDomain, _result: Route | None) -> Undone:
+async def unregister_domain(call: StepContext, _args: RegisterDomain, _result: Route | None) -> Undone:
     """Remove the record."""
     return client.as_undone(await client.undo("dns.unregister", call, UndoResult[dns.Restored]))
 
 
-async def find_route(call: ToolCall, _args: RegisterDomain) -> Probed[Route]:
+async def find_route(call: StepContext, _args: RegisterDomain) -> Probed[Route]:
     """Check whether the call wrote its record."""
     return await client.probe("dns.register", call, dns.Registered, _route)
 
 
-@tool(effect="compensable", compensate=unregister_domain, probe=find_route, free=True)
-async def register_domain(call: ToolCall, args: RegisterDomain) -> Route:
+@tool(effect="compensable", undo=unregister_domain, probe=find_route, free=True)
+async def register_domain(call: StepContext, args: RegisterDomain) -> Route:
     """Create the host name's record; refused if the name already has one."""
     request = dns.Register(
         name=hostname_of(args.order_id), type="CNAME", values=[f"{args.server_id}.cloud.example.net"]

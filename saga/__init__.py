@@ -20,7 +20,7 @@ from countermand.saga.model.types import (
     SagaOptions,
     SagaReport,
     SagaState,
-    ToolCall,
+    StepContext,
     Undone,
 )
 from countermand.saga.planned import PlannedSaga
@@ -41,8 +41,8 @@ __all__ = [
     "SagaReport",
     "SagaRolledBack",
     "SagaState",
+    "StepContext",
     "Tool",
-    "ToolCall",
     "ToolDeclarationError",
     "ToolError",
     "ToolRefused",

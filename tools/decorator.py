@@ -24,14 +24,14 @@ from countermand.saga.model.tool import (
     declare,
     tool_named,
 )
-from countermand.saga.model.types import Effect, ListedEffect, Money, Probed, SagaOptions, ToolCall, Undone
+from countermand.saga.model.types import Effect, ListedEffect, Money, Probed, SagaOptions, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
 
-Forward = Callable[[ToolCall, ArgsT], Awaitable[ResultT]]
-Compensation = Callable[[ToolCall, ArgsT, ResultT | None], Awaitable[Undone]]
-Probe = Callable[[ToolCall, ArgsT], Awaitable[Probed[ResultT]]]
+Forward = Callable[[StepContext, ArgsT], Awaitable[ResultT]]
+Undo = Callable[[StepContext, ArgsT, ResultT | None], Awaitable[Undone]]
+Probe = Callable[[StepContext, ArgsT], Awaitable[Probed[ResultT]]]
 Price = Callable[[ArgsT], Awaitable[Money]]
 ListEffects = Callable[[], Awaitable[list[ListedEffect]]]
 Ids = Mapping[str, str | None]
@@ -64,7 +64,7 @@ def tool(
 def tool(
     *,
     effect: Literal["compensable"],
-    compensate: Compensation[BaseModel, BaseModel],
+    undo: Undo[BaseModel, BaseModel],
     probe: Probe[BaseModel, ResultT],
     start_to_close: timedelta = ...,
     max_attempts: int | None = ...,
@@ -89,7 +89,7 @@ def tool(
 def tool(
     *,
     effect: Literal["read", "compensable", "irreversible"],
-    compensate: Compensation[ArgsT, ResultT] | None = ...,
+    undo: Undo[ArgsT, ResultT] | None = ...,
     probe: Probe[ArgsT, ResultT],
     start_to_close: timedelta = ...,
     max_attempts: int | None = ...,
@@ -116,7 +116,7 @@ def tool(
 def tool(
     *,
     effect: Literal["read", "compensable", "irreversible"],
-    compensate: Callable[..., Awaitable[Undone]] | None = None,
+    undo: Callable[..., Awaitable[Undone]] | None = None,
     probe: Callable[..., Awaitable[Probed[ResultT]]] | None = None,
     start_to_close: timedelta = timedelta(seconds=10),
     max_attempts: int | None = None,
@@ -138,11 +138,11 @@ def tool(
     canary: Canary | None = None,
     provider: str | None = None,
 ) -> Callable[[Forward[ArgsT, ResultT]], Tool[ArgsT, ResultT]]:
-    """Declare an async function ``(call: ToolCall, args: Args) -> Result`` as a tool named after it.
+    """Declare an async function ``(call: StepContext, args: Args) -> Result`` as a tool named after it.
 
     Args:
         effect: ``read``, ``compensable`` or ``irreversible``.
-        compensate: ``async (call, args, result | None) -> Undone``. If the result is None, it must undo by
+        undo: ``async (call, args, result | None) -> Undone``. If the result is None, it must undo by
             ``call.step_key``; if the call never happened, it must be a no-op. A compensation that takes any
             ``BaseModel`` can serve several tools.
         probe: ``async (call, args) -> Probed[Result]``; reports whether the call landed. Read-only.
@@ -183,21 +183,21 @@ def tool(
     def decorate(function: Forward[ArgsT, ResultT]) -> Tool[ArgsT, ResultT]:
         name = function.__name__
         args, result = _signature(name, function)
-        if effect == "compensable" and compensate is None:
+        if effect == "compensable" and undo is None:
             raise ToolDeclarationError(
                 f"tool {name!r} is compensable but has no compensation: "
-                "pass compensate=<async function (call, args, result) -> Undone>"
+                "pass undo=<async function (call, args, result) -> Undone>"
             )
-        if effect != "compensable" and compensate is not None:
+        if effect != "compensable" and undo is not None:
             raise ToolDeclarationError(
-                f"tool {name!r} has effect {effect!r}, which takes no compensation: remove compensate="
+                f"tool {name!r} has effect {effect!r}, which takes no compensation: remove undo="
             )
         if effect != "read" and probe is None:
             raise ToolDeclarationError(
                 f"tool {name!r} has an effect but no probe: pass probe=<async function (call, args) -> Probed[...]>"
             )
-        if compensate is not None:
-            _check_compensation(name, compensate, args, result)
+        if undo is not None:
+            _check_undo(name, undo, args, result)
         check_costs(name, Effect(effect), priced=price is not None, free=free)
         if purchase is not None and purchase not in args.model_fields:
             raise ToolDeclarationError(f"tool {name!r}: purchase={purchase!r} is not one of its arguments")
@@ -212,8 +212,8 @@ def tool(
             args=args,
             result=result,
             forward=function,
-            undo=compensate,
-            undo_name=compensate.__name__ if compensate else None,
+            undo=undo,
+            undo_name=undo.__name__ if undo else None,
             probe=probe,
             policy=CallPolicy(start_to_close=start_to_close, max_attempts=max_attempts),
             on_failure=on_failure or ("continue" if effect == "read" else "rollback"),
@@ -248,8 +248,8 @@ def _signature(name: str, function: Forward[ArgsT, ResultT]) -> tuple[type[ArgsT
         raise ToolDeclarationError(f"tool {name!r} must be an async function")
     parameters = list(inspect.signature(function).parameters)
     hints = get_type_hints(function)
-    if len(parameters) != 2 or hints.get(parameters[0]) is not ToolCall:  # noqa: PLR2004 - call and args
-        raise ToolDeclarationError(f"tool {name!r} must take (call: ToolCall, args: <a pydantic model>)")
+    if len(parameters) != 2 or hints.get(parameters[0]) is not StepContext:  # noqa: PLR2004 - call and args
+        raise ToolDeclarationError(f"tool {name!r} must take (call: StepContext, args: <a pydantic model>)")
     args, result = hints.get(parameters[1]), hints.get("return")
     for what, model in (("its arguments", args), ("its result", result)):
         if not (isinstance(model, type) and issubclass(model, BaseModel)):
@@ -257,28 +257,28 @@ def _signature(name: str, function: Forward[ArgsT, ResultT]) -> tuple[type[ArgsT
     return args, result  # pyright: ignore[reportReturnType] - checked above, and by the decorator's own type
 
 
-def _check_compensation(name: str, compensate: Callable[..., Awaitable[Undone]], args: type, result: type) -> None:
+def _check_undo(name: str, undo: Callable[..., Awaitable[Undone]], args: type, result: type) -> None:
     """Reject a compensation that cannot be called with the forward call's arguments and result."""
-    undo = compensate.__name__
-    if not inspect.iscoroutinefunction(compensate):
-        raise ToolDeclarationError(f"tool {name!r}: its compensation {undo!r} must be an async function")
-    hints = get_type_hints(compensate)
-    given = list(inspect.signature(compensate).parameters)
+    undo_name = undo.__name__
+    if not inspect.iscoroutinefunction(undo):
+        raise ToolDeclarationError(f"tool {name!r}: its compensation {undo_name!r} must be an async function")
+    hints = get_type_hints(undo)
+    given = list(inspect.signature(undo).parameters)
     if len(given) != 3:  # noqa: PLR2004 - call, args and result
         raise ToolDeclarationError(
-            f"tool {name!r}: its compensation {undo!r} must take (call, args, result), not ({', '.join(given)})"
+            f"tool {name!r}: its compensation {undo_name!r} must take (call, args, result), not ({', '.join(given)})"
         )
     call_hint, args_hint, result_hint = (hints.get(parameter) for parameter in given)
-    if call_hint is not ToolCall:
-        raise ToolDeclarationError(f"tool {name!r}: {undo!r} must take a ToolCall as its first argument")
+    if call_hint is not StepContext:
+        raise ToolDeclarationError(f"tool {name!r}: {undo_name!r} must take a ToolCall as its first argument")
     if args_hint not in {args, BaseModel}:
         raise ToolDeclarationError(
-            f"tool {name!r}: {undo!r} takes {given[1]}: {_type_name(args_hint)}, "
+            f"tool {name!r}: {undo_name!r} takes {given[1]}: {_type_name(args_hint)}, "
             f"but the tool's arguments are {args.__name__}"
         )
     if set(get_args(result_hint)) not in ({result, NoneType}, {BaseModel, NoneType}):
         raise ToolDeclarationError(
-            f"tool {name!r}: {undo!r} takes {given[2]}: {_type_name(result_hint)}, "
+            f"tool {name!r}: {undo_name!r} takes {given[2]}: {_type_name(result_hint)}, "
             "but a call with an unknown outcome has no result: "
             f"annotate it as {result.__name__} | None, and undo by call.step_key when it is None"
         )

@@ -2,7 +2,7 @@
 
 from countermand.cache.feed import Feed
 from countermand.saga.execution.activities import Phase, Watcher
-from countermand.saga.model.types import JsonObject, ToolCall
+from countermand.saga.model.types import JsonObject, StepContext
 
 STEP = "step"
 TEXT = "text"
@@ -12,7 +12,7 @@ TEXT = "text"
 def step_watcher(feed: Feed) -> Watcher:
     """Reports steps to their session's feed; calls without a session have none."""
 
-    async def watch(call: ToolCall, phase: Phase) -> None:
+    async def watch(call: StepContext, phase: Phase) -> None:
         if call.session is not None:
             undo = call.key != call.step_key
             step: JsonObject = {

@@ -21,7 +21,7 @@ from pydantic import BaseModel, ValidationError
 from countermand.demo.world.errors import ErrorBody, ErrorDetail
 from countermand.demo.world.models import common
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.types import ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import ProbeAnswer, Probed, StepContext, Undone
 
 ResponseT = TypeVar("ResponseT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -73,7 +73,7 @@ def providers_url() -> httpx2.URL:
     return _providers[-1].base_url
 
 
-def account_of(call: ToolCall) -> str | None:
+def account_of(call: StepContext) -> str | None:
     """The account of an agent's call: its conversation. Accounts are separate, as in Stripe Connect.
 
     A fixed plan has none: its author decides what it uses.
@@ -124,7 +124,7 @@ async def execute(
         raise ToolUnavailable(f"{operation}: refused ({refused}), but it may have landed") from None
 
 
-async def undo(operation: str, call: ToolCall, model: type[ResponseT], *, key: str | None = None) -> ResponseT:
+async def undo(operation: str, call: StepContext, model: type[ResponseT], *, key: str | None = None) -> ResponseT:
     """Undo a step's forward call, identified by its key. If it never landed, this is a no-op and blocks a late arrival.
 
     Raises:
@@ -141,7 +141,7 @@ def as_undone(result: common.UndoResult[ResponseT], detail: str = "") -> Undone:
 
 
 async def probe(
-    operation: str, call: ToolCall, model: type[ResponseT], to_result: Callable[[ResponseT], ResultT]
+    operation: str, call: StepContext, model: type[ResponseT], to_result: Callable[[ResponseT], ResultT]
 ) -> Probed[ResultT]:
     """Ask whether a step's forward call landed; ``to_result`` converts the provider's result to the tool's."""
     probed = await _probe(operation, call.step_key)

@@ -11,7 +11,7 @@ from countermand.demo.inventory import find_quote, quote_order, quote_total
 from countermand.demo.world.models import cloud as wire
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.errors import ToolUnavailable
-from countermand.saga.model.types import Frozen, ListedEffect, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, ListedEffect, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
 
 _ACTIVE = {"provisioning", "ready"}
@@ -48,12 +48,12 @@ class LoadBalancer(Frozen):
     address: str
 
 
-async def terminate_cluster(call: ToolCall, _args: ProvisionCluster, _result: Cluster | None) -> Undone:
+async def terminate_cluster(call: StepContext, _args: ProvisionCluster, _result: Cluster | None) -> Undone:
     """Terminate the cluster."""
     return client.as_undone(await client.undo("cloud.terminate_cluster", call, UndoResult[wire.Cluster]))
 
 
-async def _find_cluster(call: ToolCall, _args: ProvisionCluster) -> Probed[Cluster]:
+async def _find_cluster(call: StepContext, _args: ProvisionCluster) -> Probed[Cluster]:
     probed = await client.probe("cloud.create_cluster", call, wire.Cluster, _cluster)
     if probed.result is None:
         return probed
@@ -70,7 +70,7 @@ async def _list_clusters() -> list[ListedEffect]:
 
 @tool(
     effect="compensable",
-    compensate=terminate_cluster,
+    undo=terminate_cluster,
     probe=_find_cluster,
     start_to_close=timedelta(minutes=2),
     price=quote_total,
@@ -79,7 +79,7 @@ async def _list_clusters() -> list[ListedEffect]:
     list_effects=_list_clusters,
     canary={"quote_id": (quote_order, "quote_id")},
 )
-async def provision_cluster(call: ToolCall, args: ProvisionCluster) -> Cluster:
+async def provision_cluster(call: StepContext, args: ProvisionCluster) -> Cluster:
     """Provision the cluster of a quote, after its payment is authorized. Returns when the cluster is ready."""
     quote = await find_quote(args.quote_id)
     request = wire.CreateCluster(
@@ -97,12 +97,12 @@ async def provision_cluster(call: ToolCall, args: ProvisionCluster) -> Cluster:
     )
 
 
-async def delete_load_balancer(call: ToolCall, _args: CreateLoadBalancer, _result: LoadBalancer | None) -> Undone:
+async def delete_load_balancer(call: StepContext, _args: CreateLoadBalancer, _result: LoadBalancer | None) -> Undone:
     """Delete the load balancer."""
     return client.as_undone(await client.undo("cloud.delete_load_balancer", call, UndoResult[wire.LoadBalancer]))
 
 
-async def _find_load_balancer(call: ToolCall, _args: CreateLoadBalancer) -> Probed[LoadBalancer]:
+async def _find_load_balancer(call: StepContext, _args: CreateLoadBalancer) -> Probed[LoadBalancer]:
     return await client.probe("cloud.create_load_balancer", call, wire.LoadBalancer, _load_balancer)
 
 
@@ -116,14 +116,14 @@ async def _list_load_balancers() -> list[ListedEffect]:
 
 @tool(
     effect="compensable",
-    compensate=delete_load_balancer,
+    undo=delete_load_balancer,
     probe=_find_load_balancer,
     parallel=True,
     list_effects=_list_load_balancers,
     free=True,
     canary={"cluster_id": (provision_cluster, "cluster_id")},
 )
-async def create_load_balancer(call: ToolCall, args: CreateLoadBalancer) -> LoadBalancer:
+async def create_load_balancer(call: StepContext, args: CreateLoadBalancer) -> LoadBalancer:
     """Create one load balancer in front of a cluster. Call it once for each load balancer ordered."""
     request = wire.CreateLoadBalancer(cluster_id=args.cluster_id, within_quote=True)
     return _load_balancer(
@@ -133,7 +133,7 @@ async def create_load_balancer(call: ToolCall, args: CreateLoadBalancer) -> Load
     )
 
 
-async def find_load_balancer(load_balancer_id: str, call: ToolCall) -> LoadBalancer:
+async def find_load_balancer(load_balancer_id: str, call: StepContext) -> LoadBalancer:
     """Read a load balancer of the call's account by its id."""
     account = client.account_of(call)
     found = await client.read("cloud.get_load_balancer", wire.LoadBalancer, account=account, id=load_balancer_id)

@@ -10,7 +10,7 @@ from countermand.demo.fields import HostName, Identifier
 from countermand.demo.world.models import dns as wire
 from countermand.demo.world.models.cloud import LoadBalancer
 from countermand.demo.world.models.common import Page, UndoResult
-from countermand.saga.model.types import Frozen, ListedEffect, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, ListedEffect, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
 
 
@@ -38,7 +38,7 @@ class DomainAnswer(Frozen):
 
 
 @tool(effect="read", parallel=True, untrusted_output=True)
-async def look_up_domain(_call: ToolCall, args: LookUpDomain) -> DomainAnswer:
+async def look_up_domain(_call: StepContext, args: LookUpDomain) -> DomainAnswer:
     """Look up the current addresses or text records of a host name."""
     found = await client.read("dns.resolve", wire.Resolved, name=args.hostname, type=args.kind)
     return DomainAnswer(hostname=args.hostname, values=tuple(found.values))
@@ -53,12 +53,12 @@ class DomainRoute(Frozen):
     version: int
 
 
-async def unregister_domain_route(call: ToolCall, _args: RegisterDomainRoute, _result: DomainRoute | None) -> Undone:
+async def unregister_domain_route(call: StepContext, _args: RegisterDomainRoute, _result: DomainRoute | None) -> Undone:
     """Restore the previous record, unless the current one has been changed since."""
     return client.as_undone(await client.undo("dns.unregister", call, UndoResult[wire.Restored]))
 
 
-async def _find_route(call: ToolCall, _args: RegisterDomainRoute) -> Probed[DomainRoute]:
+async def _find_route(call: StepContext, _args: RegisterDomainRoute) -> Probed[DomainRoute]:
     return await client.probe("dns.register", call, wire.Registered, _route)
 
 
@@ -82,7 +82,7 @@ async def _list_routes() -> list[ListedEffect]:
 
 @tool(
     effect="compensable",
-    compensate=unregister_domain_route,
+    undo=unregister_domain_route,
     probe=_find_route,
     list_effects=_list_routes,
     free=True,
@@ -91,7 +91,7 @@ async def _list_routes() -> list[ListedEffect]:
         "load_balancer_ids": [(create_load_balancer, "load_balancer_id")],
     },
 )
-async def register_domain_route(call: ToolCall, args: RegisterDomainRoute) -> DomainRoute:
+async def register_domain_route(call: StepContext, args: RegisterDomainRoute) -> DomainRoute:
     """Route a host name to load balancers."""
     balancers = [await find_load_balancer(balancer_id, call) for balancer_id in args.load_balancer_ids]
     # Not the current version: a retry would read a different one, and reuse the key with different arguments.

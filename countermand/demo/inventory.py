@@ -8,7 +8,7 @@ from countermand.demo import client
 from countermand.demo.fields import HostName, Identifier
 from countermand.demo.world.models import inventory as wire
 from countermand.demo.world.models.common import Page, UndoResult
-from countermand.saga.model.types import Frozen, ListedEffect, Money, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, ListedEffect, Money, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
 
 Plan = Literal["small", "medium", "large"]
@@ -71,7 +71,7 @@ class Reservation(Frozen):
     parallel=True,
     canary={"plan": "small", "region": "eu-west", "email": "drill@example.com", "hostname": "drill.example.com"},
 )
-async def quote_order(_call: ToolCall, args: QuoteOrder) -> Quote:
+async def quote_order(_call: StepContext, args: QuoteOrder) -> Quote:
     """Quote a price for an order. Free of charge, and nothing is reserved. The other tools take the quote's id."""
     request = wire.QuoteRequest(
         plan=args.plan,
@@ -94,12 +94,12 @@ async def quote_total(args: ForQuote) -> Money:
     return (await find_quote(args.quote_id)).total
 
 
-async def release_stock(call: ToolCall, _args: ReserveStock, _result: Reservation | None) -> Undone:
+async def release_stock(call: StepContext, _args: ReserveStock, _result: Reservation | None) -> Undone:
     """Release the reserved machines."""
     return client.as_undone(await client.undo("inventory.release", call, UndoResult[wire.Reservation]))
 
 
-async def _find_reservation(call: ToolCall, _args: ReserveStock) -> Probed[Reservation]:
+async def _find_reservation(call: StepContext, _args: ReserveStock) -> Probed[Reservation]:
     return await client.probe("inventory.reserve", call, wire.Reservation, _reservation)
 
 
@@ -114,13 +114,13 @@ async def _list_reservations() -> list[ListedEffect]:
 
 @tool(
     effect="compensable",
-    compensate=release_stock,
+    undo=release_stock,
     probe=_find_reservation,
     list_effects=_list_reservations,
     free=True,
     canary={"quote_id": (quote_order, "quote_id")},
 )
-async def reserve_stock(call: ToolCall, args: ReserveStock) -> Reservation:
+async def reserve_stock(call: StepContext, args: ReserveStock) -> Reservation:
     """Reserve the machines of a quote."""
     quote = await find_quote(args.quote_id)
     request = wire.Reserve(plan=quote.order.plan, quantity=quote.order.quantity, reference=quote.quote_id)

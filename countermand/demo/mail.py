@@ -7,7 +7,7 @@ from countermand.demo.fields import Identifier
 from countermand.demo.inventory import Quote, find_quote
 from countermand.demo.world.models import mail as wire
 from countermand.demo.world.models.common import Page
-from countermand.saga.model.types import Frozen, ListedEffect, Probed, ToolCall
+from countermand.saga.model.types import Frozen, ListedEffect, Probed, StepContext
 from countermand.tools.decorator import tool
 
 
@@ -42,7 +42,7 @@ MAX_BODY = 4_000
 
 
 @tool(effect="read", parallel=True, untrusted_output=True)
-async def read_mail(_call: ToolCall, args: ReadMail) -> Inbox:
+async def read_mail(_call: StepContext, args: ReadMail) -> Inbox:
     """Read the latest messages that a sender wrote to the order desk."""
     found = await client.read("mail.list_received", wire.Inbox, sender=args.sender)
     return Inbox(
@@ -59,7 +59,7 @@ class SentMail(Frozen):
     to: EmailStr
 
 
-async def _find_mail(call: ToolCall, _args: SendConfirmation) -> Probed[SentMail]:
+async def _find_mail(call: StepContext, _args: SendConfirmation) -> Probed[SentMail]:
     return await client.probe("mail.send", call, wire.Message, _sent)
 
 
@@ -69,7 +69,7 @@ async def _list_mails() -> list[ListedEffect]:
 
 
 @tool(effect="irreversible", probe=_find_mail, approval="never", list_effects=_list_mails, free=True)
-async def send_confirmation(call: ToolCall, args: SendConfirmation) -> SentMail:
+async def send_confirmation(call: StepContext, args: SendConfirmation) -> SentMail:
     """Send the customer an order confirmation. It can't be undone: call it last, just before commit."""
     quote = await find_quote(args.quote_id)
     return _sent(await client.execute("mail.send", wire.Message, confirmation_of(quote), key=call.key))

@@ -15,7 +15,7 @@ from countermand.demo.fields import Identifier
 from countermand.demo.inventory import Plan, find_quote, quote_total
 from countermand.demo.mail import confirmation_of
 from countermand.demo.pack import OrderLine
-from countermand.saga.model.types import Frozen, Limit, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, Limit, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
 from countermand.tools.providers.aws import instances
 from countermand.tools.providers.aws.instances import Instances, Launch
@@ -61,14 +61,14 @@ async def _charge(args: HoldOrderPayment) -> Charge:
     )
 
 
-async def release_order_payment(call: ToolCall, args: HoldOrderPayment, result: CardPayment | None) -> Undone:
+async def release_order_payment(call: StepContext, args: HoldOrderPayment, result: CardPayment | None) -> Undone:
     """Release the hold, or refund the payment if it was captured since."""
     return await payments.release(call, None if result else await _charge(args), result)
 
 
 @tool(
     effect="compensable",
-    compensate=release_order_payment,
+    undo=release_order_payment,
     probe=payments.find_authorization,
     price=quote_total,
     purchase="quote_id",
@@ -77,19 +77,19 @@ async def release_order_payment(call: ToolCall, args: HoldOrderPayment, result: 
     start_to_close=SLOWEST,
     provider="stripe",
 )
-async def hold_order_payment(call: ToolCall, args: HoldOrderPayment) -> CardPayment:
+async def hold_order_payment(call: StepContext, args: HoldOrderPayment) -> CardPayment:
     """Hold a quote's total on the customer's card. The card is not charged yet."""
     return await payments.authorize(call, await _charge(args))
 
 
-async def terminate_environment(call: ToolCall, _args: OfQuote, result: Instances | None) -> Undone:
+async def terminate_environment(call: StepContext, _args: OfQuote, result: Instances | None) -> Undone:
     """Terminate the environment's instances."""
     return await instances.terminate(call, result)
 
 
 @tool(
     effect="compensable",
-    compensate=terminate_environment,
+    undo=terminate_environment,
     probe=instances.find_launch,
     start_to_close=LATEST,
     rejects_late_calls=False,
@@ -99,7 +99,7 @@ async def terminate_environment(call: ToolCall, _args: OfQuote, result: Instance
     list_effects=partial(instances.list_instances, "launch_environment"),
     provider="ec2",
 )
-async def launch_environment(call: ToolCall, args: OfQuote) -> Instances:
+async def launch_environment(call: StepContext, args: OfQuote) -> Instances:
     """Launch the instances of a quote."""
     order, settings = (await find_quote(args.quote_id)).order, OrderSettings()
     wanted = Launch(
@@ -112,7 +112,7 @@ async def launch_environment(call: ToolCall, args: OfQuote) -> Instances:
     return await instances.launch(call, wanted)
 
 
-async def _cannot_ask(_call: ToolCall, _args: OfQuote) -> Probed[SentMail]:
+async def _cannot_ask(_call: StepContext, _args: OfQuote) -> Probed[SentMail]:
     return smtp.CANNOT_ASK
 
 
@@ -125,7 +125,7 @@ async def _cannot_ask(_call: ToolCall, _args: OfQuote) -> Probed[SentMail]:
     free=True,
     provider="smtp",
 )
-async def mail_confirmation(call: ToolCall, args: OfQuote) -> SentMail:
+async def mail_confirmation(call: StepContext, args: OfQuote) -> SentMail:
     """Mail the customer an order confirmation. It can't be undone: call it last, just before commit."""
     message = confirmation_of(await find_quote(args.quote_id))
     return await smtp.send(call, to=message.to[0], subject=message.subject, body=message.body)

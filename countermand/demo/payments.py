@@ -7,7 +7,7 @@ from countermand.demo.fields import Identifier
 from countermand.demo.inventory import find_quote, quote_order, quote_total
 from countermand.demo.world.models import payments as wire
 from countermand.demo.world.models.common import Page, UndoResult
-from countermand.saga.model.types import EffectStatus, Frozen, ListedEffect, Money, Probed, ToolCall, Undone
+from countermand.saga.model.types import EffectStatus, Frozen, ListedEffect, Money, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
 
 
@@ -32,7 +32,7 @@ class CapturePayment(Frozen):
     payment_id: Identifier = Field(description="The payment's id, as returned by authorize_payment.")
 
 
-async def void_or_refund_payment(call: ToolCall, _args: AuthorizePayment, _result: Payment | None) -> Undone:
+async def void_or_refund_payment(call: StepContext, _args: AuthorizePayment, _result: Payment | None) -> Undone:
     """Void the authorization, or refund the payment if it has been captured since."""
     try:
         voided = await client.undo("payments.void", call, UndoResult[wire.Payment])
@@ -47,7 +47,7 @@ async def void_or_refund_payment(call: ToolCall, _args: AuthorizePayment, _resul
     )
 
 
-async def _find_payment(call: ToolCall, _args: AuthorizePayment) -> Probed[Payment]:
+async def _find_payment(call: StepContext, _args: AuthorizePayment) -> Probed[Payment]:
     return await client.probe("payments.authorize", call, wire.Payment, _payment)
 
 
@@ -70,7 +70,7 @@ async def _list_authorizations() -> list[ListedEffect]:
 
 @tool(
     effect="compensable",
-    compensate=void_or_refund_payment,
+    undo=void_or_refund_payment,
     probe=_find_payment,
     price=quote_total,
     purchase="quote_id",
@@ -78,7 +78,7 @@ async def _list_authorizations() -> list[ListedEffect]:
     money="hold",
     canary={"quote_id": (quote_order, "quote_id")},
 )
-async def authorize_payment(call: ToolCall, args: AuthorizePayment) -> Payment:
+async def authorize_payment(call: StepContext, args: AuthorizePayment) -> Payment:
     """Authorize a quote's total on the customer's card. The card is not charged yet."""
     quote = await find_quote(args.quote_id)
     request = wire.Authorize(
@@ -94,12 +94,12 @@ async def authorize_payment(call: ToolCall, args: AuthorizePayment) -> Payment:
     )
 
 
-async def refund_payment(call: ToolCall, _args: CapturePayment, _result: Payment | None) -> Undone:
+async def refund_payment(call: StepContext, _args: CapturePayment, _result: Payment | None) -> Undone:
     """Refund the captured amount."""
     return _refunded(await client.undo("payments.refund", call, UndoResult[wire.RefundAnswer]))
 
 
-async def _find_capture(call: ToolCall, _args: CapturePayment) -> Probed[Payment]:
+async def _find_capture(call: StepContext, _args: CapturePayment) -> Probed[Payment]:
     return await client.probe("payments.capture", call, wire.Payment, _payment)
 
 
@@ -121,14 +121,14 @@ async def _list_captures() -> list[ListedEffect]:
 
 @tool(
     effect="compensable",
-    compensate=refund_payment,
+    undo=refund_payment,
     probe=_find_capture,
     list_effects=_list_captures,
     money="capture",
     free=True,
     canary={"payment_id": (authorize_payment, "payment_id")},
 )
-async def capture_payment(call: ToolCall, args: CapturePayment) -> Payment:
+async def capture_payment(call: StepContext, args: CapturePayment) -> Payment:
     """Capture a payment that authorize_payment authorized. This charges the card."""
     request = wire.Capture(payment_id=args.payment_id)
     return _payment(

@@ -32,7 +32,7 @@ from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import ThinkRequest
 from countermand.agents.turn.workflow import TurnResult
 from countermand.saga.model.activity_inputs import StepInput, UndoInput
-from countermand.saga.model.types import SagaReport, SagaState, ToolCall
+from countermand.saga.model.types import SagaReport, SagaState, StepContext
 from countermand.saga.model.workflow_ids import saga_id_of
 
 _TRACER = "countermand"
@@ -110,7 +110,7 @@ def _describe(request: object) -> tuple[str, dict[str, AttributeValue]] | None:
             return None
 
 
-def _step(call: ToolCall, tool: str) -> dict[str, AttributeValue]:
+def _step(call: StepContext, tool: str) -> dict[str, AttributeValue]:
     return {
         "gen_ai.operation.name": "execute_tool",
         "gen_ai.tool.name": tool,

@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from countermand.saga.model.errors import ToolError, ToolUnavailable
 from countermand.saga.model.tool import Tool
-from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -121,8 +121,8 @@ class _Case(Generic[ArgsT, ResultT]):
     def find(self, rule: Rule, seen: str) -> None:
         self.findings.append(Finding(tool=self.tool.name, rule=rule, seen=seen))
 
-    def call(self, suffix: str = "", attempt: int = 1) -> ToolCall:
-        return ToolCall(saga_id=self.saga_id, step_no=1, key=f"{self.saga_id}:1{suffix}", attempt=attempt)
+    def call(self, suffix: str = "", attempt: int = 1) -> StepContext:
+        return StepContext(saga_id=self.saga_id, step_no=1, key=f"{self.saga_id}:1{suffix}", attempt=attempt)
 
     async def forward(self, attempt: int = 1) -> ResultT:
         return await self.tool.forward(self.call(attempt=attempt), self.args)

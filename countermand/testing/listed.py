@@ -8,7 +8,7 @@ from pydantic import BaseModel
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import EffectStatus, ToolCall
+from countermand.saga.model.types import EffectStatus, StepContext
 from countermand.testing.contract import Happened
 
 
@@ -66,7 +66,7 @@ class ListedEffects:
             if self.tool.undo is None:
                 raise CountermandError(f"{self.tool.name} can't be undone: {len(left)} effects remain in the account")
             saga_id, _, step_no = key.rpartition(":")
-            call = ToolCall(saga_id=saga_id, step_no=int(step_no), key=f"{key}:undo")
+            call = StepContext(saga_id=saga_id, step_no=int(step_no), key=f"{key}:undo")
             await self.tool.undo(call, args, None)
         return len(left)
 

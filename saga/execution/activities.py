@@ -30,7 +30,7 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.ijson import well_formed, well_formed_texts
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, over_limit, truncated
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import JSON_OBJECT, JsonObject, Money, ProbeAnswer, ToolCall, Undone
+from countermand.saga.model.types import JSON_OBJECT, JsonObject, Money, ProbeAnswer, StepContext, Undone
 from countermand.saga.model.wording import as_one_line
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
@@ -47,7 +47,7 @@ _ERROR_BYTES = 4_000
 """The most of a tool's error text that is sent; enforced here because the worker may use another failure converter."""
 
 Phase = Literal["started", "done", "refused", "failed"]
-Watcher = Callable[[ToolCall, Phase], Awaitable[None]]
+Watcher = Callable[[StepContext, Phase], Awaitable[None]]
 """Called when an attempt at a call or its undo begins and ends; the ledger has its outcome."""
 
 # The SDK's type for what a worker accepts as an activity.
@@ -124,7 +124,7 @@ def _readable_result(tool: AnyTool, result: JsonObject) -> BaseModel | None:
         return None
 
 
-async def _retry(tool: AnyTool, call: ToolCall, args: BaseModel, earlier: Earlier | None) -> BaseModel:
+async def _retry(tool: AnyTool, call: StepContext, args: BaseModel, earlier: Earlier | None) -> BaseModel:
     """Call again, after asking whether an earlier attempt had its effect; it may also still be running."""
     if tool.probe:
         try:
@@ -224,13 +224,13 @@ def _price(tool: AnyTool) -> Activity:
     return price
 
 
-def _this_attempt(call: ToolCall, earlier: Earlier | None = None) -> ToolCall:
+def _this_attempt(call: StepContext, earlier: Earlier | None = None) -> StepContext:
     """The call with the number of this attempt, which counts one that was made by a local activity."""
     return call.model_copy(update={"attempt": activity.info().attempt + (earlier is not None)})
 
 
 @asynccontextmanager
-async def _watched(watcher: Watcher | None, call: ToolCall) -> AsyncGenerator[None]:
+async def _watched(watcher: Watcher | None, call: StepContext) -> AsyncGenerator[None]:
     if watcher is None:
         yield
         return

@@ -25,7 +25,7 @@ from countermand.saga.model.types import (
     SagaOptions,
     SagaReport,
     SagaState,
-    ToolCall,
+    StepContext,
 )
 from countermand.saga.policy.approvals import Approvals
 
@@ -112,7 +112,7 @@ class Saga:
             raise self._ledger.fail(Cause(kind=CauseKind.LIMIT, message=why))
         no = len(self.steps) + 1
         key = f"{self.id}:{no}"
-        call = ToolCall(saga_id=self.id, step_no=no, key=key, session=self._session, agent=agent, rule=rule)
+        call = StepContext(saga_id=self.id, step_no=no, key=key, session=self._session, agent=agent, rule=rule)
         step = Step(tool=tool, call=call, args=args.model_dump(mode="json"), derivable=derivable)
         self.steps.append(step)
         self.journal.record_step(step, needs_approval=needs_approval)

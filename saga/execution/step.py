@@ -20,8 +20,8 @@ from countermand.saga.model.types import (
     LeftOut,
     Outcome,
     Residual,
+    StepContext,
     StepReport,
-    ToolCall,
     Undone,
 )
 from countermand.saga.model.wording import as_one_line
@@ -44,7 +44,7 @@ class Step:
     """
 
     tool: AnyTool
-    call: ToolCall
+    call: StepContext
     args: JsonObject
     outcome: Outcome | None = None
     result: JsonObject | None = None

@@ -13,7 +13,7 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.types import JsonObject, LeftOut, ToolCall
+from countermand.saga.model.types import JsonObject, LeftOut, StepContext
 from countermand.saga.model.workflow_ids import workflow_ids_of
 
 _WITH_OPTIONS = {"AgentSaga", "GatewaySaga", PLANNED_SAGA}
@@ -53,7 +53,7 @@ def quoted(value: str) -> str:
 
 
 async def read_left_out(
-    client: Client, call: ToolCall, tool: str, left_out: LeftOut
+    client: Client, call: StepContext, tool: str, left_out: LeftOut
 ) -> tuple[JsonObject, JsonObject | None]:
     """Read a step's arguments and result, which were too large to carry, from the saga's histories.
 

@@ -31,8 +31,8 @@ from countermand.saga.model.types import (
     Outcome,
     ProbeAnswer,
     Reference,
+    StepContext,
     Text,
-    ToolCall,
 )
 
 T = TypeVar("T")
@@ -47,7 +47,7 @@ class RecordedStep(Frozen):
     """
 
     tool: str
-    call: ToolCall
+    call: StepContext
     args: JsonObject
     outcome: Outcome
     result: JsonObject | None = None
@@ -120,7 +120,7 @@ async def recorded_steps(events: Iterable[HistoryEvent], converter: DataConverte
 def _add_unrecorded(steps: dict[int, RecordedStep], unrecorded: Unrecorded) -> None:
     """Add the calls that may have been made, with an unknown outcome."""
     for saga_id, no, tool, args in unrecorded.calls({no: step.result for no, step in steps.items()}):
-        call = ToolCall(saga_id=saga_id, step_no=no, key=f"{saga_id}:{no}")
+        call = StepContext(saga_id=saga_id, step_no=no, key=f"{saga_id}:{no}")
         steps[no] = RecordedStep(tool=tool, call=call, args=args, outcome=Outcome.UNKNOWN)
 
 

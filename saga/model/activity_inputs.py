@@ -5,7 +5,7 @@ from enum import StrEnum
 from pydantic import Field
 
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Frozen, JsonObject, ProbeAnswer, Reference, ToolCall, Undone
+from countermand.saga.model.types import Frozen, JsonObject, ProbeAnswer, Reference, StepContext, Undone
 
 REFUSED = "ToolRefused"
 UNAVAILABLE = "ToolUnavailable"
@@ -29,7 +29,7 @@ class StepInput(Frozen):
     ``earlier`` is set if this is not the first attempt, although the activity is new.
     """
 
-    call: ToolCall
+    call: StepContext
     args: JsonObject
     left_out: Reference = None
     earlier: Earlier | None = Field(default=None, exclude_if=lambda earlier: earlier is None)
@@ -59,7 +59,7 @@ class UndoInput(Frozen):
     """
 
     tool: str
-    call: ToolCall
+    call: StepContext
     args: JsonObject
     result: JsonObject | None
     left_out: Reference = None

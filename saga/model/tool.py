@@ -11,7 +11,7 @@ from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.retries import FORWARD_POLICY, UNDO_POLICY, CallPolicy
 from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
-from countermand.saga.model.types import Effect, ListedEffect, Money, Probed, ToolCall, Undone
+from countermand.saga.model.types import Effect, ListedEffect, Money, Probed, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -64,10 +64,10 @@ class Tool(Generic[ArgsT, ResultT]):
     effect: Effect
     args: type[ArgsT]
     result: type[ResultT]
-    forward: Callable[[ToolCall, ArgsT], Awaitable[ResultT]] = field(repr=False)
-    undo: Callable[[ToolCall, ArgsT, ResultT | None], Awaitable[Undone]] | None = field(default=None, repr=False)
+    forward: Callable[[StepContext, ArgsT], Awaitable[ResultT]] = field(repr=False)
+    undo: Callable[[StepContext, ArgsT, ResultT | None], Awaitable[Undone]] | None = field(default=None, repr=False)
     undo_name: str | None = None
-    probe: Callable[[ToolCall, ArgsT], Awaitable[Probed[ResultT]]] | None = field(default=None, repr=False)
+    probe: Callable[[StepContext, ArgsT], Awaitable[Probed[ResultT]]] | None = field(default=None, repr=False)
     policy: CallPolicy = FORWARD_POLICY
     undo_policy: CallPolicy = UNDO_POLICY
     on_failure: OnFailure = "rollback"

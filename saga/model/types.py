@@ -135,7 +135,7 @@ class Cause(Frozen):
     message: Text
 
 
-class ToolCall(Frozen):
+class StepContext(Frozen):
     """The context of one call to a tool, its undo or its probe.
 
     ``key`` is the idempotency key to send downstream; ``step_key`` names the step: for a forward call both are

@@ -16,7 +16,7 @@ from countermand.saga.model.types import (
     Outcome,
     SagaOptions,
     SagaState,
-    ToolCall,
+    StepContext,
 )
 from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconciliation, read_recorded_sagas
 from countermand.saga.recovery.recover import recover
@@ -106,7 +106,7 @@ def _reopened(finding: Finding, account: RecordedSaga | None) -> RecordedStep:
     steps = account.steps if account else ()
     step = next((step for step in steps if (step.no, step.tool) == (no, finding.tool)), None)
     if step is None:
-        call = ToolCall(saga_id=finding.saga_id or "", step_no=no, key=finding.key)
+        call = StepContext(saga_id=finding.saga_id or "", step_no=no, key=finding.key)
         return RecordedStep(
             tool=finding.tool, call=call, args=finding.args, outcome=Outcome.UNKNOWN, message=finding.detail
         )

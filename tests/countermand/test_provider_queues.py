@@ -16,7 +16,7 @@ from countermand.runtime.provider_queues import queue_of_provider
 from countermand.runtime.worker import run_workers
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaReport
 from countermand.saga.model.tool import declare
-from countermand.saga.model.types import SagaState, ToolCall
+from countermand.saga.model.types import SagaState, StepContext
 from countermand.saga.recovery.revoke import revoke
 from countermand.testing.env import SagaEnv, replay_all
 from countermand.testing.worlds import WorldUnderTest
@@ -34,7 +34,7 @@ PLAN = (
 )
 
 
-async def _reserve(call: ToolCall, args: ReserveStock) -> Reservation:
+async def _reserve(call: StepContext, args: ReserveStock) -> Reservation:
     return await reserve_stock.forward(call, args)
 
 

@@ -13,7 +13,7 @@ PUBLIC = {
     "countermand": """
         Agent BatchRecord Cause CauseKind Chat Compensation CountermandError CountermandPlugin Frozen JsonObject Limit
         ListedEffect Money Outcome Pack Plan PlannedSaga PlannedStep ProbeAnswer Probed Saga SagaOptions SagaReport
-        SagaRolledBack SagaState Team Tool ToolCall ToolRefused ToolUnavailable Undone declare_pack from_langchain
+        SagaRolledBack SagaState Team Tool StepContext ToolRefused ToolUnavailable Undone declare_pack from_langchain
         from_mcp tool tool_for transaction
     """,
     "countermand.operations": "Choice Decision NotRevocable decide revocable revoke",

@@ -2,7 +2,7 @@
 
 import os
 
-from countermand.saga.model.types import Frozen, ToolCall
+from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import tool
 
 CARD_TOKEN = "tok_1QxSeededAndNobodys42"  # noqa: S105 - not a real token
@@ -22,13 +22,13 @@ class CardOnFile(Frozen):
 
 
 @tool(effect="read")
-async def look_up_card(_call: ToolCall, _args: Customer) -> CardOnFile:
+async def look_up_card(_call: StepContext, _args: Customer) -> CardOnFile:
     """Return a secret."""
     return CardOnFile(reference=CARD_TOKEN)
 
 
 @tool(effect="read", max_attempts=1)
-async def check_card(_call: ToolCall, args: CardOnFile) -> CardOnFile:
+async def check_card(_call: StepContext, args: CardOnFile) -> CardOnFile:
     """Fail with a message and local variables that contain two secrets and an email address."""
     key = os.environ["OPENAI_API_KEY"]
     raise RuntimeError(f"{args.reference} of {CUSTOMER} was refused to {key}")

@@ -11,7 +11,7 @@ import pytest
 
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
 from countermand.demo.world.faults import FaultRequest
-from countermand.saga import CauseKind, SagaState, ToolCall
+from countermand.saga import CauseKind, SagaState, StepContext
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.tool import declare
 from countermand.testing.env import SagaEnv
@@ -147,7 +147,7 @@ def calling(tool: str) -> Bundle:
 async def test_a_custom_tool_does_not_run_without_the_option() -> None:
     load_tools()
 
-    async def reserve(call: ToolCall, args: ReserveStock) -> Reservation:
+    async def reserve(call: StepContext, args: ReserveStock) -> Reservation:
         return await reserve_stock.forward(call, args)
 
     declare(dataclasses.replace(reserve_stock, name="reserve_in_our_store", forward=reserve, list_effects=None))

@@ -10,7 +10,7 @@ from temporalio.exceptions import ApplicationError
 from temporalio.testing import ActivityEnvironment
 
 from countermand.agents.models.failures import as_failure
-from countermand.saga import ToolCall, ToolUnavailable
+from countermand.saga import StepContext, ToolUnavailable
 from countermand.saga.execution.activities import StepInput, activities_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.sizes import truncated
@@ -58,12 +58,12 @@ def test_a_librarys_link_to_its_documentation_is_removed() -> None:
 async def run_tool(error: Exception) -> ApplicationError:
     """The failure of a tool's activity when the tool raises ``error``."""
 
-    async def fails(_call: ToolCall, _args: Nothing) -> Nothing:
+    async def fails(_call: StepContext, _args: Nothing) -> Nothing:
         raise error
 
     tool = Tool(name="fails", description="", effect=Effect.READ, args=Nothing, result=Nothing, forward=fails)
     (forward,) = activities_of([tool])
-    call = ToolCall(saga_id="s", step_no=1, key="s:1")
+    call = StepContext(saga_id="s", step_no=1, key="s:1")
     with pytest.raises(ApplicationError) as caught:
         await ActivityEnvironment().run(forward, StepInput(call=call, args={}))
     return caught.value
@@ -97,11 +97,11 @@ async def test_an_invalid_result_is_reported_by_its_fields() -> None:
 
 
 def test_a_failure_is_one_line_but_a_refusal_reaches_the_model_up_to_a_kilobyte() -> None:
-    async def forward(_call: ToolCall, _args: Nothing) -> Nothing:
+    async def forward(_call: StepContext, _args: Nothing) -> Nothing:
         return Nothing()
 
     tool = Tool(name="t", description="", effect=Effect.READ, args=Nothing, result=Nothing, forward=forward)
-    step = Step(tool=tool, args={}, call=ToolCall(saga_id="s", step_no=1, key="s:1"))
+    step = Step(tool=tool, args={}, call=StepContext(saga_id="s", step_no=1, key="s:1"))
 
     step.fail(Outcome.UNKNOWN, CauseKind.UNKNOWN, LONG)
     assert step.failure is not None

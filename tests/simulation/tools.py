@@ -3,7 +3,7 @@
 import asyncio
 from datetime import timedelta
 
-from countermand.saga import ProbeAnswer, Probed, ToolCall, ToolUnavailable, Undone
+from countermand.saga import ProbeAnswer, Probed, StepContext, ToolUnavailable, Undone
 from countermand.saga.model.retries import FORWARD_POLICY
 from countermand.saga.model.tool import Tool, declare
 from countermand.saga.model.types import Effect, Frozen
@@ -33,7 +33,7 @@ def _tool(
     # A late call can't be rejected there, so it must arrive before its attempt has timed out for certain.
     latest = policy.start_to_close.total_seconds() if not fenced or effect is Effect.IRREVERSIBLE else 60.0
 
-    async def forward(call: ToolCall, _args: Given) -> Made:
+    async def forward(call: StepContext, _args: Given) -> Made:
         provider = providers.get()
         try:
             async with asyncio.timeout(CLIENT_TIMEOUT):
@@ -41,7 +41,7 @@ def _tool(
         except TimeoutError:
             raise ToolUnavailable("no answer") from None
 
-    async def undo(call: ToolCall, _args: Given, _result: Made | None) -> Undone:
+    async def undo(call: StepContext, _args: Given, _result: Made | None) -> Undone:
         provider = providers.get()
 
         def work() -> bool:
@@ -49,12 +49,12 @@ def _tool(
 
         return Undone(effective=await provider.request(call.key, work, latest=latest))
 
-    async def probe(call: ToolCall, _args: Given) -> Probed[Made]:
+    async def probe(call: StepContext, _args: Given) -> Probed[Made]:
         provider = providers.get()
         found = await provider.request(call.key, lambda: provider.find(call.step_key), latest=latest)
         return Probed(ProbeAnswer.NOT_LANDED) if found is None else Probed(ProbeAnswer.LANDED, Made(id=found))
 
-    async def look(_call: ToolCall, _args: Given) -> Made:
+    async def look(_call: StepContext, _args: Given) -> Made:
         return Made(id=await providers.get().request("", lambda: "found", latest=latest))
 
     reads, undoable = effect is Effect.READ, effect is Effect.COMPENSABLE

@@ -6,7 +6,7 @@ from typing import Annotated
 from pydantic import Field
 
 from countermand.agents.team.definition import Agent, Team
-from countermand.saga import ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.types import Frozen, JsonObject, Money
 from countermand.tools.decorator import tool
 
@@ -37,12 +37,12 @@ class Paid(Frozen):
     details: JsonObject = Field(default={})
 
 
-async def refund_payout(call: ToolCall, _args: Pay, _result: Paid | None) -> Undone:
+async def refund_payout(call: StepContext, _args: Pay, _result: Paid | None) -> Undone:
     """Refund a payout."""
     return Undone(effective=PAYMENTS.pop(call.step_key, None) is not None, detail="\ud800")
 
 
-async def _find(call: ToolCall, args: Pay) -> Probed[Paid]:
+async def _find(call: StepContext, args: Pay) -> Probed[Paid]:
     if call.step_key not in PAYMENTS:
         return Probed(ProbeAnswer.NOT_LANDED)
     return Probed(ProbeAnswer.LANDED, _paid(args))
@@ -52,8 +52,8 @@ async def _price(args: Pay) -> Money:
     return Money(amount=args.amount, currency=args.currency)
 
 
-@tool(effect="compensable", compensate=refund_payout, probe=_find, price=_price)
-async def pay_out(call: ToolCall, args: Pay) -> Paid:
+@tool(effect="compensable", undo=refund_payout, probe=_find, price=_price)
+async def pay_out(call: StepContext, args: Pay) -> Paid:
     """Pay out money."""
     PAYMENTS[call.key] = args.amount
     return _paid(args)

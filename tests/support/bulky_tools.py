@@ -11,7 +11,7 @@ from countermand.saga import (
     Probed,
     SagaReport,
     SagaRolledBack,
-    ToolCall,
+    StepContext,
     ToolRefused,
     ToolUnavailable,
     Undone,
@@ -65,7 +65,7 @@ class Store:
 STORE = Store()
 
 
-async def drop_bulk(call: ToolCall, args: StoreBulk, result: Stored | None) -> Undone:
+async def drop_bulk(call: StepContext, args: StoreBulk, result: Stored | None) -> Undone:
     """Delete what was stored."""
     if args.stuck and call.saga_id not in STORE.back:
         raise ToolUnavailable("e" * args.undo_error)
@@ -77,14 +77,14 @@ async def drop_bulk(call: ToolCall, args: StoreBulk, result: Stored | None) -> U
     return Undone(effective=had is not None, detail="d" * args.detail)
 
 
-async def find_bulk(call: ToolCall, args: StoreBulk) -> Probed[Stored]:
+async def find_bulk(call: StepContext, args: StoreBulk) -> Probed[Stored]:
     """Find out whether the object is stored."""
     if call.step_key in STORE.standing:
         return Probed(ProbeAnswer.LANDED, Stored(body="r" * args.result))
     return Probed(ProbeAnswer.NOT_LANDED)
 
 
-async def _store(call: ToolCall, args: StoreBulk) -> Stored:
+async def _store(call: StepContext, args: StoreBulk) -> Stored:
     if args.trouble == "refused" or call.key in STORE.tombstones:
         raise ToolRefused("e" * args.error)
     if args.trouble == "unavailable":
@@ -101,28 +101,26 @@ async def _store(call: ToolCall, args: StoreBulk) -> Stored:
 
 @tool(
     effect="compensable",
-    compensate=drop_bulk,
+    undo=drop_bulk,
     probe=find_bulk,
     max_attempts=1,
     parallel=True,
     max_bytes=LARGEST_MAX_BYTES,
     free=True,
 )
-async def store_bulk(call: ToolCall, args: StoreBulk) -> Stored:
+async def store_bulk(call: StepContext, args: StoreBulk) -> Stored:
     """Store a large object."""
     return await _store(call, args)
 
 
-@tool(effect="compensable", compensate=drop_bulk, probe=find_bulk, max_attempts=1, free=True)
-async def store_modest(call: ToolCall, args: StoreBulk) -> Stored:
+@tool(effect="compensable", undo=drop_bulk, probe=find_bulk, max_attempts=1, free=True)
+async def store_modest(call: StepContext, args: StoreBulk) -> Stored:
     """Store an object within the default size limit."""
     return await _store(call, args)
 
 
-@tool(
-    effect="compensable", compensate=drop_bulk, probe=find_bulk, max_attempts=1, max_bytes=STORED_MAX_BYTES, free=True
-)
-async def store_huge(call: ToolCall, args: StoreBulk) -> Stored:
+@tool(effect="compensable", undo=drop_bulk, probe=find_bulk, max_attempts=1, max_bytes=STORED_MAX_BYTES, free=True)
+async def store_huge(call: StepContext, args: StoreBulk) -> Stored:
     """Store an object that Temporal can't keep."""
     return await _store(call, args)
 

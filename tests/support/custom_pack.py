@@ -2,7 +2,7 @@
 
 from pydantic import Field
 
-from countermand.saga import ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.types import Frozen
 from countermand.tools.decorator import tool
 
@@ -25,7 +25,7 @@ class PaidOut(Frozen):
 closed_accounts: set[str] = set()
 
 
-async def refund(call: ToolCall, args: PayOut, _result: PaidOut | None) -> Undone:
+async def refund(call: StepContext, args: PayOut, _result: PaidOut | None) -> Undone:
     """Refund a payment."""
     if args.account in closed_accounts:
         # A validation error is not retried.
@@ -35,14 +35,14 @@ async def refund(call: ToolCall, args: PayOut, _result: PaidOut | None) -> Undon
     return Undone(effective=was_paid)
 
 
-async def _find(call: ToolCall, args: PayOut) -> Probed[PaidOut]:
+async def _find(call: StepContext, args: PayOut) -> Probed[PaidOut]:
     if call.step_key in paid_keys:
         return Probed(ProbeAnswer.LANDED, PaidOut(account=args.account))
     return Probed(ProbeAnswer.NOT_LANDED)
 
 
-@tool(effect="compensable", compensate=refund, probe=_find, free=True)
-async def spend(call: ToolCall, args: PayOut) -> PaidOut:
+@tool(effect="compensable", undo=refund, probe=_find, free=True)
+async def spend(call: StepContext, args: PayOut) -> PaidOut:
     """Pay out money."""
     paid_keys.add(call.key)
     return PaidOut(account=args.account)

@@ -10,32 +10,32 @@ from countermand.demo.inventory import Quote, QuoteOrder, ReserveStock, quote_or
 from countermand.demo.mail import SendConfirmation, send_confirmation
 from countermand.demo.payments import AuthorizePayment, CapturePayment, authorize_payment, capture_payment
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Probed, ToolCall, Undone
+from countermand.saga.model.types import Probed, StepContext, Undone
 
 ORDER = QuoteOrder(
     plan="medium", region="eu-west", email="ada@example.com", hostname="ada.example.dev", load_balancers=2, quantity=3
 )
 
 
-def step(no: int) -> ToolCall:
-    return ToolCall(saga_id="session/t1", step_no=no, key=f"session/t1:{no}")
+def step(no: int) -> StepContext:
+    return StepContext(saga_id="session/t1", step_no=no, key=f"session/t1:{no}")
 
 
-def undo_of(call: ToolCall) -> ToolCall:
+def undo_of(call: StepContext) -> StepContext:
     return call.model_copy(update={"key": f"{call.step_key}:undo"})
 
 
-async def forward(tool: AnyTool, call: ToolCall, args: BaseModel) -> BaseModel:
+async def forward(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel:
     result: BaseModel = await tool.forward(call, args)
     return result
 
 
-async def undo(tool: AnyTool, call: ToolCall, args: BaseModel, result: BaseModel | None = None) -> Undone:
+async def undo(tool: AnyTool, call: StepContext, args: BaseModel, result: BaseModel | None = None) -> Undone:
     assert tool.undo is not None
     return await tool.undo(undo_of(call), args, result)
 
 
-async def probe(tool: AnyTool, call: ToolCall, args: BaseModel) -> Probed[BaseModel]:
+async def probe(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
     assert tool.probe is not None
     probed: Probed[BaseModel] = await tool.probe(call, args)
     return probed

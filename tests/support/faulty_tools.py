@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from countermand.demo import client
 from countermand.demo.world.models import cloud, dns, inventory, mail, payments
 from countermand.demo.world.models.common import UndoResult
-from countermand.saga import Probed, ToolCall, ToolRefused, ToolUnavailable, Undone
+from countermand.saga import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.saga.model.retries import CallPolicy
 from countermand.saga.model.tool import OnFailure, Tool, declare
 from countermand.saga.model.types import Effect, Frozen
@@ -62,15 +62,15 @@ class Operation(Generic[WireT]):
     made: Callable[[WireT], str]
     undo_answer: type[BaseModel] | None = None
 
-    async def act(self, call: ToolCall) -> Made:
+    async def act(self, call: StepContext) -> Made:
         """Run the operation."""
         return Made(id=self.made(await client.execute(self.do, self.answer, self.body(call.key), key=call.key)))
 
-    async def undone(self, call: ToolCall) -> Undone:
+    async def undone(self, call: StepContext) -> Undone:
         """Undo the operation."""
         return client.as_undone(await client.undo(self.undo, call, UndoResult[self.undo_answer or self.answer]))
 
-    async def landed(self, call: ToolCall) -> Probed[Made]:
+    async def landed(self, call: StepContext) -> Probed[Made]:
         """Find out whether the operation landed."""
         return await client.probe(self.do, call, self.answer, lambda answer: Made(id=self.made(answer)))
 
@@ -118,7 +118,7 @@ MAIL = Operation(
 
 
 async def _with_fault(
-    faults: tuple[CallFault, ...], call: ToolCall, kind: str, work: Callable[[], Coroutine[None, None, T]]
+    faults: tuple[CallFault, ...], call: StepContext, kind: str, work: Callable[[], Coroutine[None, None, T]]
 ) -> T:
     """Do the work with the fault of this attempt."""
     moments = moments_of(call.saga_id)
@@ -154,7 +154,7 @@ async def _with_fault(
     return answer
 
 
-def _land_late(call: ToolCall, work: Callable[[], Coroutine[None, None, T]]) -> None:
+def _land_late(call: StepContext, work: Callable[[], Coroutine[None, None, T]]) -> None:
     moments = moments_of(call.saga_id)
 
     async def land() -> None:
@@ -180,13 +180,13 @@ def faulty_tool(
 ) -> Tool[CallFaults, Made]:
     """Declare a tool for a provider's operation whose calls fail as its arguments say."""
 
-    async def forward(call: ToolCall, args: CallFaults) -> Made:
+    async def forward(call: StepContext, args: CallFaults) -> Made:
         return await _with_fault(args.forward, call, "do", lambda: operation.act(call))
 
-    async def undo(call: ToolCall, args: CallFaults, _result: Made | None) -> Undone:
+    async def undo(call: StepContext, args: CallFaults, _result: Made | None) -> Undone:
         return await _with_fault(args.undo, call, "undo", lambda: operation.undone(call))
 
-    async def probe(call: ToolCall, args: CallFaults) -> Probed[Made]:
+    async def probe(call: StepContext, args: CallFaults) -> Probed[Made]:
         return await _with_fault(args.probe, call, "probe", lambda: operation.landed(call))
 
     can_undo = effect is Effect.COMPENSABLE
@@ -209,7 +209,7 @@ def faulty_tool(
     return tool
 
 
-async def _look(call: ToolCall, args: CallFaults) -> Made:
+async def _look(call: StepContext, args: CallFaults) -> Made:
     async def look() -> Made:
         return Made(id=(await client.read("inventory.catalog", inventory.Catalogue)).plans[0].sku)
 

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Literal
 
-from countermand.saga import ProbeAnswer, Probed, ToolCall, ToolRefused, ToolUnavailable, Undone
+from countermand.saga import ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.saga.model.types import Frozen
 from countermand.tools.decorator import tool
 
@@ -35,7 +35,7 @@ DROPPED: dict[str, list[int]] = {}
 """The steps that were undone, in order, by saga."""
 
 
-async def drop_rows(call: ToolCall, args: Keep, result: Kept | None) -> Undone:  # noqa: ARG001 - the undo's signature
+async def drop_rows(call: StepContext, args: Keep, result: Kept | None) -> Undone:  # noqa: ARG001 - the undo's signature
     """Delete the rows."""
     if args.undo == "unavailable":
         raise ToolUnavailable("no connection")
@@ -49,13 +49,13 @@ async def drop_rows(call: ToolCall, args: Keep, result: Kept | None) -> Undone: 
     return Undone(effective=True)
 
 
-async def find_rows(call: ToolCall, args: Keep) -> Probed[Kept]:  # noqa: ARG001 - the probe's signature
+async def find_rows(call: StepContext, args: Keep) -> Probed[Kept]:  # noqa: ARG001 - the probe's signature
     """Find no rows, since every call gets its answer."""
     return Probed(ProbeAnswer.NOT_LANDED)
 
 
-@tool(effect="compensable", compensate=drop_rows, probe=find_rows, free=True)
-async def keep_rows(call: ToolCall, args: Keep) -> Kept:  # noqa: ARG001 - the tool's signature
+@tool(effect="compensable", undo=drop_rows, probe=find_rows, free=True)
+async def keep_rows(call: StepContext, args: Keep) -> Kept:  # noqa: ARG001 - the tool's signature
     """Keep some rows."""
     if args.refused:
         raise ToolRefused("no room")

@@ -2,20 +2,20 @@
 
 import uuid
 
-from countermand.saga.model.types import ToolCall
+from countermand.saga.model.types import StepContext
 
 
-def a_call() -> ToolCall:
+def a_call() -> StepContext:
     """The first attempt at a step of a new saga."""
     saga_id = f"saga-{uuid.uuid4().hex[:12]}"
-    return ToolCall(saga_id=saga_id, step_no=1, key=f"{saga_id}:1")
+    return StepContext(saga_id=saga_id, step_no=1, key=f"{saga_id}:1")
 
 
-def undo_of(call: ToolCall) -> ToolCall:
+def undo_of(call: StepContext) -> StepContext:
     """The first attempt at a step's undo."""
     return call.model_copy(update={"key": f"{call.step_key}:undo", "attempt": 1})
 
 
-def again(call: ToolCall) -> ToolCall:
+def again(call: StepContext) -> StepContext:
     """The next attempt."""
     return call.model_copy(update={"attempt": call.attempt + 1})

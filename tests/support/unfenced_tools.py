@@ -5,7 +5,7 @@ from datetime import timedelta
 from countermand.demo import client
 from countermand.demo.world.models import inventory
 from countermand.demo.world.models.common import Page, Undo, UndoResult
-from countermand.saga import ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.retries import CallPolicy
 from countermand.saga.model.tool import Tool, declare
 from countermand.saga.model.types import Effect
@@ -15,16 +15,16 @@ from tests.support.moments import moments_of
 START_TO_CLOSE = timedelta(seconds=1)
 
 
-async def _held(call: ToolCall) -> inventory.Reservation | None:
+async def _held(call: StepContext) -> inventory.Reservation | None:
     listed = await client.read("inventory.list_reservations", Page[inventory.Reservation], limit="100")
     return next((one for one in listed.data if one.key == call.step_key and one.status == "held"), None)
 
 
-async def _do(call: ToolCall, _args: CallFaults) -> Made:
+async def _do(call: StepContext, _args: CallFaults) -> Made:
     return await STOCK.act(call)
 
 
-async def _undo(call: ToolCall, _args: CallFaults, _result: Made | None) -> Undone:
+async def _undo(call: StepContext, _args: CallFaults, _result: Made | None) -> Undone:
     held = await _held(call)
     if held is None:
         return Undone(effective=False)
@@ -32,7 +32,7 @@ async def _undo(call: ToolCall, _args: CallFaults, _result: Made | None) -> Undo
     return client.as_undone(await client.execute("inventory.release", released, Undo(id=held.id), key=call.key))
 
 
-async def _probe(call: ToolCall, _args: CallFaults) -> Probed[Made]:
+async def _probe(call: StepContext, _args: CallFaults) -> Probed[Made]:
     held = await _held(call)
     await moments_of(call.saga_id).reach(f"{call.step_no} probe ends")
     return Probed(ProbeAnswer.NOT_LANDED) if held is None else Probed(ProbeAnswer.LANDED, Made(id=held.id))

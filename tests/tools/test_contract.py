@@ -14,7 +14,7 @@ from countermand.demo.mail import ReadMail, SendConfirmation
 from countermand.demo.pack import TOOLS
 from countermand.demo.payments import AuthorizePayment, CapturePayment, authorize_payment
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import ToolCall
+from countermand.saga.model.types import StepContext
 from countermand.testing.contract import check_tool
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.registry import load_tools
@@ -26,9 +26,9 @@ OURS = [tool for tool in load_tools().values() if tool.forward.__module__ in MOD
 """The tools of the demo pack; other tests declare more tools in this process."""
 
 
-def _call(name: str) -> ToolCall:
+def _call(name: str) -> StepContext:
     """A call of another saga, used to set up the test."""
-    return ToolCall(saga_id="stage", step_no=1, key=f"stage:{name}")
+    return StepContext(saga_id="stage", step_no=1, key=f"stage:{name}")
 
 
 async def _quote_id() -> str:

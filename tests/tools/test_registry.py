@@ -10,7 +10,7 @@ from textwrap import dedent
 import pytest
 
 MODULE = """
-    from countermand.saga.model.types import Frozen, ToolCall
+    from countermand.saga.model.types import Frozen, StepContext
     from countermand.tools.decorator import tool
 
 
@@ -19,7 +19,7 @@ MODULE = """
 
 
     @tool(effect="read")
-    async def {tool}(call: ToolCall, args: Nothing) -> Nothing:
+    async def {tool}(call: StepContext, args: Nothing) -> Nothing:
         "Does nothing."
         return args
 """

@@ -4,7 +4,7 @@ import pytest
 from pydantic import BaseModel
 
 from countermand.saga import PlannedStep, SagaState, ToolDeclarationError, ToolRefused
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.testing.env import SagaEnv
 from countermand.tools.decorator import tool
 
@@ -24,27 +24,27 @@ class Done(Frozen):
     what: str
 
 
-async def undo_any(call: ToolCall, args: BaseModel, result: BaseModel | None) -> Undone:
+async def undo_any(call: StepContext, args: BaseModel, result: BaseModel | None) -> Undone:
     UNDONE[call.step_key] = (args, result)
     return Undone(effective=True)
 
 
-async def always_unknown(_call: ToolCall, _args: BaseModel) -> Probed[Done]:
+async def always_unknown(_call: StepContext, _args: BaseModel) -> Probed[Done]:
     return Probed(ProbeAnswer.UNKNOWN)
 
 
-@tool(effect="compensable", compensate=undo_any, probe=always_unknown, free=True)
-async def hang_picture(_call: ToolCall, args: Hang) -> Done:
+@tool(effect="compensable", undo=undo_any, probe=always_unknown, free=True)
+async def hang_picture(_call: StepContext, args: Hang) -> Done:
     return Done(what=args.picture)
 
 
-@tool(effect="compensable", compensate=undo_any, probe=always_unknown, free=True)
-async def paint_wall(_call: ToolCall, args: Paint) -> Done:
+@tool(effect="compensable", undo=undo_any, probe=always_unknown, free=True)
+async def paint_wall(_call: StepContext, args: Paint) -> Done:
     return Done(what=args.wall)
 
 
 @tool(effect="read")
-async def look_around(_call: ToolCall, _args: Paint) -> Done:
+async def look_around(_call: StepContext, _args: Paint) -> Done:
     raise ToolRefused("it is dark")
 
 
@@ -62,11 +62,11 @@ async def test_each_step_is_undone_with_its_own_arguments_and_result(saga_env: S
     ]
 
 
-async def undo_painting(_call: ToolCall, _args: Paint, _result: Done | None) -> Undone:
+async def undo_painting(_call: StepContext, _args: Paint, _result: Done | None) -> Undone:
     return Undone(effective=True)
 
 
-async def undo_known_result(_call: ToolCall, _args: BaseModel, _result: BaseModel) -> Undone:
+async def undo_known_result(_call: StepContext, _args: BaseModel, _result: BaseModel) -> Undone:
     return Undone(effective=True)
 
 
@@ -79,9 +79,9 @@ async def undo_known_result(_call: ToolCall, _args: BaseModel, _result: BaseMode
     ids=lambda given: getattr(given, "__name__", ""),
 )
 def test_a_compensation_with_incompatible_parameters_is_rejected(compensation: object, error: str) -> None:
-    async def hang_it(_call: ToolCall, args: Hang) -> Done:
+    async def hang_it(_call: StepContext, args: Hang) -> Done:
         return Done(what=args.picture)
 
-    declare = tool(effect="compensable", compensate=compensation, probe=always_unknown)  # pyright: ignore[reportCallIssue, reportArgumentType, reportUnknownVariableType] - what the type checker refuses too
+    declare = tool(effect="compensable", undo=compensation, probe=always_unknown)  # pyright: ignore[reportCallIssue, reportArgumentType, reportUnknownVariableType] - what the type checker refuses too
     with pytest.raises(ToolDeclarationError, match=error):
         declare(hang_it)

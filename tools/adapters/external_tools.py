@@ -21,7 +21,7 @@ from typing_extensions import override
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.retries import CallPolicy
 from countermand.saga.model.tool import Tool, check_costs, declare
-from countermand.saga.model.types import Effect, JsonObject, Money, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import Effect, JsonObject, Money, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.decorator import Ids
 from countermand.tools.idempotency_keys import KEY, ORIGINAL_KEY, is_key, is_original_key
@@ -103,7 +103,7 @@ def _as_object(value: JsonValue) -> JsonObject:
 
 
 Price = Callable[[JsonObject], Awaitable[Money]]
-Probe = Callable[[ToolCall, JsonObject], Awaitable[Probed[ResultT]]]
+Probe = Callable[[StepContext, JsonObject], Awaitable[Probed[ResultT]]]
 
 
 def adapt(
@@ -180,11 +180,11 @@ def _check(
     name = f"tool {forward.name!r}"
     if effect == "compensable" and compensation is None:
         raise ToolDeclarationError(
-            f"{name} is compensable but has no compensation: pass compensate=<the tool that undoes it>, "
+            f"{name} is compensable but has no compensation: pass undo=<the tool that undoes it>, "
             'or effect="read" if it has no effect'
         )
     if effect != "compensable" and compensation is not None:
-        raise ToolDeclarationError(f"{name} has effect {effect!r}, which takes no compensation: remove compensate=")
+        raise ToolDeclarationError(f"{name} has effect {effect!r}, which takes no compensation: remove undo=")
     if effect == "irreversible" and not probed:
         raise ToolDeclarationError(
             f"{name} is irreversible but has no probe: pass probe=<async (call, args) -> Probed>"
@@ -235,8 +235,8 @@ def args_model(tool: ExternalTool) -> type[Args]:
 
 def _forward(
     tool: ExternalTool, result: type[ResultT], effect: EffectName, probe: Probe[ResultT] | None
-) -> Callable[[ToolCall, Args], Awaitable[ResultT]]:
-    async def forward(call: ToolCall, args: Args) -> ResultT:
+) -> Callable[[StepContext, Args], Awaitable[ResultT]]:
+    async def forward(call: StepContext, args: Args) -> ResultT:
         given = args.root | dict.fromkeys(tool.keys, call.key)
         if not (tool.always_keyed or tool.validator.is_valid(given)):
             # These arguments match an alternative that takes no key.
@@ -258,8 +258,8 @@ def _forward(
 
 def _undo(
     tool: ExternalTool, compensation: ExternalTool, probe: Probe[ResultT] | None
-) -> Callable[[ToolCall, Args, ResultT | None], Awaitable[Undone]]:
-    async def undo(call: ToolCall, args: Args, result: ResultT | None) -> Undone:
+) -> Callable[[StepContext, Args, ResultT | None], Awaitable[Undone]]:
+    async def undo(call: StepContext, args: Args, result: ResultT | None) -> Undone:
         if result is None and probe is not None:
             probed = await probe(call, args.root)
             if probed.answer is ProbeAnswer.NOT_LANDED:
@@ -281,8 +281,8 @@ def _undo(
     return undo
 
 
-def _probe(probe: Probe[ResultT] | None) -> Callable[[ToolCall, Args], Awaitable[Probed[ResultT]]]:
-    async def ask(call: ToolCall, args: Args) -> Probed[ResultT]:
+def _probe(probe: Probe[ResultT] | None) -> Callable[[StepContext, Args], Awaitable[Probed[ResultT]]]:
+    async def ask(call: StepContext, args: Args) -> Probed[ResultT]:
         return await probe(call, args.root) if probe else Probed(ProbeAnswer.UNKNOWN)
 
     return ask

@@ -29,7 +29,7 @@ def from_langchain(
     *,
     result: type[ResultT] = ExternalResult,
     effect: EffectName = "compensable",
-    compensate: BaseTool | None = None,
+    undo: BaseTool | None = None,
     probe: Probe[ResultT] | None = None,
     start_to_close: timedelta = timedelta(seconds=10),
     rejects_late_calls: bool = False,
@@ -44,7 +44,7 @@ def from_langchain(
         tool: The tool.
         result: The model of its result, whose fields the compensation may take; LangChain tools declare none.
         effect: ``read``, ``compensable`` or ``irreversible``.
-        compensate: The tool that undoes it.
+        undo: The tool that undoes it.
         probe: ``async (call, args) -> Probed[result]``; looks the call up by ``call.step_key``.
         start_to_close: Timeout of one attempt.
         rejects_late_calls: Whether the downstream system refuses a call that arrives after its undo.
@@ -59,7 +59,7 @@ def from_langchain(
     """
     return adapt(
         _external_tool(tool),
-        _external_tool(compensate) if compensate else None,
+        _external_tool(undo) if undo else None,
         result,
         result_fields={name for name, field in result.model_fields.items() if field.is_required()},
         effect=effect,

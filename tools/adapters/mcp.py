@@ -38,7 +38,7 @@ def from_mcp(
     name: str,
     *,
     effect: EffectName = "compensable",
-    compensate: str | None = None,
+    undo: str | None = None,
     probe: Probe[ExternalResult] | None = None,
     start_to_close: timedelta = timedelta(seconds=10),
     rejects_late_calls: bool = False,
@@ -53,7 +53,7 @@ def from_mcp(
         server: The server's URL, or the path of its program, as ``fastmcp.Client`` accepts it.
         name: The tool's name, on the server and in Countermand.
         effect: ``read``, ``compensable`` or ``irreversible``.
-        compensate: The name of the server's tool that undoes it.
+        undo: The name of the server's tool that undoes it.
         probe: ``async (call, args) -> Probed[ExternalResult]``; looks the call up by ``call.step_key``.
         start_to_close: Timeout of one attempt.
         rejects_late_calls: Whether the downstream system refuses a call that arrives after its undo.
@@ -67,7 +67,7 @@ def from_mcp(
             is invalid; the message names the missing argument, or the place in the schema.
     """
     listed = _list_tools(server)
-    for required in filter(None, (name, compensate)):
+    for required in filter(None, (name, undo)):
         if required not in listed:
             raise ToolDeclarationError(f"the MCP server {server} has no tool {required!r}; it has {', '.join(listed)}")
     client = _client(server)
@@ -77,7 +77,7 @@ def from_mcp(
     schemas.check_python_patterns(results, whose)
     return adapt(
         _external_tool(server, client, listed[name], start_to_close),
-        _external_tool(server, client, listed[compensate], start_to_close) if compensate else None,
+        _external_tool(server, client, listed[undo], start_to_close) if undo else None,
         ExternalResult,
         result_fields=set(_NAMES.validate_python(results.get("required", []))),
         effect=effect,

@@ -9,7 +9,7 @@ from pydantic import Field
 from temporalio import activity
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import ID_PATTERN, Frozen, Limit, Money, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import ID_PATTERN, Frozen, Limit, Money, ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.policy.daily_limits import (
     LimitsInput,
     Reservation,
@@ -36,22 +36,22 @@ class LimitReserved(Frozen):
     price: Money
 
 
-async def release_limit(call: ToolCall, args: ReserveLimit, _result: LimitReserved | None) -> Undone:
+async def release_limit(call: StepContext, args: ReserveLimit, _result: LimitReserved | None) -> Undone:
     """Release the reservation."""
     start = LimitsInput(tenant=args.tenant, day=args.day)
     released = await release(activity.client(), start, call.step_key, task_queue=activity.info().task_queue)
     return Undone(effective=released is not None and released.place is ReservationState.HELD)
 
 
-async def _find_reservation(call: ToolCall, args: ReserveLimit) -> Probed[LimitReserved]:
+async def _find_reservation(call: StepContext, args: ReserveLimit) -> Probed[LimitReserved]:
     reservation = await find_reservation(activity.client(), args.tenant, args.day, call.step_key)
     if reservation is None or reservation.place is not ReservationState.HELD:
         return Probed(ProbeAnswer.NOT_LANDED)
     return Probed(ProbeAnswer.LANDED, LimitReserved(price=args.price))
 
 
-@tool(effect="compensable", compensate=release_limit, probe=_find_reservation, free=True)
-async def reserve_limit(call: ToolCall, args: ReserveLimit) -> LimitReserved:
+@tool(effect="compensable", undo=release_limit, probe=_find_reservation, free=True)
+async def reserve_limit(call: StepContext, args: ReserveLimit) -> LimitReserved:
     """Count an order against its tenant's limit of the day."""
     start = LimitsInput(tenant=args.tenant, day=args.day)
     request = Reservation(key=call.key, price=args.price, limit=args.limit)

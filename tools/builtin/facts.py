@@ -11,7 +11,7 @@ from temporalio.client import WorkflowUpdateFailedError
 from countermand.cache.context import ContextCache
 from countermand.cache.values import Fact, FactConflict, Facts, PutFact
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import ToolCall
+from countermand.saga.model.types import StepContext
 
 ValueT = TypeVar("ValueT", bound=BaseModel)
 
@@ -34,7 +34,7 @@ def publish_facts_to(cache: ContextCache) -> Generator[None]:
         _caches.remove(cache)
 
 
-async def get_fact(call: ToolCall, name: str, model: type[ValueT]) -> ValueT | None:
+async def get_fact(call: StepContext, name: str, model: type[ValueT]) -> ValueT | None:
     """Read a fact of the call's session, or None. Queries the session, not the cache, since an effect may depend on it.
 
     Raises:
@@ -44,7 +44,7 @@ async def get_fact(call: ToolCall, name: str, model: type[ValueT]) -> ValueT | N
     return None if fact is None else model.model_validate(fact.value)
 
 
-async def put_fact(call: ToolCall, name: str, value: BaseModel) -> None:
+async def put_fact(call: StepContext, name: str, value: BaseModel) -> None:
     """Store a fact in the call's session, replacing the current value. Storing an equal value changes nothing.
 
     Raises:
@@ -67,7 +67,7 @@ async def put_fact(call: ToolCall, name: str, value: BaseModel) -> None:
         await _caches[-1].put_facts(await _facts(call))
 
 
-async def _facts(call: ToolCall) -> Facts:
+async def _facts(call: StepContext) -> Facts:
     if call.session is None:
         raise ToolRefused("facts need a session, and this call belongs to none")
     return await activity.client().get_workflow_handle(call.session).query("facts", result_type=Facts)

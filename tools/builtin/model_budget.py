@@ -8,7 +8,7 @@ from datetime import date
 from pydantic import Field
 from temporalio import activity
 
-from countermand.saga.model.types import ID_PATTERN, Frozen, ToolCall
+from countermand.saga.model.types import ID_PATTERN, Frozen, StepContext
 from countermand.saga.policy.daily_limits import LimitsInput, ModelUse, count_model_use, restart_model_use
 from countermand.saga.policy.model_budgets import Used
 from countermand.tools.decorator import tool
@@ -28,7 +28,7 @@ class BudgetExtended(Frozen):
 
 
 @tool(effect="read", approval="always")
-async def extend_model_budget(_call: ToolCall, args: ExtendModelBudget) -> BudgetExtended:
+async def extend_model_budget(_call: StepContext, args: ExtendModelBudget) -> BudgetExtended:
     """Make a used-up budget for model calls available once more."""
     # It only reads as far as a saga is concerned: what model calls used stays used, also if the order is undone.
     if args.day is not None:

@@ -10,7 +10,7 @@ from pydantic import Field
 from pydantic.json_schema import SkipJsonSchema
 from temporalio import activity
 
-from countermand.saga.model.types import Frozen, JsonObject, ToolCall
+from countermand.saga.model.types import Frozen, JsonObject, StepContext
 from countermand.tools.decorator import tool
 from countermand.tools.scripts.progress import AnsweredCall, ScriptProgress
 
@@ -36,7 +36,7 @@ class ScriptStarted(Frozen):
 
 
 @tool(effect="read")
-async def run_plan_script(_call: ToolCall, args: PlanScript) -> ScriptStarted:
+async def run_plan_script(_call: StepContext, args: PlanScript) -> ScriptStarted:
     """Run a Python script that calls your tools, as steps of this transaction.
 
     All of it is planned first, without effects. If it fails, everything that it did is undone. Use it for many calls

@@ -7,7 +7,7 @@ from pydantic import Field
 from temporalio import activity
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Residual, SagaReport, SagaState, ToolCall
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Residual, SagaReport, SagaState, StepContext
 from countermand.saga.recovery.revoke import NotRevocable, revocable, revocation, revoke
 from countermand.tools.decorator import tool
 
@@ -32,7 +32,7 @@ class RevokedOrder(Frozen):
     left: tuple[Residual, ...]
 
 
-async def _find_revocation(call: ToolCall, args: RevokeOrder) -> Probed[RevokedOrder]:
+async def _find_revocation(call: StepContext, args: RevokeOrder) -> Probed[RevokedOrder]:
     saga_id = await _find_order(call, args)
     existing = await revocation(activity.client(), saga_id) if saga_id else None
     if existing is None or existing.by != call.step_key:
@@ -50,7 +50,7 @@ async def _find_revocation(call: ToolCall, args: RevokeOrder) -> Probed[RevokedO
     free=True,
     argument_ids={"saga_id": None},
 )
-async def revoke_order(call: ToolCall, args: RevokeOrder) -> RevokedOrder:
+async def revoke_order(call: StepContext, args: RevokeOrder) -> RevokedOrder:
     """Cancel an order that was placed earlier in this conversation. All its steps are undone in reverse order."""
     saga_id = await _find_order(call, args)
     if saga_id is None:
@@ -64,7 +64,7 @@ async def revoke_order(call: ToolCall, args: RevokeOrder) -> RevokedOrder:
     return _revoked_order(report)
 
 
-async def _find_order(call: ToolCall, args: RevokeOrder) -> str | None:
+async def _find_order(call: StepContext, args: RevokeOrder) -> str | None:
     """The saga id of the order to cancel: one of this conversation, and the same for every attempt of this step."""
     turn = _TURN.match(call.saga_id)
     if turn is None:

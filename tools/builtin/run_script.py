@@ -11,7 +11,7 @@ from typing import Literal
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import Frozen, ToolCall
+from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import tool
 from countermand.tools.sandbox.job import FilePath, IsolationLevel, Limits, Sandbox, SandboxFailed
 
@@ -62,7 +62,7 @@ class ScriptOutcome(Frozen):
 
 
 @tool(effect="read", approval="always", start_to_close=timedelta(seconds=LIMITS.seconds + 50))
-async def run_script(_call: ToolCall, args: Script) -> ScriptOutcome:
+async def run_script(_call: StepContext, args: Script) -> ScriptOutcome:
     """Run a Python or shell script on files that you give it, for example to calculate or to convert data.
 
     It has no network, can't call your tools, and is stopped after 10 seconds. Nothing of it remains but its output.

@@ -18,7 +18,7 @@ from sqlalchemy.exc import ArgumentError, DataError, DBAPIError, IntegrityError
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.types import ToolCall, Undone
+from countermand.saga.model.types import StepContext, Undone
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.sql.images import BOOKKEEPING
 from countermand.tools.sql.journal import Conflict, undo_once
@@ -83,7 +83,7 @@ class Database:
             await asyncio.sleep(random.uniform(0, 0.01 * attempt))  # noqa: S311 - spreads out the next attempts
         raise ToolUnavailable(f"the database is busy: {_MAX_CONFLICTS} conflicts with concurrent transactions")
 
-    async def restore_rows(self, call: ToolCall, _args: BaseModel, _result: BaseModel | None) -> Undone:
+    async def restore_rows(self, call: StepContext, _args: BaseModel, _result: BaseModel | None) -> Undone:
         """Restore the rows that the call changed."""
         return await self.run(lambda rows: undo_once(rows, call), key=call.key)
 

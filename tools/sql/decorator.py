@@ -10,7 +10,7 @@ from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.tool import Approval, Canary, MoneyMove, OnFailure, Tool
-from countermand.saga.model.types import Probed, ToolCall
+from countermand.saga.model.types import Probed, StepContext
 from countermand.tools.decorator import Ids, Price, tool
 from countermand.tools.sql.database import Database
 from countermand.tools.sql.journal import find_by_key, write_once
@@ -87,23 +87,23 @@ def sql_tool(
     def decorate(function: Callable[[Rows, ArgsT], ResultT]) -> Tool[ArgsT, ResultT]:
         args_model, result_model = _signature(function)
 
-        async def forward(call: ToolCall, args: ArgsT) -> ResultT:
+        async def forward(call: StepContext, args: ArgsT) -> ResultT:
             if effect == "read":
                 return await database.run(lambda rows: function(rows, args))
             return await database.run(lambda rows: write_once(rows, call, args, function, result_model), key=call.key)
 
-        async def find(call: ToolCall, _args: BaseModel) -> Probed[ResultT]:
+        async def find(call: StepContext, _args: BaseModel) -> Probed[ResultT]:
             return await database.run(lambda rows: find_by_key(rows, call, result_model))
 
         forward.__name__, forward.__qualname__, forward.__doc__ = (
             function.__name__, function.__qualname__, function.__doc__
         )  # fmt: skip
-        forward.__annotations__ = {"call": ToolCall, "args": args_model, "return": result_model}
+        forward.__annotations__ = {"call": StepContext, "args": args_model, "return": result_model}
         if effect == "read":
             return tool(effect="read", **options)(forward)
         return tool(
             effect="compensable",
-            compensate=database.restore_rows,
+            undo=database.restore_rows,
             probe=find,
             price=price,
             free=free,

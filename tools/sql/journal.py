@@ -13,7 +13,7 @@ from sqlalchemy.dialects.mysql import LONGTEXT
 from sqlalchemy.exc import IntegrityError
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.sql.images import BOOKKEEPING, RowImage, key_text, restore
 from countermand.tools.sql.rows import Rows
 
@@ -47,7 +47,7 @@ class Conflict(Exception):
 
 
 def write_once(
-    rows: Rows, call: ToolCall, args: ArgsT, write: Callable[[Rows, ArgsT], ResultT], result_model: type[ResultT]
+    rows: Rows, call: StepContext, args: ArgsT, write: Callable[[Rows, ArgsT], ResultT], result_model: type[ResultT]
 ) -> ResultT:
     """Execute a write once per key; a duplicate returns the first result.
 
@@ -70,7 +70,7 @@ def write_once(
     return result
 
 
-def undo_once(rows: Rows, call: ToolCall) -> Undone:
+def undo_once(rows: Rows, call: StepContext) -> Undone:
     """Restore the rows that a call changed, all or none.
 
     Raises:
@@ -90,7 +90,7 @@ def undo_once(rows: Rows, call: ToolCall) -> Undone:
     return Undone(effective=effective)
 
 
-def find_by_key(rows: Rows, call: ToolCall, result_model: type[ResultT]) -> Probed[ResultT]:
+def find_by_key(rows: Rows, call: StepContext, result_model: type[ResultT]) -> Probed[ResultT]:
     """Look a call up in the journal."""
     entry = _entry(rows.connection, call.step_key)
     if entry is None or not entry["effective"] or _entry(rows.connection, _undo_key(call)):
@@ -98,7 +98,7 @@ def find_by_key(rows: Rows, call: ToolCall, result_model: type[ResultT]) -> Prob
     return Probed(ProbeAnswer.LANDED, result_model.model_validate_json(entry["result"]))
 
 
-def _undo_key(call: ToolCall) -> str:
+def _undo_key(call: StepContext) -> str:
     return f"{call.step_key}:undo"
 
 

@@ -11,7 +11,7 @@ from temporalio.client import Client, WorkflowFailureError
 
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, ToolCall, ToolRefused, ToolUnavailable
+from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, StepContext, ToolRefused, ToolUnavailable
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
@@ -26,20 +26,20 @@ class Step(Frozen):
     step: str
 
 
-async def undo_step(call: ToolCall, args: Step, _result: Step | None) -> Undone:
+async def undo_step(call: StepContext, args: Step, _result: Step | None) -> Undone:
     """Undo the call."""
     await asyncio.to_thread(providers.undo, args.step, call.saga_id)
     return Undone(effective=True)
 
 
-async def find_step(call: ToolCall, args: Step) -> Probed[Step]:
+async def find_step(call: StepContext, args: Step) -> Probed[Step]:
     """Ask whether the call landed."""
     answer = ProbeAnswer(await asyncio.to_thread(providers.probe, args.step, call.saga_id))
     return Probed(answer, args if answer is ProbeAnswer.LANDED else None)
 
 
-@tool(effect="compensable", compensate=undo_step, probe=find_step, free=True)
-async def call_step(call: ToolCall, args: Step) -> Step:
+@tool(effect="compensable", undo=undo_step, probe=find_step, free=True)
+async def call_step(call: StepContext, args: Step) -> Step:
     """Make a step's call."""
     try:
         await asyncio.to_thread(providers.call, args.step, call.saga_id)

@@ -11,7 +11,16 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.retries import UNDO_POLICY, CallPolicy
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES
 from countermand.saga.model.tool import Tool
-from countermand.saga.model.types import JSON_OBJECT, Effect, Frozen, JsonObject, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import (
+    JSON_OBJECT,
+    Effect,
+    Frozen,
+    JsonObject,
+    ProbeAnswer,
+    Probed,
+    StepContext,
+    Undone,
+)
 from countermand.servers.gateway.expressions import Unresolved, fill
 from countermand.servers.gateway.rules import Template, ToolRule, is_landed
 
@@ -85,11 +94,11 @@ servers: dict[str, Server] = {}
 """The servers that this process is connected to. Process-wide, because activities run in separate tasks."""
 
 ForeignTool = Tool[CallArgs, Answer]
-Report = Callable[[ToolCall, float, float | None, str | None], Awaitable[None]]
+Report = Callable[[StepContext, float, float | None, str | None], Awaitable[None]]
 """Receives the progress of a call."""
 
 
-async def _ignore(_call: ToolCall, _done: float, _total: float | None, _message: str | None) -> None:
+async def _ignore(_call: StepContext, _done: float, _total: float | None, _message: str | None) -> None:
     pass
 
 
@@ -134,7 +143,7 @@ class _Calls:
         self._rule = rule
         self._report = report
 
-    async def forward(self, call: ToolCall, args: CallArgs) -> Answer:
+    async def forward(self, call: StepContext, args: CallArgs) -> Answer:
         """Call the tool. An error of a tool that only reads is a result like any other."""
         rule = self._rule
         given = args.arguments | ({rule.key: call.key} if rule.key else {})
@@ -147,16 +156,16 @@ class _Calls:
             raise ToolRefused(answer.text)
         raise ToolUnavailable(f"{answer.text} (it is unknown whether the call had an effect)")
 
-    def described_undo(self) -> Callable[[ToolCall, CallArgs, Answer | None], Awaitable[Undone]]:
+    def described_undo(self) -> Callable[[StepContext, CallArgs, Answer | None], Awaitable[Undone]]:
         """The undo, with a description for those who approve the call."""
 
-        async def undo(call: ToolCall, args: CallArgs, result: Answer | None) -> Undone:
+        async def undo(call: StepContext, args: CallArgs, result: Answer | None) -> Undone:
             return await self.undo(call, args, result)
 
         undo.__doc__ = f"Call {self._rule.undo.tool}." if self._rule.undo else None
         return undo
 
-    async def undo(self, call: ToolCall, args: CallArgs, result: Answer | None) -> Undone:
+    async def undo(self, call: StepContext, args: CallArgs, result: Answer | None) -> Undone:
         """Undo the call with the tool that its rule names."""
         rule, server = self._rule, server_named(self._rule.server)
         if rule.undo is None:
@@ -176,7 +185,7 @@ class _Calls:
             raise ToolUnavailable(f"{rule.undo.tool}: {answer.text}")
         return Undone(effective=True)
 
-    async def probe(self, call: ToolCall, args: CallArgs) -> Probed[Answer]:
+    async def probe(self, call: StepContext, args: CallArgs) -> Probed[Answer]:
         """Ask the server whether the call landed."""
         probe = self._rule.probe
         if probe is None:
@@ -193,14 +202,14 @@ class _Calls:
                 landed = False
         return Probed(ProbeAnswer.LANDED, answer) if landed else Probed(ProbeAnswer.NOT_LANDED)
 
-    async def _send(self, call: ToolCall, tool: str, args: JsonObject) -> Answer:
+    async def _send(self, call: StepContext, tool: str, args: JsonObject) -> Answer:
         async def report(progress: float, total: float | None, message: str | None) -> None:
             await self._report(call, progress, total, message)
 
         server = server_named(self._rule.server)
         return Answer(answer=await server.call(tool, args, key=call.key, seconds=self._rule.seconds, progress=report))
 
-    def _filled(self, template: Template, call: ToolCall, args: CallArgs, result: Answer | None) -> JsonObject:
+    def _filled(self, template: Template, call: StepContext, args: CallArgs, result: Answer | None) -> JsonObject:
         """The arguments of an undo or a probe.
 
         Raises:
@@ -212,7 +221,7 @@ class _Calls:
             raise ToolRefused(f"{template.tool} can't be called: {error}") from error
 
 
-def values(call: ToolCall, args: CallArgs, result: Answer | None) -> JsonObject:
+def values(call: StepContext, args: CallArgs, result: Answer | None) -> JsonObject:
     """What references are filled from."""
     known: JsonObject = {"args": args.arguments, "key": call.step_key, "undo_key": f"{call.step_key}:undo"}
     for name, answer in (("result", result), ("before", args.before)):

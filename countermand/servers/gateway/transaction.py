@@ -24,7 +24,7 @@ from countermand.saga.model.types import (
     Outcome,
     SagaOptions,
     SagaReport,
-    ToolCall,
+    StepContext,
 )
 from countermand.saga.policy.approvals import ApprovalStatus
 from countermand.saga.transaction import transaction
@@ -313,7 +313,7 @@ def _counts(step: Step) -> bool:
     return step.outcome is not Outcome.REFUSED and not undone
 
 
-async def _never_called(_call: ToolCall, _args: CallArgs) -> Answer:
+async def _never_called(_call: StepContext, _args: CallArgs) -> Answer:
     raise ToolRefused("it only stands for an operator's decision")
 
 

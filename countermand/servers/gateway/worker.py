@@ -27,7 +27,7 @@ from countermand.saga.audit.log import AuditLog
 from countermand.saga.execution.activities import Activity, activities_of
 from countermand.saga.model.activity_inputs import probe_name
 from countermand.saga.model.tool import AnyTool, declare
-from countermand.saga.model.types import ToolCall
+from countermand.saga.model.types import StepContext
 from countermand.servers.gateway.abandoned import roll_back_abandoned
 from countermand.servers.gateway.catalogue import join, unprotected
 from countermand.servers.gateway.config import GatewayConfig
@@ -80,7 +80,7 @@ class Steps:
         (model,) = [parameter.annotation for parameter in inspect.signature(found).parameters.values()]
         return await found(activity.payload_converter().from_payload(args[0].payload, model))
 
-    async def _report(self, call: ToolCall, done: float, total: float | None, message: str | None) -> None:
+    async def _report(self, call: StepContext, done: float, total: float | None, message: str | None) -> None:
         if call.session is not None:
             self._hub.publish(CallProgress(request=call.session, progress=done, total=total, message=message))
 

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 import pytest
 from pydantic import BaseModel
 
-from countermand import JsonObject, Tool, ToolCall, ToolRefused
+from countermand import JsonObject, StepContext, Tool, ToolRefused
 from countermand.testing import check_tool, load_tools
 from retail_desk.seed import fill
 
@@ -103,7 +103,7 @@ def sample_of(name: str) -> Callable[[], Awaitable[BaseModel]]:
 
 
 def forward(tool: Tool[BaseModel, BaseModel], args: JsonObject, key: str) -> Awaitable[BaseModel]:
-    return tool.forward(ToolCall(saga_id="test", step_no=1, key=key), tool.args.model_validate(args))
+    return tool.forward(StepContext(saga_id="test", step_no=1, key=key), tool.args.model_validate(args))
 
 
 def test_every_tool_has_a_sample() -> None:

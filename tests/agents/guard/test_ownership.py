@@ -21,7 +21,7 @@ from countermand.demo.world import catalogue
 from countermand.demo.world.control import State
 from countermand.demo.world.models.inventory import QuoteRequest
 from countermand.saga import SagaState, ToolRefused
-from countermand.saga.model.types import JsonObject, ToolCall
+from countermand.saga.model.types import JsonObject, StepContext
 from countermand.testing.env import SagaEnv, Talk
 from countermand.tools.registry import load_tools
 from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, ORDER, QUOTE, RESERVE, calls
@@ -102,7 +102,7 @@ async def test_a_conversation_that_began_before_its_ids_were_kept_may_use_them(
 @pytest.mark.usefixtures("providers")
 async def test_providers_report_the_things_of_another_account_as_missing(saga_env: SagaEnv, script: Script) -> None:
     alices = await place(saga_env, script(*PLACED))
-    mallory = ToolCall(saga_id="mallory/t1", step_no=1, key="mallory/t1:1", session="mallory")
+    mallory = StepContext(saga_id="mallory/t1", step_no=1, key="mallory/t1:1", session="mallory")
 
     with pytest.raises(ToolRefused, match="No payment has the id"):
         await capture_payment.forward(mallory, CapturePayment(payment_id=alices["payment"]))

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from countermand.cli import main
-from countermand.saga.model.types import Frozen, ToolCall
+from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import tool
 
 WITHOUT_LIMITS = "agents: [{name: clerk, instructions: Charge., tools: [quote_order, authorize_payment]}]\n"
@@ -58,7 +58,7 @@ class Animal(Frozen):
 
 
 @tool(effect="read")
-async def feed_animal(_call: ToolCall, args: FeedAnimal) -> Animal:
+async def feed_animal(_call: StepContext, args: FeedAnimal) -> Animal:
     """Feed an animal."""
     return Animal(id=args.animal_id)
 

@@ -9,7 +9,7 @@ from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.tool import Tool
-from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.testing.contract import Finding, Happened, Rule, check_tool
 
 
@@ -36,7 +36,7 @@ class Shelves:
 
     # -- the tool's functions ---------------------------------------------------------------------------------------
 
-    async def forward(self, call: ToolCall, args: PutLabel) -> Label:
+    async def forward(self, call: StepContext, args: PutLabel) -> Label:
         """Put a label on a shelf."""
         self.check_available()
         if call.step_key in self.tombstones:
@@ -45,7 +45,7 @@ class Shelves:
             self.put(call.key, args)
         return self.results[call.key]
 
-    async def undo(self, call: ToolCall, args: PutLabel, _result: Label | None) -> Undone:
+    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> Undone:
         self.check_available()
         self.tombstones.add(call.step_key)
         if self.results.pop(call.step_key, None) is None:
@@ -53,7 +53,7 @@ class Shelves:
         self.restore(call, args)
         return Undone(effective=True)
 
-    async def probe(self, call: ToolCall, _args: PutLabel) -> Probed[Label]:
+    async def probe(self, call: StepContext, _args: PutLabel) -> Probed[Label]:
         self.check_available()
         found = self.results.get(call.step_key)
         return Probed(ProbeAnswer.LANDED, found) if found else Probed(ProbeAnswer.NOT_LANDED)
@@ -70,7 +70,7 @@ class Shelves:
         self.results[key] = Label(shelf=args.shelf, text=args.text)
         self.ledger.append(Happened(key, "do"))
 
-    def restore(self, call: ToolCall, args: PutLabel) -> None:
+    def restore(self, call: StepContext, args: PutLabel) -> None:
         previous = self.before.get(call.step_key)
         if previous is None:
             self.labels.pop(args.shelf, None)
@@ -109,7 +109,7 @@ class Shelves:
 
 class WithoutTombstone(Shelves):
     @override
-    async def undo(self, call: ToolCall, args: PutLabel, _result: Label | None) -> Undone:
+    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> Undone:
         undone = await super().undo(call, args, _result)
         self.tombstones.clear()
         return undone
@@ -117,28 +117,28 @@ class WithoutTombstone(Shelves):
 
 class DeletesWhatExisted(Shelves):
     @override
-    def restore(self, call: ToolCall, args: PutLabel) -> None:
+    def restore(self, call: StepContext, args: PutLabel) -> None:
         super().restore(call, args)
         self.labels.pop(args.shelf, None)
 
 
 class ProbeForgets(Shelves):
     @override
-    async def probe(self, call: ToolCall, _args: PutLabel) -> Probed[Label]:
+    async def probe(self, call: StepContext, _args: PutLabel) -> Probed[Label]:
         self.check_available()
         return Probed(ProbeAnswer.NOT_LANDED)
 
 
 class ProbeInvents(Shelves):
     @override
-    async def probe(self, call: ToolCall, _args: PutLabel) -> Probed[Label]:
+    async def probe(self, call: StepContext, _args: PutLabel) -> Probed[Label]:
         self.check_available()
         return Probed(ProbeAnswer.LANDED, self.results.get(call.step_key) or Label(shelf="A", text="?"))
 
 
 class ProbeIgnoresTheUndo(Shelves):
     @override
-    async def probe(self, call: ToolCall, args: PutLabel) -> Probed[Label]:
+    async def probe(self, call: StepContext, args: PutLabel) -> Probed[Label]:
         self.check_available()
         landed = call.step_key in self.before
         return Probed(ProbeAnswer.LANDED, Label(**args.model_dump())) if landed else Probed(ProbeAnswer.NOT_LANDED)
@@ -146,20 +146,20 @@ class ProbeIgnoresTheUndo(Shelves):
 
 class ProbeGuesses(Shelves):
     @override
-    async def probe(self, call: ToolCall, _args: PutLabel) -> Probed[Label]:
+    async def probe(self, call: StepContext, _args: PutLabel) -> Probed[Label]:
         return Probed(ProbeAnswer.NOT_LANDED) if self.down else await super().probe(call, _args)
 
 
 class InventsItsOwnKey(Shelves):
     @override
-    async def forward(self, call: ToolCall, args: PutLabel) -> Label:
+    async def forward(self, call: StepContext, args: PutLabel) -> Label:
         await super().forward(call.model_copy(update={"key": uuid.uuid4().hex}), args)
         return self.results.setdefault(call.step_key, Label(shelf=args.shelf, text=args.text))
 
 
 class RepeatsTheEffect(Shelves):
     @override
-    async def forward(self, call: ToolCall, args: PutLabel) -> Label:
+    async def forward(self, call: StepContext, args: PutLabel) -> Label:
         label = await super().forward(call, args)
         if call.attempt > 1:
             self.ledger.append(Happened(call.key, "do"))
@@ -168,7 +168,7 @@ class RepeatsTheEffect(Shelves):
 
 class UndoesTwice(Shelves):
     @override
-    async def undo(self, call: ToolCall, args: PutLabel, _result: Label | None) -> Undone:
+    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> Undone:
         undone = await super().undo(call, args, _result)
         if not undone.effective and call.step_key in self.before:
             self.restore(call, args)
@@ -177,20 +177,20 @@ class UndoesTwice(Shelves):
 
 class ReportsAnUndoOfNothing(Shelves):
     @override
-    async def undo(self, call: ToolCall, args: PutLabel, _result: Label | None) -> Undone:
+    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> Undone:
         await super().undo(call, args, _result)
         return Undone(effective=True)
 
 
 class ReportsAnUndoWithoutEffect(Shelves):
     @override
-    def restore(self, call: ToolCall, args: PutLabel) -> None:
+    def restore(self, call: StepContext, args: PutLabel) -> None:
         pass
 
 
 class NeedsTheResult(Shelves):
     @override
-    async def undo(self, call: ToolCall, args: PutLabel, _result: Label | None) -> Undone:
+    async def undo(self, call: StepContext, args: PutLabel, _result: Label | None) -> Undone:
         if _result is None:
             raise ValueError("no result")
         return await super().undo(call, args, _result)

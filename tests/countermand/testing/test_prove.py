@@ -9,7 +9,7 @@ from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
 from countermand.saga import Plan, PlannedStep
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.tool import declare
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.testing.env import SagaEnv
 from countermand.testing.prove import Moment, prove_rollback
 from countermand.tools.decorator import tool
@@ -21,11 +21,11 @@ QUOTE = PlannedStep(
 FROM_QUOTE: dict[str, tuple[int, str] | list[tuple[int, str]]] = {"quote_id": (1, "quote_id")}
 
 
-async def _forget(call: ToolCall, args: ReserveStock, result: object) -> Undone:
+async def _forget(call: StepContext, args: ReserveStock, result: object) -> Undone:
     return Undone(effective=True, detail=f"{call.key}: {args.quote_id} {result}")
 
 
-async def _reserve(call: ToolCall, args: ReserveStock) -> Reservation:
+async def _reserve(call: StepContext, args: ReserveStock) -> Reservation:
     return await reserve_stock.forward(call, args)
 
 
@@ -80,19 +80,19 @@ class Seat(Frozen):
 SEATS: set[str] = set()
 
 
-async def leave_seat(call: ToolCall, _args: TakeSeat, _result: Seat | None) -> Undone:
+async def leave_seat(call: StepContext, _args: TakeSeat, _result: Seat | None) -> Undone:
     """Leave the seat."""
     left = call.step_key in SEATS
     SEATS.discard(call.step_key)
     return Undone(effective=left)
 
 
-async def find_seat(call: ToolCall, _args: TakeSeat) -> Probed[Seat]:
+async def find_seat(call: StepContext, _args: TakeSeat) -> Probed[Seat]:
     return Probed(ProbeAnswer.LANDED, Seat()) if call.step_key in SEATS else Probed(ProbeAnswer.NOT_LANDED)
 
 
-@tool(effect="compensable", compensate=leave_seat, probe=find_seat, free=True)
-async def take_seat(call: ToolCall, _args: TakeSeat) -> Seat:
+@tool(effect="compensable", undo=leave_seat, probe=find_seat, free=True)
+async def take_seat(call: StepContext, _args: TakeSeat) -> Seat:
     """Take the only seat."""
     if SEATS - {call.key}:
         raise ToolRefused("the seat is taken")

@@ -1,7 +1,7 @@
 """Sagas on the world's Stripe: nothing remains after a rollback, and strays are found."""
 
 from countermand.saga import Plan, PlannedStep, SagaState
-from countermand.saga.model.types import ToolCall
+from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.reconcile import FindingKind, reconcile
 from countermand.testing import SagaEnv, prove_rollback
 from countermand.tools.providers.stripe.tools import HoldCardPayment, hold_card_payment
@@ -22,7 +22,7 @@ async def test_a_payment_is_undone_wherever_its_saga_fails(saga_env: SagaEnv) ->
 
 
 async def test_reconcile_finds_the_payments_that_no_saga_keeps(saga_env: SagaEnv) -> None:
-    kept, stray = await saga_env.run_plan(HOLD, CAPTURE), ToolCall(saga_id="stray", step_no=1, key="stray:1")
+    kept, stray = await saga_env.run_plan(HOLD, CAPTURE), StepContext(saga_id="stray", step_no=1, key="stray:1")
     held = await hold_card_payment.forward(stray, HoldCardPayment.model_validate(HOLD.args))
     assert kept.state is SagaState.COMMITTED
     found = [one for one in (await reconcile(saga_env.client)).findings if one.tool.endswith("_card_payment")]

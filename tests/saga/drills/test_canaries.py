@@ -8,15 +8,15 @@ from countermand.saga.drills.plan import drill_of
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.plan import PlannedStep
 from countermand.saga.model.tool import Canary
-from countermand.saga.model.types import ProbeAnswer, Probed, SagaOptions, ToolCall
+from countermand.saga.model.types import ProbeAnswer, Probed, SagaOptions, StepContext
 from countermand.tools.decorator import tool
 
 
-async def _unknown(_call: ToolCall, _args: ReserveStock) -> Probed[Reservation]:
+async def _unknown(_call: StepContext, _args: ReserveStock) -> Probed[Reservation]:
     return Probed(ProbeAnswer.UNKNOWN)
 
 
-async def set_aside(call: ToolCall, args: ReserveStock) -> Reservation:
+async def set_aside(call: StepContext, args: ReserveStock) -> Reservation:
     """Reserve machines."""
     return await reserve_stock.forward(call, args)
 
@@ -31,7 +31,7 @@ async def set_aside(call: ToolCall, args: ReserveStock) -> Reservation:
     ],
 )
 def test_a_canary_that_cannot_be_called_is_rejected(canary: Canary, message: str) -> None:
-    declare = tool(effect="compensable", compensate=release_stock, probe=_unknown, free=True, canary=canary)
+    declare = tool(effect="compensable", undo=release_stock, probe=_unknown, free=True, canary=canary)
 
     with pytest.raises(ToolDeclarationError, match="tool 'set_aside': its canary can't be called: .*" + message):
         declare(set_aside)

@@ -9,7 +9,7 @@ from countermand.saga.drills.plan import drill_of
 from countermand.saga.drills.proofs import last_proofs, run_drills
 from countermand.saga.drills.workflows import UndoDrill
 from countermand.saga.model.tool import declare
-from countermand.saga.model.types import ToolCall, Undone
+from countermand.saga.model.types import StepContext, Undone
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
@@ -21,11 +21,11 @@ MODULES = {module.__name__ for module in TOOLS}
 DEMO = [tool for tool in load_tools().values() if tool.forward.__module__ in MODULES and tool.undo is not None]
 
 
-async def _reserve(call: ToolCall, args: ReserveStock) -> Reservation:
+async def _reserve(call: StepContext, args: ReserveStock) -> Reservation:
     return await reserve_stock.forward(call, args)
 
 
-async def _claim(call: ToolCall, args: ReserveStock, result: Reservation | None) -> Undone:
+async def _claim(call: StepContext, args: ReserveStock, result: Reservation | None) -> Undone:
     return Undone(effective=True, detail=f"{call.key} {args} {result}")
 
 

@@ -6,7 +6,7 @@ import pytest
 from temporalio.exceptions import ApplicationError
 from temporalio.testing import ActivityEnvironment
 
-from countermand.saga import SagaState, ToolCall
+from countermand.saga import SagaState, StepContext
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
 from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput
 from tests.support.faulty_tools import hold_stock
@@ -39,7 +39,7 @@ async def test_an_attempt_ends_at_its_timeout_without_waiting_for_a_heartbeat() 
     there.info = replace(there.info, start_to_close_timeout=HEARTBEAT_INTERVAL / 10)
     forward, *_ = activities_of([hold_stock])
     given = StepInput(
-        call=ToolCall(saga_id="saga-late", step_no=1, key="saga-late:1"), args={"forward": ["hangs_before"]}
+        call=StepContext(saga_id="saga-late", step_no=1, key="saga-late:1"), args={"forward": ["hangs_before"]}
     )
 
     with pytest.raises(ApplicationError, match="no answer within") as caught:

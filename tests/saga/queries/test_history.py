@@ -2,13 +2,13 @@
 
 from itertools import permutations
 
-from countermand.saga import ToolCall
+from countermand.saga import StepContext
 from countermand.saga.history.steps import RecordedStep, merge_runs
 from countermand.saga.model.types import Outcome
 
 
 def test_a_step_done_in_any_run_is_done_after_merging() -> None:
-    call = ToolCall(saga_id="saga", step_no=1, key="saga:1")
+    call = StepContext(saga_id="saga", step_no=1, key="saga:1")
     runs = [
         [RecordedStep(tool="hold_stock", call=call, args={}, outcome=outcome)]
         for outcome in (Outcome.REFUSED, Outcome.DONE, Outcome.UNKNOWN)

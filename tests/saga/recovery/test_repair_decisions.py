@@ -4,7 +4,7 @@ import pytest
 
 from countermand.saga import SagaState
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.types import Compensation, Outcome, ToolCall
+from countermand.saga.model.types import Compensation, Outcome, StepContext
 from countermand.saga.recovery.reconcile import Finding, FindingKind
 from countermand.saga.recovery.repair import RepairAction, decide_repair, residuals_of
 from countermand.saga.recovery.sagas import RecordedSaga
@@ -30,7 +30,7 @@ def finding(kind: FindingKind, *, saga_id: str | None = "order", step_no: int = 
 def saga(state: SagaState, outcome: Outcome) -> RecordedSaga:
     step = RecordedStep(
         tool="authorize_payment",
-        call=ToolCall(saga_id="order", step_no=3, key="order:3"),
+        call=StepContext(saga_id="order", step_no=3, key="order:3"),
         args={"card_token": "tok_recorded"},
         outcome=outcome,
         compensation=Compensation.DONE,

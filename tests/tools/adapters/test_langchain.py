@@ -8,7 +8,7 @@ from pydantic import BaseModel
 from temporalio.client import Client
 
 from countermand.saga import PlannedStep, SagaState, ToolDeclarationError
-from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, ToolCall
+from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepContext
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.adapters import from_langchain
@@ -46,13 +46,13 @@ def seats_left() -> int:
 
 @pytest.fixture
 async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
-    async def find(call: ToolCall, _args: JsonObject) -> Probed[Booking]:
+    async def find(call: StepContext, _args: JsonObject) -> Probed[Booking]:
         payment_id = f"pay-{call.step_key}"
         if payment_id in SHOP.paid:
             return Probed(ProbeAnswer.LANDED, Booking(payment_id=payment_id))
         return Probed(ProbeAnswer.NOT_LANDED)
 
-    from_langchain(book_seat, result=Booking, compensate=cancel_seat, probe=find, free=True)
+    from_langchain(book_seat, result=Booking, undo=cancel_seat, probe=find, free=True)
     from_langchain(seats_left, effect="read")
     SHOP.paid.clear()
     SHOP.ledger.clear()
@@ -83,15 +83,15 @@ async def test_a_tool_exception_confirmed_by_the_probe_is_a_refusal(house: SagaE
 
 
 @pytest.mark.parametrize(
-    ("compensate", "message"),
+    ("undo", "message"),
     [
         (cancel_seat, "needs 'payment_id', which is neither a required argument of the call"),
         (None, "tool 'book_seat' is compensable but has no compensation"),
     ],
 )
-def test_a_tool_that_could_not_be_undone_is_rejected(compensate: BaseTool | None, message: str) -> None:
+def test_a_tool_that_could_not_be_undone_is_rejected(undo: BaseTool | None, message: str) -> None:
     with pytest.raises(ToolDeclarationError, match=message):
-        from_langchain(book_seat, compensate=compensate, free=True)
+        from_langchain(book_seat, undo=undo, free=True)
 
 
 def test_an_irreversible_tool_needs_a_probe() -> None:
@@ -101,4 +101,4 @@ def test_an_irreversible_tool_needs_a_probe() -> None:
 
 def test_a_read_takes_no_compensation() -> None:
     with pytest.raises(ToolDeclarationError, match="tool 'seats_left' has effect 'read', which takes no compensation"):
-        from_langchain(seats_left, effect="read", compensate=cancel_seat)
+        from_langchain(seats_left, effect="read", undo=cancel_seat)

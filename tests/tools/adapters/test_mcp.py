@@ -8,7 +8,7 @@ from pydantic import ValidationError
 from temporalio.client import Client
 
 from countermand.saga import PlannedStep, SagaState, ToolDeclarationError
-from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepReport, ToolCall
+from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepContext, StepReport
 from countermand.testing.contract import check_tool
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
@@ -38,7 +38,7 @@ def shop(opened: Shop) -> Shop:
 async def adapted(shop: Shop, temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
     """A worker that serves the shop's tools."""
 
-    async def find(call: ToolCall, _args: JsonObject) -> Probed[ExternalResult]:
+    async def find(call: StepContext, _args: JsonObject) -> Probed[ExternalResult]:
         async with McpClient(shop.url) as mcp:
             answer = await mcp.call_tool("find_charge", {"idempotency_key": call.step_key})
         found: JsonObject = answer.structured_content or {}
@@ -46,8 +46,8 @@ async def adapted(shop: Shop, temporal_local: Client, world: WorldUnderTest) -> 
             return Probed(ProbeAnswer.NOT_LANDED)
         return Probed(ProbeAnswer.LANDED, ExternalResult.model_validate(found))
 
-    from_mcp(shop.url, "charge", compensate="refund_charge", rejects_late_calls=True, free=True)
-    from_mcp(shop.url, "charge_in_words", compensate="refund_charge", probe=find, rejects_late_calls=True, free=True)
+    from_mcp(shop.url, "charge", undo="refund_charge", rejects_late_calls=True, free=True)
+    from_mcp(shop.url, "charge_in_words", undo="refund_charge", probe=find, rejects_late_calls=True, free=True)
     async with served(temporal_local, world) as env:
         yield env
 
@@ -107,7 +107,7 @@ async def test_an_error_without_a_message_is_reported_as_such(adapted: SagaEnv) 
 
 
 async def test_an_adapted_tool_fulfils_the_contract_if_its_server_does(shop: Shop) -> None:
-    tool = from_mcp(shop.url, "charge", compensate="refund_charge", rejects_late_calls=True, free=True)
+    tool = from_mcp(shop.url, "charge", undo="refund_charge", rejects_late_calls=True, free=True)
 
     async def sample() -> Args:
         return tool.args.model_validate({"amount": 149})
@@ -117,7 +117,7 @@ async def test_an_adapted_tool_fulfils_the_contract_if_its_server_does(shop: Sho
 
 @pytest.mark.usefixtures("adapted")
 async def test_the_model_neither_sees_nor_sets_the_key(shop: Shop) -> None:
-    tool = from_mcp(shop.url, "charge", compensate="refund_charge", rejects_late_calls=True, free=True)
+    tool = from_mcp(shop.url, "charge", undo="refund_charge", rejects_late_calls=True, free=True)
 
     assert list(tool.args.model_json_schema()["properties"]) == ["amount"]
     with pytest.raises(ValidationError, match="'idempotency_key': Countermand sets the idempotency keys"):
@@ -125,7 +125,7 @@ async def test_the_model_neither_sees_nor_sets_the_key(shop: Shop) -> None:
 
 
 async def test_invalid_arguments_are_refused_with_the_field_before_any_call(shop: Shop) -> None:
-    tool = from_mcp(shop.url, "charge", compensate="refund_charge", free=True)
+    tool = from_mcp(shop.url, "charge", undo="refund_charge", free=True)
 
     with pytest.raises(ValidationError, match=r'amount\n.*"much" is not of type "integer"'):
         tool.args.model_validate({"amount": "much"})
@@ -133,7 +133,7 @@ async def test_invalid_arguments_are_refused_with_the_field_before_any_call(shop
 
 
 @pytest.mark.parametrize(
-    ("name", "compensate", "message"),
+    ("name", "undo", "message"),
     [
         (
             "charge_in_words",
@@ -151,20 +151,20 @@ async def test_invalid_arguments_are_refused_with_the_field_before_any_call(shop
     ],
 )
 def test_a_tool_that_could_not_be_undone_is_rejected_at_registration(
-    shop: Shop, name: str, compensate: str | None, message: str
+    shop: Shop, name: str, undo: str | None, message: str
 ) -> None:
     with pytest.raises(ToolDeclarationError, match=message):
-        from_mcp(shop.url, name, compensate=compensate, free=True)
+        from_mcp(shop.url, name, undo=undo, free=True)
 
 
 def test_an_unreachable_server_is_reported_with_its_address() -> None:
     with pytest.raises(
         ToolDeclarationError, match=r"could not list the tools of the MCP server http://127\.0\.0\.1:9/mcp"
     ):
-        from_mcp("http://127.0.0.1:9/mcp", "charge", compensate="refund_charge", free=True)
+        from_mcp("http://127.0.0.1:9/mcp", "charge", undo="refund_charge", free=True)
 
 
 def test_a_tool_without_a_key_and_a_probe_is_never_retried(shop: Shop) -> None:
-    once = from_mcp(shop.url, "charge_once", compensate="refund_charge", free=True)
+    once = from_mcp(shop.url, "charge_once", undo="refund_charge", free=True)
 
     assert once.policy.max_attempts == 1

@@ -17,7 +17,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import CauseKind, SagaState
 from countermand.saga.model.tool import declared
-from countermand.saga.model.types import JsonObject, ToolCall
+from countermand.saga.model.types import JsonObject, StepContext
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.adapters import ExternalResult
@@ -156,7 +156,7 @@ class Careless(BaseModel):
 
 
 @tool(effect="read")
-async def look_up_name(call: ToolCall, args: Careless) -> Careless:
+async def look_up_name(call: StepContext, args: Careless) -> Careless:
     """Look up a name."""
     del call
     return args

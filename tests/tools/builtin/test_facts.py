@@ -11,7 +11,7 @@ from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.workflow import TurnResult
-from countermand.saga.model.types import Frozen, ToolCall
+from countermand.saga.model.types import Frozen, StepContext
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.builtin.facts import get_fact, put_fact
 from countermand.tools.decorator import tool
@@ -34,14 +34,14 @@ class StoredCity(Frozen):
 
 
 @tool(effect="read")
-async def keep_city(call: ToolCall, args: City) -> StoredCity:
+async def keep_city(call: StepContext, args: City) -> StoredCity:
     """Store the customer's city."""
     await put_fact(call, "city", args)
     return StoredCity(city=args)
 
 
 @tool(effect="read")
-async def kept_city(call: ToolCall, args: Asked) -> StoredCity:  # noqa: ARG001 - a tool takes arguments
+async def kept_city(call: StepContext, args: Asked) -> StoredCity:  # noqa: ARG001 - a tool takes arguments
     """Read the customer's city."""
     return StoredCity(city=await get_fact(call, "city", City))
 

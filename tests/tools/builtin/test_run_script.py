@@ -9,7 +9,7 @@ from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga import SagaState, ToolRefused
-from countermand.saga.model.types import JsonObject, ToolCall
+from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.env import SagaEnv
 from countermand.tools.builtin.run_script import Script, TextFile, run_script, run_scripts_in
@@ -18,7 +18,7 @@ from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import BYE, COMMIT, TEXT, calls
 from tests.support.planned_orders import active_kinds
 
-CALL = ToolCall(saga_id="test", step_no=1, key="test:1")
+CALL = StepContext(saga_id="test", step_no=1, key="test:1")
 
 
 AGENT = ORDER_TEAM.agents[0]

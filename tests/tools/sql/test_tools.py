@@ -11,7 +11,7 @@ from sqlalchemy import create_engine
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import ProbeAnswer, ToolCall
+from countermand.saga.model.types import ProbeAnswer, StepContext
 from countermand.testing.contract import check_tool
 from countermand.testing.databases import DatabaseUnderTest
 from countermand.tools.sql import Rows, sql_tool
@@ -20,12 +20,12 @@ from tests.support.sql_shop import DATABASE, Nothing, Rework, Sell, Sold, fill, 
 CALLS = count(1)
 
 
-def new_call() -> ToolCall:
+def new_call() -> StepContext:
     number = next(CALLS)
-    return ToolCall(saga_id=f"s{number}", step_no=1, key=f"s{number}:1")
+    return StepContext(saga_id=f"s{number}", step_no=1, key=f"s{number}:1")
 
 
-async def undo(tool: AnyTool, call: ToolCall, args: BaseModel) -> bool:
+async def undo(tool: AnyTool, call: StepContext, args: BaseModel) -> bool:
     assert tool.undo is not None
     undone = await tool.undo(call.model_copy(update={"key": f"{call.key}:undo"}), args, None)
     return undone.effective
@@ -118,7 +118,7 @@ async def test_concurrent_calls_lose_no_change_and_are_all_undone(shop: Database
     assert await shop.snapshot() == start
 
 
-async def _undone(call: ToolCall, args: Sell) -> bool:
+async def _undone(call: StepContext, args: Sell) -> bool:
     try:
         return await undo(sell, call, args)
     except ToolRefused:

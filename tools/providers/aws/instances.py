@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.types import Frozen, ListedEffect, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, ListedEffect, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.providers.aws.connection import (
     KEY_TAG,
     TOOL_TAG,
@@ -82,7 +82,7 @@ class Reservations(Response):
     reservations: tuple[Reservation, ...] = ()
 
 
-async def launch(step: ToolCall, wanted: Launch) -> Instances:
+async def launch(step: StepContext, wanted: Launch) -> Instances:
     """Launch instances."""
     tags = [{"Key": KEY_TAG, "Value": step.step_key}, {"Key": TOOL_TAG, "Value": wanted.tool}]
     subnet = {} if wanted.subnet_id is None else {"SubnetId": wanted.subnet_id}
@@ -103,13 +103,13 @@ async def launch(step: ToolCall, wanted: Launch) -> Instances:
     return _result(made.instances)
 
 
-async def find_launch(step: ToolCall, _args: object) -> Probed[Instances]:
+async def find_launch(step: StepContext, _args: object) -> Probed[Instances]:
     """Whether a step's instances were launched, and are not terminated."""
     found = [instance for instance in await _launched(step) if instance.state.name not in _GONE]
     return Probed(ProbeAnswer.LANDED, _result(found)) if found else Probed(ProbeAnswer.NOT_LANDED)
 
 
-async def terminate(step: ToolCall, result: Instances | None) -> Undone:
+async def terminate(step: StepContext, result: Instances | None) -> Undone:
     """Terminate a step's instances, and wait until they are terminated."""
     ids = result.instance_ids if result else _result(await _launched(step)).instance_ids
     if not ids:
@@ -148,7 +148,7 @@ async def list_instances(tool: str) -> list[ListedEffect]:
     return [ListedEffect(key=key, kind="instances", id=",".join(sorted(ids))) for key, ids in launched.items()]
 
 
-async def _launched(step: ToolCall) -> list[Instance]:
+async def _launched(step: StepContext) -> list[Instance]:
     """The instances of a step; new ones can be missing from the list for some time."""
     filters = [{"Name": "client-token", "Values": [_token(step)]}]
 
@@ -165,7 +165,7 @@ def _not_visible(refused: Refused) -> ToolRefused | ToolUnavailable:
     return refused
 
 
-def _token(step: ToolCall) -> str:
+def _token(step: StepContext) -> str:
     """A client token: at most 64 ASCII characters."""
     return hashlib.sha256(step.step_key.encode()).hexdigest()
 

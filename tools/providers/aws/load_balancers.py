@@ -11,7 +11,7 @@ from datetime import timedelta
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolUnavailable
-from countermand.saga.model.types import Frozen, ListedEffect, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, ListedEffect, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.providers.aws.connection import KEY_TAG, Refused, Response, call, call_all, visible_within
 from countermand.tools.providers.aws.instances import Tag, describe
 from countermand.tools.providers.aws.waiting import poll
@@ -90,7 +90,7 @@ class TagDescriptions(Response):
     tag_descriptions: tuple[TagDescription, ...]
 
 
-async def create(step: ToolCall, instance_ids: tuple[str, ...]) -> LoadBalancer:
+async def create(step: StepContext, instance_ids: tuple[str, ...]) -> LoadBalancer:
     """Create a load balancer in front of instances, which may still be starting."""
     instances = await describe(*instance_ids)
     tags = [{"Key": KEY_TAG, "Value": step.step_key}]
@@ -131,7 +131,7 @@ async def create(step: ToolCall, instance_ids: tuple[str, ...]) -> LoadBalancer:
     return _result(balancer)
 
 
-async def find(step: ToolCall, _args: object) -> Probed[LoadBalancer]:
+async def find(step: StepContext, _args: object) -> Probed[LoadBalancer]:
     """Whether a step's load balancer exists. It is complete once it has its listener."""
     balancer, group = await _balancer(step), await _group(step)
     if balancer is None:
@@ -140,7 +140,7 @@ async def find(step: ToolCall, _args: object) -> Probed[LoadBalancer]:
     return Probed(ProbeAnswer.LANDED, _result(balancer)) if found.listeners else Probed(ProbeAnswer.UNKNOWN)
 
 
-async def delete(step: ToolCall) -> Undone:
+async def delete(step: StepContext) -> Undone:
     """Delete a step's load balancer and its target group."""
     balancer, group = await _balancer(step), await _group(step)
     if balancer is not None:
@@ -188,7 +188,7 @@ async def _by_step(arns: list[str]) -> dict[str, str]:
     return found
 
 
-async def _balancer(step: ToolCall) -> Balancer | None:
+async def _balancer(step: StepContext) -> Balancer | None:
     try:
         found = await call("elbv2", "describe_load_balancers", Balancers, Names=[_name(step)])
     except Refused as refused:
@@ -198,7 +198,7 @@ async def _balancer(step: ToolCall) -> Balancer | None:
     return found.load_balancers[0]
 
 
-async def _group(step: ToolCall) -> Group | None:
+async def _group(step: StepContext) -> Group | None:
     try:
         found = await call("elbv2", "describe_target_groups", Groups, Names=[_name(step)])
     except Refused as refused:
@@ -208,7 +208,7 @@ async def _group(step: ToolCall) -> Group | None:
     return found.target_groups[0]
 
 
-def _name(step: ToolCall) -> str:
+def _name(step: StepContext) -> str:
     """A name: at most 32 letters, digits and hyphens."""
     return f"cm-{hashlib.sha256(step.step_key.encode()).hexdigest()[:28]}"
 

@@ -13,7 +13,7 @@ from typing import Annotated, Literal
 from pydantic import Field, StringConstraints
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.types import Frozen, JsonObject, ListedEffect, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, JsonObject, ListedEffect, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.providers.aws.connection import Refused, Response, call, call_all
 from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.waiting import poll
@@ -82,7 +82,7 @@ async def current_records(hostname: str) -> Records:
     return await _current(await _zone_of(hostname), hostname)
 
 
-async def replace(step: ToolCall, route: RouteHostName) -> Routed:
+async def replace(step: StepContext, route: RouteHostName) -> Routed:
     """Lead a host name to load balancers, if its records are still the expected ones, and wait for all servers."""
     zone, made = await _zone_of(route.hostname), _records(step, route)
     try:
@@ -102,14 +102,14 @@ async def replace(step: ToolCall, route: RouteHostName) -> Routed:
     return Routed(hostname=route.hostname)
 
 
-async def find_replacement(step: ToolCall, route: RouteHostName) -> Probed[Routed]:
+async def find_replacement(step: StepContext, route: RouteHostName) -> Probed[Routed]:
     """Whether a host name has a step's records."""
     if _same(await current_records(route.hostname), _records(step, route)):
         return Probed(ProbeAnswer.LANDED, Routed(hostname=route.hostname))
     return Probed(ProbeAnswer.NOT_LANDED)
 
 
-async def restore(step: ToolCall, route: RouteHostName, result: Routed | None) -> Undone:
+async def restore(step: StepContext, route: RouteHostName, result: Routed | None) -> Undone:
     """Put the previous records back, unless the host name was changed since.
 
     Raises:
@@ -143,7 +143,7 @@ async def list_routes() -> list[ListedEffect]:
     return listed
 
 
-async def _change(step: ToolCall, zone_id: str, old: Records, new: Records) -> ChangeInfo:
+async def _change(step: StepContext, zone_id: str, old: Records, new: Records) -> ChangeInfo:
     """Replace records by others in one batch."""
     batch = {"Comment": f"{_LABEL}{step.key}", "Changes": [*_changes("DELETE", old), *_changes("CREATE", new)]}
     changed = await call("route53", "change_resource_record_sets", Changed, HostedZoneId=zone_id, ChangeBatch=batch)
@@ -180,7 +180,7 @@ async def _zone_of(hostname: str) -> str:
     return max(matching, key=lambda zone: len(zone.name)).id
 
 
-def _records(step: ToolCall, route: RouteHostName) -> Records:
+def _records(step: StepContext, route: RouteHostName) -> Records:
     """A step's records: an alias for each load balancer, which share the queries if there are several."""
     aliases: list[JsonObject] = []
     for target in sorted(route.targets, key=lambda one: one.address):

@@ -7,7 +7,7 @@ from typing import Annotated
 from pydantic import Field, StringConstraints
 
 from countermand.saga.model.errors import ToolUnavailable
-from countermand.saga.model.types import Frozen, JsonObject, ToolCall, Undone
+from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
 from countermand.tools.decorator import tool
 from countermand.tools.providers.aws import instances, load_balancers, routes
 from countermand.tools.providers.aws.instances import Instances, Launch
@@ -36,14 +36,14 @@ class LaunchInstances(Frozen):
     )
 
 
-async def terminate_instances(call: ToolCall, _args: LaunchInstances, result: Instances | None) -> Undone:
+async def terminate_instances(call: StepContext, _args: LaunchInstances, result: Instances | None) -> Undone:
     """Terminate the instances."""
     return await instances.terminate(call, result)
 
 
 @tool(
     effect="compensable",
-    compensate=terminate_instances,
+    undo=terminate_instances,
     probe=instances.find_launch,
     start_to_close=LATEST,
     rejects_late_calls=False,
@@ -53,7 +53,7 @@ async def terminate_instances(call: ToolCall, _args: LaunchInstances, result: In
     argument_ids={"image_id": None, "subnet_id": None},
     provider="ec2",
 )
-async def launch_instances(call: ToolCall, args: LaunchInstances) -> Instances:
+async def launch_instances(call: StepContext, args: LaunchInstances) -> Instances:
     """Launch EC2 instances. They start within a minute or two."""
     return await instances.launch(call, Launch(tool="launch_instances", **args.model_dump()))
 
@@ -64,14 +64,14 @@ class BalanceInstances(Frozen):
     instance_ids: tuple[InstanceId, ...] = Field(min_length=1, description="The instances, as launched.")
 
 
-async def delete_balancer(call: ToolCall, _args: BalanceInstances, _result: LoadBalancer | None) -> Undone:
+async def delete_balancer(call: StepContext, _args: BalanceInstances, _result: LoadBalancer | None) -> Undone:
     """Delete the load balancer and its target group."""
     return await load_balancers.delete(call)
 
 
 @tool(
     effect="compensable",
-    compensate=delete_balancer,
+    undo=delete_balancer,
     probe=load_balancers.find,
     start_to_close=LATEST,
     rejects_late_calls=False,
@@ -80,7 +80,7 @@ async def delete_balancer(call: ToolCall, _args: BalanceInstances, _result: Load
     free=True,
     provider="elb",
 )
-async def balance_instances(call: ToolCall, args: BalanceInstances) -> LoadBalancer:
+async def balance_instances(call: StepContext, args: BalanceInstances) -> LoadBalancer:
     """Create a network load balancer in front of instances, on port 80. It starts within some minutes."""
     return await load_balancers.create(call, args.instance_ids)
 
@@ -98,19 +98,19 @@ class HostNameRecords(Frozen):
 
 
 @tool(effect="read", parallel=True, provider="route53")
-async def read_host_name(_call: ToolCall, args: ReadHostName) -> HostNameRecords:
+async def read_host_name(_call: StepContext, args: ReadHostName) -> HostNameRecords:
     """Read the current address records of a host name in Route 53. Needed before the host name is routed."""
     return HostNameRecords(records=await routes.current_records(args.hostname))
 
 
-async def restore_host_name(call: ToolCall, args: RouteHostName, result: Routed | None) -> Undone:
+async def restore_host_name(call: StepContext, args: RouteHostName, result: Routed | None) -> Undone:
     """Restore the previous records, unless they were changed since."""
     return await routes.restore(call, args, result)
 
 
 @tool(
     effect="compensable",
-    compensate=restore_host_name,
+    undo=restore_host_name,
     probe=routes.find_replacement,
     start_to_close=routes.SPREADS_WITHIN + timedelta(seconds=5),
     rejects_late_calls=False,
@@ -118,7 +118,7 @@ async def restore_host_name(call: ToolCall, args: RouteHostName, result: Routed 
     free=True,
     provider="route53",
 )
-async def route_host_name(call: ToolCall, args: RouteHostName) -> Routed:
+async def route_host_name(call: StepContext, args: RouteHostName) -> Routed:
     """Lead a host name to load balancers. It is refused if the current records are not the given ones."""
     return await routes.replace(call, args)
 
@@ -136,7 +136,7 @@ class Active(Frozen):
 
 
 @tool(effect="read", start_to_close=READY_WITHIN + LATEST, provider="elb")
-async def await_load_balancer(_call: ToolCall, args: AwaitLoadBalancer) -> Active:
+async def await_load_balancer(_call: StepContext, args: AwaitLoadBalancer) -> Active:
     """Wait until a load balancer is active, for up to 5 minutes."""
     if not await poll(lambda: load_balancers.is_active(args.load_balancer_arn), within=READY_WITHIN):
         raise ToolUnavailable(f"{args.load_balancer_arn} is not active yet")

@@ -16,7 +16,7 @@ from pydantic import EmailStr, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, ToolCall
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext
 
 STEP_HEADER = "X-Countermand-Step"
 """The header with the key of the step that sent a message."""
@@ -61,7 +61,7 @@ def use_account(account: Callable[[], Awaitable[MailAccount]]) -> None:
     _account[0] = account
 
 
-async def send(call: ToolCall, *, to: str, subject: str, body: str) -> SentMail:
+async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMail:
     """Send a plain-text message.
 
     Raises:

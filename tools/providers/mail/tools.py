@@ -4,7 +4,7 @@ from datetime import timedelta
 
 from pydantic import EmailStr, Field
 
-from countermand.saga.model.types import Frozen, Probed, ToolCall
+from countermand.saga.model.types import Frozen, Probed, StepContext
 from countermand.tools.decorator import tool
 from countermand.tools.providers.mail import smtp
 from countermand.tools.providers.mail.smtp import SentMail
@@ -20,11 +20,11 @@ class SendMail(Frozen):
     body: str = Field(max_length=50_000, description="The message, as plain text.")
 
 
-async def _cannot_ask(_call: ToolCall, _args: SendMail) -> Probed[SentMail]:
+async def _cannot_ask(_call: StepContext, _args: SendMail) -> Probed[SentMail]:
     return smtp.CANNOT_ASK
 
 
 @tool(effect="irreversible", probe=_cannot_ask, start_to_close=SENT_WITHIN, max_attempts=1, free=True, provider="smtp")
-async def send_mail(call: ToolCall, args: SendMail) -> SentMail:
+async def send_mail(call: StepContext, args: SendMail) -> SentMail:
     """Send an e-mail. It can't be undone."""
     return await smtp.send(call, to=args.to, subject=args.subject, body=args.body)

@@ -11,7 +11,7 @@ from stripe import PaymentIntent, Refund
 from stripe.params import PaymentIntentCaptureParams, PaymentIntentCreateParams
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import Frozen, Money, ProbeAnswer, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, Money, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.providers.stripe.amounts import from_stripe, to_stripe
 from countermand.tools.providers.stripe.connection import Refused, answered, client
 from countermand.tools.providers.stripe.keys import close, send_once
@@ -44,13 +44,13 @@ class CardPayment(Frozen):
     total: Money
 
 
-async def authorize(call: ToolCall, charge: Charge) -> CardPayment:
+async def authorize(call: StepContext, charge: Charge) -> CardPayment:
     """Hold an amount on a card."""
     made = await send_once(call.key, lambda key: _authorize(call, charge, key), lambda: _find(call.step_key))
     return _payment(await _still_in_effect(made))
 
 
-async def find_authorization(call: ToolCall, _args: object) -> Probed[CardPayment]:
+async def find_authorization(call: StepContext, _args: object) -> Probed[CardPayment]:
     """Whether a step's hold was made, and is still held or captured."""
     made = await _find(call.step_key)
     if made is None or made.status in {"canceled", "requires_payment_method"}:
@@ -58,7 +58,7 @@ async def find_authorization(call: ToolCall, _args: object) -> Probed[CardPaymen
     return Probed(ProbeAnswer.LANDED, _payment(made))
 
 
-async def release(call: ToolCall, charge: Charge | None, result: CardPayment | None) -> Undone:
+async def release(call: StepContext, charge: Charge | None, result: CardPayment | None) -> Undone:
     """Release a hold, or refund it if it was captured since. The charge is only needed without a result."""
     if charge is not None:
         amount = to_stripe(charge.amount)
@@ -76,7 +76,7 @@ async def release(call: ToolCall, charge: Charge | None, result: CardPayment | N
     return Undone(effective=held, detail="hold released" if held else "")
 
 
-async def capture(call: ToolCall, payment_id: str, amount: Money | None) -> CardPayment:
+async def capture(call: StepContext, payment_id: str, amount: Money | None) -> CardPayment:
     """Capture a hold, or a part of it; the rest is released."""
     made = await send_once(
         call.key, lambda key: _capture(call, payment_id, amount, key), lambda: _captured(call, payment_id)
@@ -84,7 +84,7 @@ async def capture(call: ToolCall, payment_id: str, amount: Money | None) -> Card
     return _payment(await _still_in_effect(made))
 
 
-async def find_capture(call: ToolCall, payment_id: str) -> Probed[CardPayment]:
+async def find_capture(call: StepContext, payment_id: str) -> Probed[CardPayment]:
     """Whether a step captured the payment, and it is not refunded."""
     made = await _captured(call, payment_id)
     if made is None or _is_refunded(made):
@@ -92,7 +92,7 @@ async def find_capture(call: ToolCall, payment_id: str) -> Probed[CardPayment]:
     return Probed(ProbeAnswer.LANDED, _payment(made))
 
 
-async def refund(call: ToolCall, payment_id: str, amount: Money | None, result: CardPayment | None) -> Undone:
+async def refund(call: StepContext, payment_id: str, amount: Money | None, result: CardPayment | None) -> Undone:
     """Refund what a step captured."""
     if result is None:
         held = await _read(payment_id)
@@ -101,7 +101,7 @@ async def refund(call: ToolCall, payment_id: str, amount: Money | None, result: 
     return await _refund(call, made) if made else Undone(effective=False)
 
 
-async def _authorize(call: ToolCall, charge: Charge, key: str) -> PaymentIntent:
+async def _authorize(call: StepContext, charge: Charge, key: str) -> PaymentIntent:
     params: PaymentIntentCreateParams = {
         "amount": to_stripe(charge.amount),
         "currency": charge.amount.currency,
@@ -119,7 +119,7 @@ async def _authorize(call: ToolCall, charge: Charge, key: str) -> PaymentIntent:
     return await answered(client().v1.payment_intents.create_async(params, {"idempotency_key": key}))
 
 
-async def _capture(call: ToolCall, payment_id: str, amount: Money | None, key: str) -> PaymentIntent:
+async def _capture(call: StepContext, payment_id: str, amount: Money | None, key: str) -> PaymentIntent:
     params: PaymentIntentCaptureParams = {"metadata": {CAPTURE_KEY: call.step_key}}
     if amount is not None:
         params["amount_to_capture"] = to_stripe(amount)
@@ -139,7 +139,7 @@ async def _canceled(payment_id: str) -> PaymentIntent | None:
     return made if made.status == "canceled" else None
 
 
-async def _captured(call: ToolCall, payment_id: str) -> PaymentIntent | None:
+async def _captured(call: StepContext, payment_id: str) -> PaymentIntent | None:
     made = await _read(payment_id)
     return made if made.status == "succeeded" and metadata_of(made, CAPTURE_KEY) == call.step_key else None
 
@@ -182,7 +182,7 @@ def _is_refunded(made: PaymentIntent) -> bool:
     return charge is not None and not isinstance(charge, str) and charge.refunded
 
 
-async def _refund(call: ToolCall, made: PaymentIntent) -> Undone:
+async def _refund(call: StepContext, made: PaymentIntent) -> Undone:
     """Refund a payment once, also if the first attempt was made more than 24 hours ago.
 
     Without an amount, Stripe refunds what has not been refunded yet.

@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
-from countermand.saga.model.types import Frozen, Money, Probed, ToolCall, Undone
+from countermand.saga.model.types import Frozen, Money, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
 from countermand.tools.providers.stripe import payments
 from countermand.tools.providers.stripe.effects import list_captures, list_holds
@@ -36,7 +36,7 @@ class CaptureCardPayment(Frozen):
     amount: Money | None = Field(default=None, description="A part of the held amount; the rest is released.")
 
 
-async def release_card_payment(call: ToolCall, args: HoldCardPayment, result: CardPayment | None) -> Undone:
+async def release_card_payment(call: StepContext, args: HoldCardPayment, result: CardPayment | None) -> Undone:
     """Release the hold, or refund the payment if it was captured since."""
     return await payments.release(call, None if result else _charge(args), result)
 
@@ -47,7 +47,7 @@ async def _amount(args: HoldCardPayment) -> Money:
 
 @tool(
     effect="compensable",
-    compensate=release_card_payment,
+    undo=release_card_payment,
     probe=payments.find_authorization,
     price=_amount,
     list_effects=partial(list_holds, "hold_card_payment"),
@@ -55,23 +55,23 @@ async def _amount(args: HoldCardPayment) -> Money:
     start_to_close=SLOWEST,
     provider="stripe",
 )
-async def hold_card_payment(call: ToolCall, args: HoldCardPayment) -> CardPayment:
+async def hold_card_payment(call: StepContext, args: HoldCardPayment) -> CardPayment:
     """Hold an amount on a customer's card, for up to 7 days. The card is not charged yet."""
     return await payments.authorize(call, _charge(args))
 
 
-async def refund_card_payment(call: ToolCall, args: CaptureCardPayment, result: CardPayment | None) -> Undone:
+async def refund_card_payment(call: StepContext, args: CaptureCardPayment, result: CardPayment | None) -> Undone:
     """Refund the captured amount."""
     return await payments.refund(call, args.payment_id, args.amount, result)
 
 
-async def _find_capture(call: ToolCall, args: CaptureCardPayment) -> Probed[CardPayment]:
+async def _find_capture(call: StepContext, args: CaptureCardPayment) -> Probed[CardPayment]:
     return await payments.find_capture(call, args.payment_id)
 
 
 @tool(
     effect="compensable",
-    compensate=refund_card_payment,
+    undo=refund_card_payment,
     probe=_find_capture,
     list_effects=list_captures,
     money="capture",
@@ -79,7 +79,7 @@ async def _find_capture(call: ToolCall, args: CaptureCardPayment) -> Probed[Card
     start_to_close=SLOWEST,
     provider="stripe",
 )
-async def capture_card_payment(call: ToolCall, args: CaptureCardPayment) -> CardPayment:
+async def capture_card_payment(call: StepContext, args: CaptureCardPayment) -> CardPayment:
     """Capture a payment that hold_card_payment holds. This charges the card."""
     return await payments.capture(call, args.payment_id, args.amount)
 

@@ -4,7 +4,7 @@ import os
 
 import httpx2
 
-from countermand import Frozen, ProbeAnswer, Probed, ToolCall, ToolRefused, ToolUnavailable, Undone, tool
+from countermand import Frozen, ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone, tool
 
 
 class SendCourier(Frozen):
@@ -19,13 +19,13 @@ class Delivery(Frozen):
     address: str
 
 
-async def cancel_delivery(call: ToolCall, _args: SendCourier, _result: Delivery | None) -> Undone:
+async def cancel_delivery(call: StepContext, _args: SendCourier, _result: Delivery | None) -> Undone:
     """Cancel the delivery. The service then refuses a late order with the same key."""
     response = await _request("DELETE", call.step_key)
     return Undone(effective=response.json()["cancelled"])
 
 
-async def find_delivery(call: ToolCall, _args: SendCourier) -> Probed[Delivery]:
+async def find_delivery(call: StepContext, _args: SendCourier) -> Probed[Delivery]:
     """Report whether the service has a delivery with this key."""
     response = await _request("GET", call.step_key)
     if response.status_code == 404:
@@ -33,8 +33,8 @@ async def find_delivery(call: ToolCall, _args: SendCourier) -> Probed[Delivery]:
     return Probed(ProbeAnswer.LANDED, Delivery.model_validate(response.json()))
 
 
-@tool(effect="compensable", compensate=cancel_delivery, probe=find_delivery, free=True)
-async def send_courier(call: ToolCall, args: SendCourier) -> Delivery:
+@tool(effect="compensable", undo=cancel_delivery, probe=find_delivery, free=True)
+async def send_courier(call: StepContext, args: SendCourier) -> Delivery:
     """Order a courier to an address."""
     response = await _request("PUT", call.key, args.model_dump())
     if response.is_client_error:
