@@ -17,7 +17,8 @@ MessageT = TypeVar("MessageT", bound=BaseMessage)
 
 
 def _without_defaults(message: AnyMessage) -> JsonObject:
-    return {"type": message.type, **message.model_dump(mode="json", exclude_defaults=True)}
+    # LangChain gives messages random ids, which would differ in a replay.
+    return {"type": message.type, **message.model_dump(mode="json", exclude={"id"}, exclude_defaults=True)}
 
 
 WithoutDefaults = PlainSerializer(_without_defaults)

@@ -11,7 +11,7 @@ from countermand.agents.team.definition import Agent, Team
 from countermand.saga import Saga, ToolRefused, ToolUnavailable
 from countermand.saga.execution.step import Step
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Compensation, Effect, Limit, Money, Outcome
+from countermand.saga.model.types import Compensation, Limit, Money, Outcome
 from countermand.saga.policy.approvals import ApprovalStatus
 from countermand.tools.builtin.daily_limit import ReserveLimit, reserve_limit
 
@@ -53,8 +53,6 @@ class Admission:
     tenant: str
     sender: str | None = None
     reservations: list[tuple[Step, Step]] = field(default_factory=list)
-    reads_locally: bool = False
-    """Whether calls without effects may be local activities, because a model answers faster than they take."""
 
     def register(self, agent: Agent, judged: Judgement, tool: AnyTool, args: BaseModel) -> Admitted:
         """Register an allowed call as a step, after its reservation if there is a daily limit.
@@ -71,7 +69,6 @@ class Admission:
             agent=agent.name,
             rule=judged.verdict.rule,
             needs_approval=needs_approval,
-            derivable=self.reads_locally and tool.effect is Effect.READ,
         )
         if expense is not None:
             self.guard.expenses[step.no] = expense

@@ -197,11 +197,6 @@ class CassetteModel(OfflineModel):
     live_model: BaseChatModel | None = None
     disable_streaming: bool | Literal["tool_calling"] = True
 
-    @property
-    @override
-    def answers_at_once(self) -> bool:
-        return self.live_model is None
-
     @override
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
         model = self._bound_live_model()

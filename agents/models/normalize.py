@@ -61,8 +61,7 @@ class Thought(Frozen):
     """The model's answer, the digest of its prompt, and its usage.
 
     ``malformed`` has the calls whose arguments are not valid JSON, by call id; ``unfit`` has those that are invalid for
-    another reason. ``originals`` has the original form of calls that had to be changed. ``answers_at_once`` is whether
-    the model has no provider, and needs only milliseconds.
+    another reason. ``originals`` has the original form of calls that had to be changed.
     """
 
     message: Annotated[AIMessage, WithoutDefaults]
@@ -72,7 +71,6 @@ class Thought(Frozen):
     originals: tuple[OriginalCall, ...] = ()
     finish: Finish = Finish.COMPLETE
     usage: Usage = Usage(requests=1)
-    answers_at_once: bool = Field(default=False, exclude_if=lambda at_once: not at_once)
 
     @property
     def reply(self) -> JsonObject:

@@ -29,11 +29,6 @@ class OfflineModel(BaseChatModel):
     agent: str | None = None
 
     @property
-    def answers_at_once(self) -> bool:
-        """Whether an answer takes milliseconds, because no provider is asked."""
-        return True
-
-    @property
     @override
     def _llm_type(self) -> str:
         return type(self).__name__

@@ -1,6 +1,7 @@
 """The graph of agents: think, run the tool calls, and think again, until the turn ends.
 
-Its nodes run in the workflow, and schedule activities.
+Its nodes run in the workflow, and schedule activities themselves. So it does not need Temporal's LangGraph plugin, of
+which a worker can have only one: that one is left to the user's graphs.
 """
 
 from typing import Annotated, Literal, TypedDict
@@ -12,8 +13,6 @@ from langgraph.types import Command
 
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.turn import Turn
-
-_IN_WORKFLOW = {"execute_in": "workflow"}
 
 
 def _extend(left: list[AnyMessage], right: list[AnyMessage]) -> list[AnyMessage]:
@@ -33,20 +32,8 @@ class Update(TypedDict):
     messages: list[AnyMessage]
 
 
-def build_graph() -> StateGraph[TurnState, Turn, TurnState, TurnState]:
-    """Create a graph. Every plugin needs its own, because temporalio-langgraph modifies it."""
-    graph = StateGraph(TurnState, context_schema=Turn)
-    graph.add_node("agent", _agent, metadata=_IN_WORKFLOW)
-    graph.add_node("tools", _tools, metadata=_IN_WORKFLOW)
-    graph.add_node("remind", _remind, metadata=_IN_WORKFLOW)
-    graph.add_edge(START, "agent")
-    graph.add_conditional_edges("agent", _after_agent)
-    graph.add_conditional_edges("remind", _after_reminder)
-    return graph
-
-
-def draw(team: Team) -> str:
-    """The team's graph in Mermaid: the first agent, and the handoffs; every agent can end the turn."""
+def draw_handoffs(team: Team) -> str:
+    """Draw in Mermaid which agent may hand over to which. The graph that runs, ``GRAPH``, is the same for all teams."""
     drawing = StateGraph(TurnState, context_schema=Turn)
     for agent in team.agents:
         drawing.add_node(agent.name, _agent, destinations=(*agent.handoffs, END))
@@ -78,3 +65,15 @@ async def _after_agent(state: TurnState) -> Literal["tools", "remind"]:
 
 async def _after_reminder(state: TurnState) -> str:
     return END if isinstance(state["messages"][-1], AIMessage) else "agent"
+
+
+GRAPH = (
+    StateGraph(TurnState, context_schema=Turn)
+    .add_node("agent", _agent)
+    .add_node("tools", _tools)
+    .add_node("remind", _remind)
+    .add_edge(START, "agent")
+    .add_conditional_edges("agent", _after_agent)
+    .add_conditional_edges("remind", _after_reminder)
+    .compile()
+)

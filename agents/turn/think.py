@@ -2,14 +2,13 @@
 
 from datetime import timedelta
 
-from temporalio import activity, workflow
+from temporalio import workflow
 from temporalio.common import RetryPolicy
 
 from countermand.agents.context.messages import Message
 from countermand.agents.models.normalize import Thought
 from countermand.agents.team.definition import AgentName
 from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
-from countermand.saga.model.activity_inputs import LocalResult
 from countermand.saga.model.types import Frozen
 
 THINK = "think"
@@ -30,18 +29,6 @@ class ThinkRequest(Frozen):
     agent: AgentName
     model: str
     delta: list[Message]
-
-
-class LocalThought(LocalResult):
-    """The result of ``think`` as a local activity. Temporal records no input of these, so it has the request."""
-
-    request: ThinkRequest
-    thought: Thought
-
-
-def output_of(request: ThinkRequest, thought: Thought, *, seconds: float) -> Thought | LocalThought:
-    """What the activity returns for this answer, which took so long."""
-    return LocalThought(request=request, thought=thought, seconds=seconds) if activity.info().is_local else thought
 
 
 async def think(request: ThinkRequest, *, task_queue: str | None) -> Thought:

@@ -28,7 +28,7 @@ from countermand.agents.models.usage import PRICES, Prices, measure_usage
 from countermand.agents.team.builtin_tools import BUILTINS, Transfer, transfers
 from countermand.agents.team.definition import CONFIRMED, Agent
 from countermand.agents.turn.request import read_turn_input
-from countermand.agents.turn.think import THINK, TOOL_MISSING, LocalThought, ThinkRequest, output_of
+from countermand.agents.turn.think import THINK, TOOL_MISSING, ThinkRequest
 from countermand.cache.feed import Feed
 from countermand.cache.values import ContextRef
 from countermand.saga.audit.entries import digest
@@ -61,13 +61,8 @@ class Thinker:
         self._prices = prices
 
     @activity.defn(name=THINK)
-    async def think(self, request: ThinkRequest) -> Thought | LocalThought:
+    async def think(self, request: ThinkRequest) -> Thought:
         """Call the model once; Temporal retries."""
-        began = asyncio.get_running_loop().time()
-        thought = await self._think(request)
-        return output_of(request, thought, seconds=asyncio.get_running_loop().time() - began)
-
-    async def _think(self, request: ThinkRequest) -> Thought:
         async with heartbeats():
             turn = await read_turn_input()
             # Only before the turn's first effect: a turn that has started continues without the tool.
@@ -99,8 +94,6 @@ class Thinker:
                 used=call_ids(prompt),
                 reason_expected=reports_finish_reason(request.model, streamed=isinstance(answer, AIMessageChunk)),
             )
-            if isinstance(model, OfflineModel) and model.answers_at_once:
-                thought = thought.model_copy(update={"answers_at_once": True})
             measure_usage(request.model, thought.usage)
             if thought.finish.retryable and activity.info().attempt == 1:
                 raise ApplicationError(

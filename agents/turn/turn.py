@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage
 from langchain_core.messages import ToolCall as ModelCall
-from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError
 
 from countermand.agents.context.messages import Messages, Notice, as_notice, refusal_message, result_message
@@ -15,14 +14,14 @@ from countermand.agents.guard.dry_run import DryRun
 from countermand.agents.guard.guard import Guard, Judgement
 from countermand.agents.guard.simulated_values import is_simulated
 from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish
-from countermand.agents.models.normalize import InvalidCall, Thought
+from countermand.agents.models.normalize import InvalidCall
 from countermand.agents.models.usage import Usage
 from countermand.agents.team.builtin_tools import TRANSFER, Abort, HandedOver, Transfer, UndoTo
 from countermand.agents.team.definition import REMINDER, Agent
 from countermand.agents.turn.model_budgets import BudgetKeeper
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.script import ScriptRunner
-from countermand.agents.turn.think import THINK, TOOL_MISSING, LocalThought, ThinkRequest, think
+from countermand.agents.turn.think import TOOL_MISSING, ThinkRequest, think
 from countermand.saga import Cause, CauseKind, Saga, SagaFailed, SagaState, ToolRefused, ToolUnavailable
 from countermand.saga.execution.step import Step
 from countermand.saga.model.types import Effect
@@ -36,9 +35,6 @@ COMMITTED_BEFORE = "The order was already complete: the transaction is committed
 
 MAX_BYTES = 500_000
 """The size limit of a turn's messages as JSON: every model call carries them all, and a payload holds 2 MB."""
-
-MAX_THOUGHT_BYTES = 1_000_000
-"""The size of a model call, with its request, for which a workflow task must have room."""
 
 
 @dataclass
@@ -63,7 +59,6 @@ class Turn:
     request: TurnInput
     saga: Saga
     thoughts: int = 0
-    quick_models: set[str] = field(default_factory=set)
     refusals: int = 0
     reminded: bool = False
     malformed: dict[str, str] = field(default_factory=dict)
@@ -106,7 +101,7 @@ class Turn:
         await self.budgets.admit_call(agent)
         request = ThinkRequest(agent=name, model=agent.model or self.request.model, delta=delta)
         try:
-            thought = await self._call_model(request)
+            thought = await think(request, task_queue=self.request.model_queue)
         except ActivityError as error:
             if (cancelled := self.saga.cancel_cause()) is not None:
                 # The cancel arrived while the model was thinking, and ended its call.
@@ -121,23 +116,6 @@ class Turn:
         if self.finish is Finish.COMPLETE or thought.message.tool_calls or self.saga.state is not SagaState.COMMITTED:
             return thought.message
         return AIMessage(f"{thought.message.text} {COMMITTED_BEFORE}")
-
-    async def _call_model(self, request: ThinkRequest) -> Thought:
-        """Call the model; as a local activity if an earlier answer shows that it needs only milliseconds."""
-        if request.model in self.quick_models:
-            output = await self.saga.local_calls.read(
-                THINK, request, LocalThought, max_bytes=MAX_THOUGHT_BYTES, summary=f"{request.agent} thinks"
-            )
-            if output is not None:
-                return output.thought
-            if (cancelled := self.saga.cancel_cause()) is not None:
-                raise SagaFailed(cancelled)
-        thought = await think(request, task_queue=self.request.model_queue)
-        self.saga.local_calls.begin_task()
-        if thought.answers_at_once:
-            self.quick_models.add(request.model)
-            self._admission.reads_locally = True
-        return thought
 
     def reminder(self) -> HumanMessage | None:
         """The reminder for a model that ends its turn without committing; None if nothing is left to commit.
@@ -251,7 +229,7 @@ class Turn:
 def _is_not_read(call: ModelCall, judged: Judgement) -> bool:
     """Whether a dry run simulates a read: what it reads would not exist yet, or a person would have to approve it."""
     asks = judged.verdict.verdict == "needs_approval"
-    return is_simulated(call["args"]) or (asks and workflow.patched("dry run: reads that need an approval"))
+    return is_simulated(call["args"]) or asks
 
 
 def _next_agent(one: PlannedCall, name: str) -> str:

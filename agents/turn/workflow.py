@@ -20,9 +20,6 @@ from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.model_budgets import Used
 
-GRAPH = "countermand-team"
-"""The name of ``build_graph``'s graph in the LangGraph plugin."""
-
 
 class TurnResult(Frozen):
     """The result of a turn.
@@ -74,11 +71,8 @@ class AgentSaga:
     async def run(self, request: TurnInput) -> TurnResult:
         """Run the turn until it is committed or rolled back."""
         # Loaded by the worker's plugin. Clients, which import this class too, start much faster without it.
-        from temporalio.langgraph import graph  # noqa: PLC0415
+        from countermand.agents.turn.graph import GRAPH  # noqa: PLC0415
 
-        # Outside of the transaction: on a slow worker, the plugin forgets a run's graphs when an earlier execution of
-        # the run is evicted. Then Temporal must retry this workflow task, and the saga must not be rolled back.
-        compiled = graph(GRAPH).compile()
         messages: list[AnyMessage] = [HumanMessage(request.text)]
         turn: Turn | None = None
         try:
@@ -86,7 +80,7 @@ class AgentSaga:
                 turn = Turn(request, saga)
                 if request.by is not None:
                     saga.journal.record_message(request.text, by=request.by)
-                steps = compiled.astream(
+                steps = GRAPH.astream(
                     {"messages": messages, "active": request.team.entry.name},
                     context=turn,
                     stream_mode="values",
@@ -106,7 +100,7 @@ class AgentSaga:
             messages.append(
                 AIMessage("The order could no longer be stopped: everything done so far remains in effect.")
             )
-        elif isinstance(messages[-1], ToolMessage) and workflow.patched("turn: answer after the commit"):
+        elif isinstance(messages[-1], ToolMessage):
             # The model failed, or the turn was cancelled, after the commit.
             messages.append(AIMessage(COMMITTED_BEFORE))
         return TurnResult(
@@ -137,10 +131,7 @@ async def result_of_turn(saga_id: str) -> TurnResult | None:
 
 
 def _describe_rollback(report: SagaReport) -> str:
-    """What happened, for the customer; not written by the model, which may be what failed.
-
-    Results in recorded histories contain these texts, so a new wording needs a patch.
-    """
+    """What happened, for the customer; not written by the model, which may be what failed."""
     cause = as_one_line(report.cause.message).rstrip(".") if report.cause else "the order was not completed"
     if report.state is SagaState.NEEDS_ATTENTION:
         left = "; ".join(residual.message for residual in report.residuals)
@@ -149,5 +140,4 @@ def _describe_rollback(report: SagaReport) -> str:
     if not undone:
         return f"Rolled back: {cause}. Nothing had been done."
     names = ", ".join(f"{step.tool} (step {step.no})" for step in undone)
-    in_effect = "Nothing remains in effect." if workflow.patched("turn: rollback text") else "Nothing stands."
-    return f"Rolled back: {cause}. Undone, in this order: {names}. {in_effect}"
+    return f"Rolled back: {cause}. Undone, in this order: {names}. Nothing remains in effect."

@@ -8,7 +8,7 @@ from rich.table import Table
 
 from countermand.agents.guard.ownership import unchecked_ids
 from countermand.agents.team.definition import Agent, Team, TeamLimits
-from countermand.agents.turn.graph import draw
+from countermand.agents.turn.graph import draw_handoffs
 from countermand.cli.console import COMMITTED, print_json, stderr, stdout
 from countermand.cli.teams import TeamChoice, resolve_team
 from countermand.saga.model.tool import declared, tool_named
@@ -23,7 +23,7 @@ agents = App(name="agents")
 def show(
     *, team: TeamChoice = None, json_output: Annotated[bool, Parameter(name="--json", help="Print JSON.")] = False
 ) -> int:
-    """Show a team, and its graph as a Mermaid diagram.
+    """Show a team, and its handoffs as a Mermaid diagram.
 
     Example: countermand agents show --team four
     """
@@ -33,7 +33,7 @@ def show(
         fields = {"name", "tools", "handoffs", "model", "limits"}
         shown: list[JsonValue] = [agent.model_dump(mode="json", include=fields) for agent in chosen.agents]
         rules: JsonObject = chosen.model_dump(mode="json", exclude={"agents"})
-        print_json({"agents": shown, **rules, "warnings": [*warnings], "graph": draw(chosen)})
+        print_json({"agents": shown, **rules, "warnings": [*warnings], "handoffs": draw_handoffs(chosen)})
         return COMMITTED
     table = Table("agent", "tools", "handoffs", "model", "limits")
     for agent in chosen.agents:
@@ -48,7 +48,7 @@ def show(
             console.print(f"budget for model calls per {scope}: {budget}")
     for tool, policy in chosen.approvals.items():
         console.print(f"approval for {tool}: {policy}")
-    console.print(draw(chosen), markup=False)
+    console.print(draw_handoffs(chosen), markup=False)
     for warning in warnings:
         stderr().print(f"warning: {warning}", style="yellow", markup=False, soft_wrap=True)
     return COMMITTED

@@ -113,7 +113,7 @@ async def run(
             team=agents,
             model_queue=queue_of_models(queue),
             by=customer(),
-            options=options_of(settings).model_copy(update={"fast_path": True}),
+            options=options_of(settings),
             concurrency=concurrency,
             stop_after=stop_after,
         )

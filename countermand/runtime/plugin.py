@@ -3,8 +3,8 @@
 import dataclasses
 from collections.abc import Iterable
 from functools import partial
+from importlib import import_module
 
-from temporalio.langgraph import LangGraphPlugin
 from temporalio.plugin import SimplePlugin
 from temporalio.worker import WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
@@ -17,9 +17,8 @@ from countermand.agents.models.usage import PRICES, Prices
 from countermand.agents.swarm.batch_pages import BatchPage, read_page
 from countermand.agents.swarm.line_results import read_end
 from countermand.agents.swarm.workflow import Swarm
-from countermand.agents.turn.graph import build_graph
 from countermand.agents.turn.thinker import Thinker
-from countermand.agents.turn.workflow import GRAPH, AgentSaga, result_of_turn
+from countermand.agents.turn.workflow import AgentSaga, result_of_turn
 from countermand.cache.context import ContextCache
 from countermand.cache.encoding import Cipher
 from countermand.cache.feed import Feed
@@ -70,6 +69,8 @@ class CountermandPlugin(SimplePlugin):
         cipher: Cipher | None = None,
     ) -> None:
         served = list(declared().values() if tools is None else tools)
+        # Now, and not in the first turn: importing LangGraph takes longer than a workflow task may.
+        import_module("countermand.agents.turn.graph")
         thinker = Thinker(ContextReader(cache), feed, prices, served={tool.name for tool in served})
         super().__init__(
             "countermand.CountermandPlugin",
@@ -103,7 +104,7 @@ class CountermandPlugin(SimplePlugin):
                 newest_run,
                 *([AuditWriter(audit).append] if audit else []),
             ],
-            interceptors=[InitialState(), *(LangGraphPlugin(graphs={GRAPH: build_graph()}).interceptors or ())],
+            interceptors=[InitialState()],
             workflow_runner=_pass_through,
         )
 

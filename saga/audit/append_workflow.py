@@ -1,4 +1,4 @@
-"""The workflow that appends a saga's entries to the audit log."""
+"""The workflow that retries an append to the audit log, after the saga's own attempt has failed."""
 
 from datetime import timedelta
 

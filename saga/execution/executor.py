@@ -55,7 +55,6 @@ class Saga:
         self._session = session
         self._rollback: asyncio.Task[None] | None = None
         self.journal = self._ledger.journal
-        self.local_calls = self._ledger.local_calls
         self.approvals = Approvals(self._ledger.options.approver)
         if self._ledger.options.visibility and workflow.info().typed_search_attributes.get(SAGA_STATE) is None:
             self._ledger.enter(SagaState.OPEN)

@@ -53,7 +53,6 @@ class Journal:
     def __init__(self, saga_id: str, options: SagaOptions) -> None:
         self._saga_id = saga_id
         self._enabled = options.audit
-        self._fast = options.fast_path
         self._entries: list[Entry] = []
         self._with_outcome: set[Step] = set()
 
@@ -170,15 +169,8 @@ class Journal:
                 )
             )
 
-    async def _submit(self, entries: SagaEntries) -> None:
-        if not (self._fast and await _append(entries)):
-            await _start_audit_saga(entries)
-
     async def close(self, report: SagaReport) -> None:
-        """Write all entries to the log, or submit them to a child workflow, which retries until they are in the log.
-
-        Does not wait for an unavailable log, so it does not delay the saga's result.
-        """
+        """Append all entries to the log. An unavailable log delays the saga's result by two seconds at most."""
         if not self._enabled or report.state not in _FINAL_STATES:
             return
         cause = report.cause
@@ -195,15 +187,14 @@ class Journal:
             )
         )
         submitted, self._entries = SagaEntries(saga_id=self._saga_id, entries=tuple(self._entries)), []
-        # Await the child's start, not its result: the server drops a child that has not started when its parent closes.
-        await uninterrupted(asyncio.create_task(self._submit(submitted)))
+        await uninterrupted(asyncio.create_task(_append(submitted)))
 
     def _base(self, actor: str) -> _Base:
         return {"seq": len(self._entries) + 1, "time": workflow.now(), "actor": actor}
 
 
-async def _append(entries: SagaEntries) -> bool:
-    """Append the entries with one activity; returns whether the log has them.
+async def _append(entries: SagaEntries) -> None:
+    """Append the entries with one activity. If it fails, a workflow that outlives this one retries it.
 
     Not as a local activity: if its workflow task were lost, the log could say that a saga committed which did not.
     """
@@ -216,12 +207,12 @@ async def _append(entries: SagaEntries) -> bool:
             retry_policy=RetryPolicy(maximum_attempts=1),
         )
     except ActivityError:
-        return False
-    return True
+        await _retry_in_background(entries)
 
 
-async def _start_audit_saga(entries: SagaEntries) -> None:
+async def _retry_in_background(entries: SagaEntries) -> None:
     try:
+        # Await the child's start, not its result: the server drops a child that has not started when its parent closes.
         await workflow.start_child_workflow(
             AuditSaga.run,
             entries,

@@ -5,12 +5,11 @@ from datetime import datetime
 from temporalio import workflow
 
 from countermand.saga.execution.journal import Journal
-from countermand.saga.execution.local_calls import LocalCalls, current_task
+from countermand.saga.execution.local_calls import LocalCalls
 from countermand.saga.execution.metrics import measure_ending
 from countermand.saga.execution.step import Step
 from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.model.errors import SagaFailed
-from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.types import UNFINISHED, Cause, Outcome, SagaOptions, SagaState
 
 
@@ -38,11 +37,6 @@ class Ledger:
         """Whether an irreversible step had, or may have had, its effect: from then on the saga only goes forward."""
         return any(step.irreversible and step.outcome in {Outcome.DONE, Outcome.UNKNOWN} for step in self.steps)
 
-    def may_have_unrecorded_calls(self) -> bool:
-        """Whether a workflow task may have been lost in which a worker made calls of the plan."""
-        planned = workflow.info().workflow_type == PLANNED_SAGA
-        return planned and self.options.fast_path and self.local_calls.may_have_lost_task("rollback")
-
     def fail(self, cause: Cause) -> SagaFailed:
         """Fail the saga: it takes no further steps and can only be rolled back. The first cause is kept.
 
@@ -61,4 +55,4 @@ class Ledger:
         elif state not in UNFINISHED:
             measure_ending(state, self._rollback_began)
         if self.options.visibility:
-            self.local_calls.events.add(1, task=current_task())
+            self.local_calls.count_event()

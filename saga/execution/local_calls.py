@@ -1,4 +1,4 @@
-"""First attempts as local activities: a worker runs them within one workflow task, without a round trip each.
+"""A fixed plan's first attempts as local activities, which run within one workflow task, without a round trip each.
 
 Temporal records a local call only when its workflow task completes. A task that is lost (its worker was killed, or an
 event arrived as it completed the workflow) is run again, and may have made calls of which nothing is known. So:
@@ -8,10 +8,10 @@ event arrived as it completed the workflow) is run again, and may have made call
 - Anything but a result or a refusal is followed by a regular activity, which knows that it is not the first attempt.
 """
 
+from collections.abc import Generator
+from contextlib import contextmanager
 from datetime import timedelta
-from typing import TypeVar
 
-from pydantic import BaseModel
 from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, ApplicationError, FailureError
@@ -24,13 +24,11 @@ from countermand.saga.model.activity_inputs import (
     UNAVAILABLE,
     Earlier,
     LocalOutput,
-    LocalResult,
     StepInput,
 )
+from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.sizes import IN_FLIGHT_BYTES, json_bytes
 from countermand.saga.model.types import CauseKind, Effect, Outcome, SagaOptions
-
-ResultT = TypeVar("ResultT", bound=LocalResult)
 
 LOCAL_TIMEOUT = timedelta(seconds=1)
 """The time limit of a local call, which the call enforces itself, at half its start-to-close.
@@ -47,7 +45,7 @@ _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 _TASK_EVENTS = 3
 """A workflow task is scheduled, started and completed; the first one follows the event that started the workflow."""
 
-REGULAR_EVENTS = 3
+_REGULAR_EVENTS = 3
 """A regular activity is scheduled, started and closed."""
 
 
@@ -66,16 +64,16 @@ class OwnEvents:
     def add(self, events: int, *, task: int) -> None:
         """Count events that follow from the commands of a task, which is named by its history length."""
         self._events[task] = self._events.get(task, 0) + events
-        self._tasks |= {task, current_task()}
+        self._tasks |= {task, _current_task()}
 
-    def are_all(self) -> bool:
+    def explain_history(self) -> bool:
         """Whether the history has no other events."""
-        task = current_task()
+        task = _current_task()
         self._tasks.add(task)
         return task == _TASK_EVENTS * len(self._tasks) + sum(n for at, n in self._events.items() if at < task)
 
 
-def current_task() -> int:
+def _current_task() -> int:
     """The length of the history when the current workflow task started, which identifies the task."""
     return workflow.info().get_current_history_length()
 
@@ -88,14 +86,23 @@ class LocalCalls:
     """
 
     def __init__(self, options: SagaOptions) -> None:
-        self._enabled = options.fast_path and options.max_attempts > 1
-        self.events = OwnEvents()
+        planned = workflow.info().workflow_type == PLANNED_SAGA
+        self._enabled = planned and options.fast_path and options.max_attempts > 1
+        self._events = OwnEvents()
         self._lost_task = False
-        self._reserved: dict[object, int] = {}
-        self.begin_task()
+        self._reserved: dict[Step, int] = {}
+        self._seconds, self._bytes = 0.0, 0
 
-    def begin_task(self) -> None:
-        """Note that a regular activity has ended: the history has the results of all local calls before it."""
+    def count_event(self) -> None:
+        """Count one event that the current workflow task adds to the history."""
+        self._events.add(1, task=_current_task())
+
+    @contextmanager
+    def regular_call(self) -> Generator[None]:
+        """Count the events of a regular activity that succeeds; the history then has all earlier local calls."""
+        task = _current_task()
+        yield
+        self._events.add(_REGULAR_EVENTS, task=task)
         self._seconds, self._bytes = 0.0, 0
 
     def may_have_lost_task(self, point: str) -> bool:
@@ -104,20 +111,9 @@ class LocalCalls:
         Args:
             point: Where in the workflow's code this is asked; unique in it.
         """
-        if not self._lost_task:
-            self._lost_task = recorded_answer(f"lost task: {point}", answer=not self.events.are_all())
+        if self._enabled and not self._lost_task:
+            self._lost_task = recorded_answer(f"lost task: {point}", answer=not self._events.explain_history())
         return self._lost_task
-
-    async def read(
-        self, activity: str, given: BaseModel, result_type: type[ResultT], *, max_bytes: int, summary: str
-    ) -> ResultT | None:
-        """Run an activity that has no effect; None if a regular activity has to run it."""
-        if not (self._enabled and self._has_room(max_bytes)):
-            return None
-        try:
-            return await self._run(activity, given, result_type, max_bytes=max_bytes, summary=summary)
-        except FailureError:
-            return None
 
     async def forward(self, step: Step) -> bool:
         """Make the first attempt of a call, if it may be local; whether that determined the step's outcome."""
@@ -130,53 +126,27 @@ class LocalCalls:
         size = json_bytes(step.args) + step.tool.max_bytes
         if not self._has_room(size):
             return False
+        self._reserved[step] = size
         try:
-            output = await self._run(
+            output: LocalOutput = await workflow.execute_local_activity(
                 step.tool.name,
                 StepInput(call=step.call, args=step.args),
-                LocalOutput,
-                max_bytes=size,
-                summary=step.summary,
+                result_type=LocalOutput,
                 activity_id=f"{STEP}{step.no}",
-                limit=min(LOCAL_TIMEOUT, step.tool.policy.start_to_close),
+                summary=step.summary,
+                start_to_close_timeout=2 * min(LOCAL_TIMEOUT, step.tool.policy.start_to_close),
+                retry_policy=_ONCE,
+                cancellation_type=_WAIT,
             )
         except FailureError as error:
             return _is_final(step, error)
         finally:
-            self.events.add(1, task=current_task())
-        step.result, step.outcome, step.result_task = output.result, Outcome.DONE, current_task()
-        return True
-
-    async def _run(
-        self,
-        activity: str,
-        given: BaseModel,
-        result_type: type[ResultT],
-        *,
-        max_bytes: int,
-        summary: str,
-        activity_id: str | None = None,
-        limit: timedelta = LOCAL_TIMEOUT,
-    ) -> ResultT:
-        """Run a local activity, and count its time and its result. Raises ``FailureError``."""
-        call = object()
-        self._reserved[call] = max_bytes
-        try:
-            output = await workflow.execute_local_activity(
-                activity,
-                given,
-                result_type=result_type,
-                activity_id=activity_id,
-                summary=summary,
-                start_to_close_timeout=2 * limit,
-                retry_policy=_ONCE,
-                cancellation_type=_WAIT,
-            )
-        finally:
-            del self._reserved[call]
+            del self._reserved[step]
+            self.count_event()
         self._seconds += output.seconds
         self._bytes += len(output.model_dump_json())
-        return output
+        step.result, step.outcome, step.result_task = output.result, Outcome.DONE, _current_task()
+        return True
 
     def _has_room(self, size: int) -> bool:
         """Whether local calls since the last regular one leave time for another, and room for its result."""

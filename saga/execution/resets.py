@@ -38,7 +38,7 @@ async def reset_conflict(ledger: Ledger, *, before: int | None = None) -> Cause 
     """
     recorded = await _steps_recorded_by_all_runs(ledger.saga_id)
     undone = {step.no for step in recorded if step.compensation is not Compensation.NONE}
-    if before is not None and workflow.patched("reset: repeated calls"):
+    if before is not None:
         step = ledger.steps[before - 1]
         if step.no in undone:
             return _conflict(step, "undone before the workflow was reset")
@@ -111,10 +111,8 @@ async def _steps_recorded_by_all_runs(saga_id: str) -> list[Step]:
 
 def _missing(recorded: list[Step], ledger: Ledger) -> list[Step]:
     """The recorded steps that may be in effect and that this run's ledger lacks."""
-    own = ledger.steps
-    if workflow.patched("reset: repeated calls"):
-        # That this run did not make a call says nothing about an earlier run's.
-        own = [step for step in own if step.outcome is not Outcome.REFUSED]
+    # That this run did not make a call says nothing about an earlier run's.
+    own = [step for step in ledger.steps if step.outcome is not Outcome.REFUSED]
     return [step for step in recorded if step.may_be_in_effect and not any(same_call(step, other) for other in own)]
 
 

@@ -22,7 +22,7 @@ from countermand.saga.model.workflow_ids import RESIDUALS
 async def roll_back(ledger: Ledger) -> None:
     """Undo a saga; past its pivot, where nothing may be undone, settle it as committed or as needing attention."""
     await _stop(ledger.steps)
-    unsure = first_reached_after_reset("rollback") or ledger.may_have_unrecorded_calls()
+    unsure = first_reached_after_reset("rollback") or ledger.local_calls.may_have_lost_task("rollback")
     orphans = await orphaned_steps(ledger) if unsure else []
     ledger.journal.record_recovered_steps(orphans)
     ledger.steps = sorted([*ledger.steps, *orphans], key=lambda step: step.no)

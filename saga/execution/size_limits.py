@@ -23,10 +23,9 @@ class InFlight:
     async def acquire(self, step: Step) -> None:
         """Wait until a call may be sent. Raises ``CancelledError`` if it is cancelled first."""
         size = json_bytes(step.args)
-        if not self._fits(size) and workflow.patched("saga: bytes in flight"):
-            # All waiting calls wake up when there is room for one of them.
-            while not self._fits(size):
-                await workflow.wait_condition(lambda: self._fits(size))
+        # All waiting calls wake up when there is room for one of them.
+        while not self._fits(size):
+            await workflow.wait_condition(lambda: self._fits(size))
         self._bytes[step] = size
 
     def release(self, step: Step) -> None:
@@ -39,8 +38,7 @@ class InFlight:
 
 def too_large(step: Step) -> str | None:
     """Why a call's arguments are too large to be sent; None if they are not."""
-    why = over_limit("argument", json_bytes(step.args), min(step.tool.max_bytes, LARGEST_MAX_BYTES))
-    return why if why is not None and workflow.patched("saga: max_bytes") else None
+    return over_limit("argument", json_bytes(step.args), min(step.tool.max_bytes, LARGEST_MAX_BYTES))
 
 
 def limit_reached(steps: int) -> str | None:
@@ -54,4 +52,4 @@ def limit_reached(steps: int) -> str | None:
         why = f"its history has {size:,} bytes, and may have {HISTORY_BYTES:,} while it takes steps"
     elif events >= HISTORY_EVENTS:
         why = f"its history has {events:,} events, and may have {HISTORY_EVENTS:,} while it takes steps"
-    return f"the saga is full: {why}" if why is not None and workflow.patched("saga: full") else None
+    return f"the saga is full: {why}" if why is not None else None

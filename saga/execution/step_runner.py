@@ -9,7 +9,6 @@ from temporalio.exceptions import ActivityError
 from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
 from countermand.saga.execution.activity_calls import call_forward
 from countermand.saga.execution.ledger import Ledger
-from countermand.saga.execution.local_calls import REGULAR_EVENTS, current_task
 from countermand.saga.execution.outcomes import find_outcome
 from countermand.saga.execution.recorded_answers import recorded_answer
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
@@ -74,8 +73,7 @@ class StepRunner:
 
     def _cancelled_while_waiting(self) -> bool:
         """Whether a cancel arrived together with the end of the last parallel step, before the saga's pivot."""
-        cancelled = not self._ledger.pivoted and workflow.cancellation_reason() is not None
-        return cancelled and workflow.patched("saga: cancel before pivot")
+        return not self._ledger.pivoted and workflow.cancellation_reason() is not None
 
     async def _call(self, step: Step) -> None:
         try:
@@ -90,12 +88,11 @@ class StepRunner:
     async def _call_forward(self, step: Step) -> None:
         if await self._ledger.local_calls.forward(step):
             return
-        started, task = workflow.now(), current_task()
+        started = workflow.now()
         try:
-            step.result = await call_forward(step, max_attempts=self._ledger.options.max_attempts)
+            with self._ledger.local_calls.regular_call():
+                step.result = await call_forward(step, max_attempts=self._ledger.options.max_attempts)
             step.outcome = Outcome.DONE
-            self._ledger.local_calls.events.add(REGULAR_EVENTS, task=task)
-            self._ledger.local_calls.begin_task()
         except ActivityError as error:
             await find_outcome(step, error, took_long=self._took_long(step, workflow.now() - started))
             # A refusal is returned to the caller, who may choose differently: the saga continues.

@@ -35,18 +35,14 @@ class StepInput(Frozen):
     earlier: Earlier | None = Field(default=None, exclude_if=lambda earlier: earlier is None)
 
 
-class LocalResult(Frozen):
-    """The result of a local activity, with how long it took.
+class LocalOutput(Frozen):
+    """The result of a forward call as a local activity.
 
-    The workflow can't measure that: its clock may differ in a replay.
+    It includes the call, because Temporal records no input of a local activity, and its duration, because the
+    workflow's clock may differ in a replay.
     """
 
-    seconds: float = 0
-
-
-class LocalOutput(LocalResult):
-    """The result of a forward call as a local activity. Temporal records no input of these, so it has the call."""
-
+    seconds: float
     step: StepInput
     result: JsonObject
 

@@ -276,7 +276,7 @@ class SagaOptions(Frozen):
         audit: Whether every decision and effect is written to the audit log.
         approver: The public key (Ed25519, base64) that must sign decisions about approvals and residuals. Set it where
             others can send updates to Temporal too, as on a shared machine's development server.
-        fast_path: Whether first attempts run as local activities, and the audit log is written without a workflow,
+        fast_path: Whether a fixed plan's first attempts run as local activities, and quick undos share an activity,
             where that is safe: faster, with the same guarantees. docs/performance.md says where.
     """
 

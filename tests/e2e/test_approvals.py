@@ -96,7 +96,7 @@ def test_a_team_is_shown_with_its_graph(capsys: pytest.CaptureFixture[str]) -> N
     first = shown["agents"][0]
     assert set(first) == {"name", "tools", "handoffs", "model", "limits"}
     assert (first["name"], first["handoffs"]) == ("concierge", ["billing"])
-    assert "concierge -.-> billing" in shown["graph"]
+    assert "concierge -.-> billing" in shown["handoffs"]
 
 
 @pytest.mark.parametrize("command", ["agents show", "chat -m hello"])

@@ -1,6 +1,5 @@
 """Sagas with an audit log, on real servers."""
 
-import dataclasses
 from collections.abc import AsyncGenerator, Callable
 from datetime import UTC, datetime
 from pathlib import Path
@@ -40,13 +39,10 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.fixture(params=[False, True], ids=["by a workflow", "directly"])
-async def audited(
-    request: pytest.FixtureRequest, temporal_local: Client, world: WorldUnderTest, folder: Path
-) -> AsyncGenerator[SagaEnv]:
-    """Sagas that write to their audit log by a workflow, or directly."""
+@pytest.fixture
+async def audited(temporal_local: Client, world: WorldUnderTest, folder: Path) -> AsyncGenerator[SagaEnv]:
     async with audited_sagas(temporal_local, world, folder) as env:
-        yield dataclasses.replace(env, fast_path=request.param)
+        yield env
 
 
 def assert_verified(folder: Path) -> None:

@@ -16,7 +16,6 @@ from countermand.saga import PlannedStep, SagaState
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.tool import tool_named
-from countermand.saga.model.workflow_ids import AUDIT
 from countermand.testing import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.providers.aws.connection import AwsAccount
@@ -118,8 +117,7 @@ async def test_no_credential_is_in_a_history_or_log(
         await in_the_log(tmp_path, report.id, report.state)
     places = {"log": caplog.text}
     for saga_id in audited.started:
-        for workflow_id in (saga_id, f"{AUDIT}{saga_id}"):
-            places[workflow_id] = (await audited.client.get_workflow_handle(workflow_id).fetch_history()).to_json()
+        places[saga_id] = (await audited.client.get_workflow_handle(saga_id).fetch_history()).to_json()
     places |= contents(tmp_path)
     assert found_in(places) == []
 

@@ -44,11 +44,11 @@ class Rule(Enum):
     DERIVED = "Unrecorded local calls are derived from the plan", "saga.plan:unrecorded_calls"
     LOST_TASK = (
         "A rollback includes calls of lost workflow tasks",
-        "saga.execution.ledger:Ledger.may_have_unrecorded_calls",
+        "saga.execution.local_calls:LocalCalls.may_have_lost_task",
     )
     FIRST_TASK = (
         "A call is local only in a task that runs for the first time",
-        "saga.execution.local_calls:OwnEvents.are_all",
+        "saga.execution.local_calls:OwnEvents.explain_history",
     )
 
     def __init__(self, text: str, function: str) -> None:

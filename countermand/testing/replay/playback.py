@@ -18,7 +18,7 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from typing_extensions import override
 
 from countermand.agents.models.normalize import Thought
-from countermand.agents.turn.think import THINK, LocalThought, ThinkRequest, output_of
+from countermand.agents.turn.think import THINK, ThinkRequest
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.local_markers import LocalMarker, local_marker
 from countermand.saga.history.steps import failure_message, recorded_steps
@@ -100,10 +100,7 @@ async def _add(recording: Recording, start: HistoryEvent, end: HistoryEvent) -> 
 
 
 async def _add_local(recording: Recording, marker: LocalMarker) -> None:
-    """Add a model's response or a refused call. After any other failure a regular activity repeated the call."""
-    if marker.type == THINK and marker.result:
-        (local,) = await pydantic_data_converter.decode(marker.result, [LocalThought])
-        recording.thoughts[_request_key(local.request)] = (local.request, local.thought)
+    """Add a refused call. After any other failure a regular activity repeated the call."""
     if marker.failure is None:
         return
     details = marker.failure.application_failure_info.details.payloads
@@ -147,7 +144,7 @@ class _PlaybackInbound(ActivityInboundInterceptor):
     async def execute_activity(self, input: ExecuteActivityInput) -> object:
         given: object = input.args[0] if input.args else None
         if isinstance(given, ThinkRequest):
-            return output_of(given, _thought(self._recording, given), seconds=0)
+            return _thought(self._recording, given)
         if not isinstance(given, StepInput | UndoInput):
             return await super().execute_activity(input)
         if isinstance(given, UndoInput):

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from countermand.agents.team.files import TeamInvalid, load_team
-from countermand.agents.turn.graph import draw
+from countermand.agents.turn.graph import draw_handoffs
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
 from countermand.tools.registry import load_tools
 
@@ -70,7 +70,7 @@ def test_an_unknown_team_is_refused_with_the_known_ones() -> None:
 
 
 def test_the_graph_shows_the_handoffs() -> None:
-    graph = draw(FOUR_AGENTS)
+    graph = draw_handoffs(FOUR_AGENTS)
 
     for edge in ("__start__ --> concierge", "concierge -.-> billing", "fulfilment -.-> concierge"):
         assert edge in graph

@@ -61,7 +61,7 @@ MUTATIONS = {
     ),
     "without counting lost tasks": Mutation(
         "test_local_calls.py::test_calls_of_a_task_that_a_cancel_discarded_are_undone",
-        (Change("saga/execution/rollback.py", " or ledger.may_have_unrecorded_calls()\n", "\n"),),
+        (Change("saga/execution/rollback.py", ' or ledger.local_calls.may_have_lost_task("rollback")\n', "\n"),),
     ),
     "with the undos in forward order": Mutation(
         "test_outcomes.py::test_steps_are_undone_in_reverse",
