@@ -48,32 +48,32 @@ chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the w
 	@COUNTERMAND_TOOLS=countermand.demo.order_real,countermand.demo.simulated_accounts \
 	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat --team order-real
 
-# Each test file runs in one process; tests/conftest.py determines which start first. A test that hangs fails after
+# Each test file runs in one process. A test that hangs fails after
 # 15 minutes, with the stacks of its threads.
-test: $(DEV) $(BROWSER) ## all tests, on real servers
-	$(BIN)/python -m pytest -n auto --dist loadfile --no-loadscope-reorder --timeout 900
+test: $(DEV) ## unit and integration tests, on real servers
+	$(BIN)/python -m pytest -n auto --dist loadfile --timeout 900 tests/unit tests/integration
 
 unit: $(DEV) ## the tests that need no server (seconds)
-	@$(BIN)/python -m pytest -q -m unit
+	@$(BIN)/python -m pytest -q tests/unit
 
 simulate: $(DEV) ## 100,000 simulated sagas with random faults (minutes)
-	$(BIN)/python -m pytest -n auto --full tests/simulation/test_simulation.py
+	$(BIN)/python -m pytest -n auto --full tests/integration/simulation/test_simulation.py
 
 crash: $(DEV) $(BROWSER) ## the full crash and soak matrices (slow)
 	$(BIN)/python -m pytest --full
 
 shapes: $(DEV) ## check the AWS tools against moto's server (downloads it)
-	$(BIN)/python -m pytest -q tests/providers/aws/moto_shapes.py
+	$(BIN)/python -m pytest -q tests/system/tools/providers/aws/moto_shapes.py
 
 vm: $(DEV) ## run scripts in virtual machines (installs Debian packages)
 	@$(BIN)/python -m tests.support.debian_packages qemu-system-x86 busybox-static linux-image-cloud-amd64
-	$(BIN)/python -m pytest -q tests/sandbox/microvm_jobs.py
+	$(BIN)/python -m pytest -q tests/system/tools/sandbox/microvm_jobs.py
 
 proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and generate its tables
 	$(BIN)/python -m countermand.testing.proofs --full --write docs/protocol.md
 
-bundles: $(DEV) ## record the golden bundles of tests/replay again
-	$(BIN)/python -m tests.replay.make_bundles
+bundles: $(DEV) ## record the golden bundles of tests/integration/testing/replay again
+	$(BIN)/python -m tests.integration.testing.replay.make_bundles
 
 bench: $(DEV) ## compare a saga with the reference implementation
 	$(BIN)/python benchmarks/saga.py

@@ -127,7 +127,7 @@ for _place, _help in (
         "replay:replay",
         """Record sagas as bundles, and check that the current code still replays them.
 
-        Example: countermand replay check tests/replay/bundles/*.json
+        Example: countermand replay check tests/integration/testing/replay/bundles/*.json
         """,
     ),
     (

@@ -1,0 +1,59 @@
+import asyncio
+
+import pytest
+
+from countermand.saga import SagaState
+from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.revoke import NotRevocable, revoke
+from countermand.testing.env import SagaEnv
+from tests.integration.saga.recovery.test_recovery import recovered, terminated_at
+from tests.support.planned_orders import MAIL, ORDER_PLAN
+
+
+async def test_revoking_a_committed_saga_undoes_all_but_the_mail(saga_env: SagaEnv) -> None:
+    committed = await saga_env.run_plan(*ORDER_PLAN)
+
+    report = await revoke(saga_env.client, committed.id, by="ada", actor="operator:ada", reason="changed my mind")
+
+    assert report.state is SagaState.COMPENSATED
+    assert [residual.step_no for residual in report.residuals] == [MAIL]
+    assert [effect.kind for effect in await saga_env.world.active_effects()] == ["message"]
+    undos = [step.undo_no for step in report.steps if step.undo_no]
+    assert undos == sorted(undos, reverse=True)
+
+
+async def test_a_repeated_revocation_undoes_once(saga_env: SagaEnv) -> None:
+    committed = await saga_env.run_plan(*ORDER_PLAN)
+
+    reports = await asyncio.gather(
+        *(
+            revoke(saga_env.client, committed.id, by=f"operator {n}", actor="operator:ada", reason="twice")
+            for n in range(3)
+        )
+    )
+
+    assert reports[0] == reports[1] == reports[2]
+    assert (await saga_env.world.operations()).count("payments.refund") == 1
+
+
+async def test_an_order_committed_by_its_recovery_can_be_revoked(saga_env: SagaEnv) -> None:
+    terminated = await terminated_at(saga_env, "mail.send", effect="after")
+    await recover(saga_env.client, terminated.id)
+    with pytest.raises(NotRevocable, match="is still running"):
+        await revoke(saga_env.client, terminated.id, by="ada", actor="operator:ada", reason="too early")
+    assert (await recovered(saga_env, terminated.id)).state is SagaState.COMMITTED
+
+    report = await revoke(saga_env.client, terminated.id, by="ada", actor="operator:ada", reason="changed my mind")
+
+    assert report.state is SagaState.COMPENSATED
+    assert [effect.kind for effect in await saga_env.world.active_effects()] == ["message"]
+
+
+async def test_only_a_committed_saga_can_be_revoked(saga_env: SagaEnv) -> None:
+    await saga_env.world.fault("dns.register", "http_503")
+    failed = await saga_env.run_plan(*ORDER_PLAN)
+
+    with pytest.raises(NotRevocable, match="only a committed saga"):
+        await revoke(saga_env.client, failed.id, by="ada", actor="operator:ada", reason="?")
+    with pytest.raises(NotRevocable, match="does not exist"):
+        await revoke(saga_env.client, "no-such-saga", by="ada", actor="operator:ada", reason="?")

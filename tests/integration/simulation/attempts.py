@@ -1,0 +1,98 @@
+"""One attempt at an activity, as a worker makes it: it runs the executor's own activity code."""
+
+import asyncio
+import dataclasses
+from collections.abc import Callable, Sequence
+from datetime import datetime, timedelta
+from typing import Any, get_type_hints
+
+from temporalio import activity
+from temporalio.api.common.v1 import Payload
+from temporalio.api.failure.v1 import Failure
+from temporalio.bridge.proto.activity_result import ActivityResolution, Cancellation, Success
+from temporalio.bridge.proto.activity_result import Failure as Failed
+from temporalio.client import Client
+from temporalio.exceptions import CancelledError
+from temporalio.testing import ActivityEnvironment
+
+from countermand.payloads.converter import data_converter
+from tests.integration.simulation.clock import now
+
+CONVERTER = data_converter(None)
+_PAYLOADS = CONVERTER.payload_converter
+_FAILURES = CONVERTER.failure_converter
+
+# The SDK's type for what a worker accepts as an activity.
+Activities = dict[str, Callable[..., Any]]
+
+
+def by_name(activities: Sequence[Callable[..., Any]]) -> Activities:
+    """The activities by the names that Temporal knows them by."""
+    names = (activity._Definition.must_from_callable(one).name for one in activities)  # pyright: ignore[reportPrivateUsage]
+    return {name or "": one for name, one in zip(names, activities, strict=True)}
+
+
+class Attempt:
+    """A running attempt; ``ended`` is how it ends. It may run on after the server has given it up.
+
+    Args:
+        client: What the activity finds as its worker's client.
+        function: The activity.
+        arguments: Its arguments as payloads.
+        scheduled: When the activity was scheduled, which may have been several attempts ago.
+        number: Which attempt it is, from 1.
+        time_limit: The activity's start-to-close.
+        local: Whether it is a local activity.
+        heartbeat: Called for each heartbeat.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        function: Callable[..., Any],
+        arguments: Sequence[Payload],
+        *,
+        scheduled: datetime,
+        number: int = 1,
+        time_limit: timedelta,
+        local: bool = False,
+        heartbeat: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._environment = ActivityEnvironment(client)
+        self._environment.info = dataclasses.replace(
+            self._environment.info,
+            attempt=number,
+            is_local=local,
+            scheduled_time=scheduled,
+            started_time=now(),
+            start_to_close_timeout=time_limit,
+        )
+        self._environment.on_heartbeat = heartbeat
+        self._function = function
+        self._arguments = arguments
+        self._cancelled = False
+        self.ended = asyncio.create_task(self._run())
+
+    def cancel(self) -> None:
+        """Cancel the activity, as a worker does if the server or the workflow asks for it."""
+        self._cancelled = True
+        self._environment.cancel()
+
+    async def _run(self) -> ActivityResolution:
+        hints = [hint for name, hint in get_type_hints(self._function).items() if name != "return"]
+        try:
+            given = _PAYLOADS.from_payloads(self._arguments, hints)
+            result = await self._environment.run(self._function, *given)
+        except asyncio.CancelledError:
+            if not self._cancelled:
+                raise
+            return ActivityResolution(cancelled=Cancellation(failure=_failure(CancelledError("Cancelled"))))
+        except Exception as error:  # noqa: BLE001 - a worker reports every error as a failure
+            return ActivityResolution(failed=Failed(failure=_failure(error)))
+        return ActivityResolution(completed=Success(result=_PAYLOADS.to_payload(result)))
+
+
+def _failure(error: BaseException) -> Failure:
+    failure = Failure()
+    _FAILURES.to_failure(error, _PAYLOADS, failure)
+    return failure

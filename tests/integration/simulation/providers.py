@@ -1,0 +1,106 @@
+"""The simulated providers, and the network between them and the tools."""
+
+import asyncio
+from collections.abc import Callable
+from contextvars import ContextVar
+from datetime import timedelta
+from typing import TypeVar
+
+from countermand.demo.world.control import State
+from countermand.demo.world.ledger import ActiveEffect, Direction, LedgerEntry
+from countermand.saga import ToolRefused, ToolUnavailable
+from tests.integration.simulation.faults import Faults
+
+T = TypeVar("T")
+
+
+class Providers:
+    """What the providers have done, by idempotency key: a key has its effect once, and is undone once."""
+
+    def __init__(self, faults: Faults) -> None:
+        self._faults = faults
+        self._made: dict[str, str] = {}
+        self._undone: set[str] = set()
+        self._ledger: list[LedgerEntry] = []
+
+    def state(self) -> State:
+        """The ledger and the active effects, as the world reports them."""
+        active = [
+            ActiveEffect(provider="simulated", kind="effect", id=made, key=key)
+            for key, made in self._made.items()
+            if key not in self._undone
+        ]
+        return State.model_construct(ledger=self._ledger, standing=active)
+
+    def do(self, key: str) -> str:
+        """Have an effect, and return its id. Raises ``ToolRefused`` if the key has a tombstone."""
+        if key in self._undone:
+            raise ToolRefused("it was undone before")
+        if key not in self._made:
+            self._made[key] = f"effect-{len(self._made) + 1}"
+            self._record("do", key)
+        return self._made[key]
+
+    def undo(self, key: str, *, tombstone: bool) -> bool:
+        """Undo an effect, and return whether there was one. A ``tombstone`` rejects a call that arrives later."""
+        if key in self._undone or key not in self._made:
+            if tombstone:
+                self._undone.add(key)
+            return False
+        self._undone.add(key)
+        self._record("undo", key)
+        return True
+
+    def find(self, key: str) -> str | None:
+        """The id of an effect, or None if it has not happened or was undone."""
+        return None if key in self._undone else self._made.get(key)
+
+    def _record(self, direction: Direction, key: str) -> None:
+        entry = LedgerEntry.model_construct(seq=len(self._ledger) + 1, direction=direction, key=key)
+        self._ledger.append(entry)
+
+    async def request(self, key: str, work: Callable[[], T], *, latest: float) -> T:
+        """Send a request and wait for its answer; without one, this waits forever.
+
+        While the sender waits, and after it has given up, the request may still be on its way, for up to ``latest``
+        seconds. An error means that it is not.
+        """
+        fault = self._faults.of_a_request()
+        if fault in {"none", "slow", "no answer", "never arrives"}:
+            answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+            if fault != "never arrives":
+                delay = self._faults.delay() if fault == "none" else self._faults.within(latest)
+                self._send(work, delay, None if fault == "no answer" else answer)
+            return await answer
+        await asyncio.sleep(self._faults.delay())
+        if fault == "refused" and key not in self._made:
+            raise ToolRefused("out of stock")
+        if fault in {"answer lost", "breaks"}:
+            work()
+        if fault == "breaks":
+            raise RuntimeError("a bug in the tool")
+        raise ToolUnavailable("the connection was lost", retry_after=timedelta(seconds=self._faults.within(4)))
+
+    def _send(self, work: Callable[[], T], delay: float, answer: asyncio.Future[T] | None) -> None:
+        loop = asyncio.get_running_loop()
+
+        def arrive() -> None:
+            try:
+                result = work()
+            except ToolRefused as refused:
+                result = refused
+            loop.call_later(self._faults.delay(), respond, result)
+
+        def respond(result: T | ToolRefused) -> None:
+            if answer is None or answer.done():
+                return
+            if isinstance(result, ToolRefused):
+                answer.set_exception(result)
+            else:
+                answer.set_result(result)
+
+        loop.call_later(delay, arrive)
+
+
+providers: ContextVar[Providers] = ContextVar("providers")
+"""The providers of the run that a tool is called in."""

@@ -1,0 +1,32 @@
+"""Simulated sagas: the real executor, with simulated time, network, workers, providers and Temporal server.
+
+A saga takes milliseconds, so this tries more faults at more moments than tests on real servers can, and a seed repeats
+each of them exactly. Recovery and the janitor are not simulated, since they use Temporal's client.
+"""
+
+from random import Random
+
+import pytest
+
+from countermand.saga import Plan, PlannedStep
+from tests.integration.simulation.faults import Faults
+from tests.integration.simulation.run import run, simulate
+from tests.integration.simulation.tools import NOTIFY, REVERSIBLE
+
+PARTS = 8
+"""``make simulate`` runs them in parallel."""
+
+
+@pytest.mark.parametrize("part", range(PARTS))
+def test_every_simulated_saga_ends_whole(part: int, full: bool, pytestconfig: pytest.Config) -> None:
+    count = (100_000 if full else 1_000) // PARTS
+    first = int(str(pytestconfig.getoption("--hypothesis-seed"))) + part * count
+    for seed in range(first, first + count):
+        simulate(seed)
+
+
+def test_no_irreversible_step_is_called_after_a_cancel() -> None:
+    """Also if the cancel arrives together with the end of the parallel step that it waits for."""
+    plan = Plan(steps=((PlannedStep(tool=REVERSIBLE[1].name), PlannedStep(tool=NOTIFY.name)),))
+    for milliseconds in range(0, 500, 2):
+        run(plan, Faults(Random(0)), cancelled_after=milliseconds / 1000)  # noqa: S311 - not a secret

@@ -1,0 +1,121 @@
+"""A workflow in the memory of a worker: the real code of ``PlannedSaga``, driven by hand-made activations.
+
+Temporal's SDK splits its worker: a core in Rust talks to the server, and calls Python with an activation, which is
+answered with commands. This takes the core's place. The messages between the two are not public API; the version is
+pinned, and only tests use them.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from datetime import timedelta
+
+from temporalio import workflow
+from temporalio.api.common.v1 import Payloads
+from temporalio.bridge.proto.workflow_activation import (
+    NotifyHasPatch,
+    RemoveFromCache,
+    WorkflowActivation,
+    WorkflowActivationJob,
+)
+from temporalio.common import MetricMeter, Priority, TypedSearchAttributes
+from temporalio.worker import UnsandboxedWorkflowRunner
+from temporalio.worker._workflow_instance import WorkflowInstanceDetails
+
+from countermand.saga import PlannedSaga
+from tests.integration.simulation.attempts import CONVERTER
+from tests.integration.simulation.clock import now
+from tests.integration.simulation.tasks import Turn
+
+RUN_ID = "run"
+
+
+class CachedWorkflow:
+    """An instance of the workflow, with its local variables and tasks."""
+
+    def __init__(self, workflow_id: str) -> None:
+        started = now()
+        info = workflow.Info(
+            attempt=1,
+            continued_run_id=None,
+            cron_schedule=None,
+            execution_timeout=None,
+            first_execution_run_id=RUN_ID,
+            headers={},
+            namespace="default",
+            original_execution_run_id=RUN_ID,
+            parent=None,
+            root=None,
+            priority=Priority.default,
+            raw_memo={},
+            retry_policy=None,
+            run_id=RUN_ID,
+            run_timeout=None,
+            search_attributes={},
+            start_time=started,
+            workflow_start_time=started,
+            task_queue="sagas",
+            task_timeout=timedelta(seconds=10),
+            typed_search_attributes=TypedSearchAttributes([]),
+            workflow_id=workflow_id,
+            workflow_type="PlannedSaga",
+        )
+        self._instance = UnsandboxedWorkflowRunner().create_instance(
+            WorkflowInstanceDetails(
+                payload_converter_factory=CONVERTER.payload_converter_class,
+                failure_converter_class=CONVERTER.failure_converter_class,
+                interceptor_classes=(),
+                defn=workflow._Definition.must_from_class(PlannedSaga),
+                info=info,
+                randomness_seed=0,
+                extern_functions={
+                    "__temporal_get_metric_meter": lambda: MetricMeter.noop,
+                    "__temporal_assert_local_activity_valid": _any_activity,
+                },
+                disable_eager_activity_execution=True,
+                worker_level_failure_exception_types=(),
+                patch_activation_callback=None,
+                last_completion_result=Payloads(),
+                last_failure=None,
+            )
+        )
+
+    def activate(self, activation: WorkflowActivation) -> Turn:
+        """Report to the workflow what has happened, and return its commands."""
+        loop = asyncio.get_running_loop()
+        try:
+            completion = self._instance.activate(activation)
+        finally:
+            # The instance is an event loop itself.
+            asyncio._set_running_loop(loop)
+        if completion.HasField("failed"):
+            raise AssertionError(f"the workflow task failed: {completion.failed.failure}")
+        return Turn(activation, completion.successful.commands)
+
+    def evict(self) -> None:
+        """End the instance's tasks, as a worker does that forgets the workflow."""
+        self.activate(WorkflowActivation(jobs=[WorkflowActivationJob(remove_from_cache=RemoveFromCache())]))
+
+
+def _any_activity(_name: str) -> None:
+    """Accept a local activity of any name."""
+
+
+def replayed(workflow_id: str, turns: Sequence[Turn]) -> CachedWorkflow:
+    """The workflow after these turns, rebuilt from its history. It must answer with the same commands again."""
+    made = CachedWorkflow(workflow_id)
+    local: set[int] = set()
+    for turn in turns:
+        activation = WorkflowActivation()
+        activation.CopyFrom(turn.activation)
+        activation.is_replaying = True
+        for job in activation.jobs:
+            resolved = job.resolve_activity
+            if resolved.seq in local and resolved.result.HasField("failed"):
+                # The marker of a local activity has only the cause of its failure.
+                resolved.result.failed.failure.CopyFrom(resolved.result.failed.failure.cause)
+        for patch in (one.set_patch_marker for one in turn.commands if one.HasField("set_patch_marker")):
+            activation.jobs.add(notify_has_patch=NotifyHasPatch(patch_id=patch.patch_id))
+        again = made.activate(activation).commands
+        assert list(again) == list(turn.commands), f"a replay differs:\n{turn.commands}\n---\n{again}"
+        local |= {one.schedule_local_activity.seq for one in again if one.HasField("schedule_local_activity")}
+    return made

@@ -1,0 +1,173 @@
+"""Bundles run again offline, with the recorded responses and optionally with additional faults."""
+
+import asyncio
+import dataclasses
+import json
+import os
+import sys
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
+from countermand.demo.world.faults import FaultRequest
+from countermand.saga import CauseKind, SagaState, StepContext
+from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.tool import declare
+from countermand.testing.env import SagaEnv
+from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, record
+from countermand.testing.replay.check import check
+from countermand.testing.replay.run import RerunResult, run
+from countermand.tools.registry import load_tools
+from tests.integration.testing.replay.make_bundles import FOLDER
+from tests.support.planned_orders import ORDER_PLAN
+
+STATES = {
+    "refused": SagaState.COMPENSATED,
+    "unavailable": SagaState.COMPENSATED,
+    "lost-answer": SagaState.COMPENSATED,
+    "cancelled": SagaState.COMPENSATED,
+    "needs-attention": SagaState.NEEDS_ATTENTION,
+    "revoked": SagaState.COMMITTED,
+}
+
+
+async def rerun(name: str, *faults: FaultRequest) -> RerunResult:
+    load_tools()
+    return await run(load(FOLDER / f"{name}.json"), faults=faults)
+
+
+@pytest.mark.parametrize("name", STATES)
+async def test_a_rerun_ends_in_the_recorded_state(name: str) -> None:
+    result = await rerun(name)
+
+    assert result.saga.state is STATES[name]
+    assert not result.differences
+
+
+async def test_a_bundle_always_gives_the_same_ledger() -> None:
+    first, second = await rerun("committed"), await rerun("committed")
+
+    assert first.saga.state is SagaState.COMMITTED
+    assert [line.operation for line in first.ledger][-1] == "mail.send"
+    assert first.ledger == second.ledger
+
+
+async def test_a_lost_response_is_lost_again_after_the_effect() -> None:
+    result = await rerun("lost-answer")
+
+    assert [line.step_no for line in result.ledger if line.direction == "do"] == [2, 3]
+    assert [line.step_no for line in result.ledger if line.direction == "undo"] == [3, 2]
+
+
+async def test_a_refused_local_call_is_refused_again(saga_env: SagaEnv) -> None:
+    await saga_env.world.fault("payments.authorize", "decline")
+    env = dataclasses.replace(saga_env, fast_path=True)
+    recorded = await env.run_plan(*ORDER_PLAN)
+
+    result = await run(await record(env.client, recorded.id))
+
+    assert recorded.state is result.saga.state is SagaState.COMPENSATED
+    assert not result.differences
+
+
+async def test_an_undo_that_failed_after_a_quick_one_fails_again(saga_env: SagaEnv) -> None:
+    await saga_env.world.fault("payments.capture", "decline")
+    await saga_env.world.fault("inventory.release", "decline")
+    env = dataclasses.replace(saga_env, fast_path=True)
+    recorded = await env.run_plan(*ORDER_PLAN)
+
+    result = await run(await record(env.client, recorded.id))
+
+    assert recorded.state is result.saga.state is SagaState.NEEDS_ATTENTION
+    assert not result.differences
+
+
+async def test_an_additional_fault_changes_the_outcome() -> None:
+    result = await rerun("revoked", FaultRequest(operation="payments.capture", kind="http_503"))
+
+    assert result.saga.state is SagaState.COMPENSATED
+    assert "step 4 (capture_payment): outcome was done, is unknown" in result.differences
+
+
+async def test_a_request_without_a_recorded_response_rolls_back() -> None:
+    result = await rerun("committed", FaultRequest(operation="payments.capture", kind="decline"))
+
+    assert result.saga.state is SagaState.COMPENSATED
+    assert result.saga.cause is not None
+    assert result.saga.cause.kind is CauseKind.MODEL
+    assert "no recorded response for this request" in result.saga.cause.message
+
+
+async def test_a_terminated_saga_can_not_run_again() -> None:
+    with pytest.raises(BundleInvalid, match="was terminated or timed out"):
+        await rerun("recovered")
+
+
+async def test_the_exit_code_reflects_the_state_and_only_json_is_printed() -> None:
+    code, out, _ = await command("run", str(FOLDER / "revoked.json"), "--fault", "payments.capture:decline", "--json")
+
+    assert code == 3
+    assert json.loads(out)["saga"]["state"] == "compensated"
+
+
+async def test_the_text_output_lists_the_effects() -> None:
+    code, out, err = await command("run", str(FOLDER / "committed.json"))
+
+    assert (code, err) == (0, "")
+    assert out.splitlines()[:3] == [
+        "golden-committed: committed",
+        "  inventory.reserve (step 2)",
+        "  payments.authorize (step 3) 67.00 USD",
+    ]
+    assert out.splitlines()[-1] == "The steps are the same as recorded."
+
+
+@pytest.mark.parametrize(
+    ("fault", "problem"),
+    [
+        ("payments.steal", "unknown operation 'payments.steal'"),
+        ("payments.capture:explode", "'explode' is not a fault kind: use http_NNN"),
+    ],
+)
+async def test_an_unknown_fault_is_rejected_in_one_line(fault: str, problem: str) -> None:
+    code, out, complaint = await command("run", str(FOLDER / "revoked.json"), "--fault", fault)
+
+    assert (code, out) == (2, "")
+    assert complaint.startswith(f"error: --fault: {problem}")
+    assert complaint.count("\n") == 1
+
+
+def calling(tool: str) -> Bundle:
+    """A bundle whose saga reserves stock with another tool."""
+    text = (FOLDER / "revoked.json").read_text()
+    return Bundle.model_validate_json(text.replace('{"name":"reserve_stock"}', f'{{"name":"{tool}"}}'))
+
+
+async def test_a_custom_tool_does_not_run_without_the_option() -> None:
+    load_tools()
+
+    async def reserve(call: StepContext, args: ReserveStock) -> Reservation:
+        return await reserve_stock.forward(call, args)
+
+    declare(dataclasses.replace(reserve_stock, name="reserve_in_our_store", forward=reserve, list_effects=None))
+
+    with pytest.raises(BundleInvalid, match=r"step 2 calls the custom tool reserve_in_our_store, .* --own-tools"):
+        await run(calling("reserve_in_our_store"))
+
+
+@pytest.mark.parametrize("use", [run, check])
+async def test_a_missing_tool_is_named(use: Callable[[Bundle], Awaitable[object]]) -> None:
+    load_tools()
+
+    with pytest.raises(ToolMissing, match=r"unknown tool 'reserve_elsewhere': .* COUNTERMAND_TOOLS="):
+        await use(calling("reserve_elsewhere"))
+
+
+async def command(*arguments: str) -> tuple[int, str, str]:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "countermand", "replay", *arguments,
+        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, env={**os.environ},
+    )  # fmt: skip
+    out, err = await process.communicate()
+    return process.returncode or 0, out.decode(), err.decode()

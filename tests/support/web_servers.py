@@ -1,0 +1,123 @@
+"""The page on real servers."""
+
+import uuid
+from collections.abc import AsyncGenerator, Generator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+import uvicorn
+from temporalio.client import Client
+
+from countermand.agents.conversation.client import Chat
+from countermand.agents.conversation.state import Say, TurnTicket
+from countermand.agents.team.definition import Team
+from countermand.agents.team.packs import default_team
+from countermand.agents.turn.think import queue_of_models
+from countermand.cache.connection import Connection
+from countermand.cache.feed import Feed
+from countermand.demo.client import providers_at
+from countermand.runtime.http_server import listen, serve_app, url_of
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import run_workers
+from countermand.saga import SagaOptions
+from countermand.saga.audit.keys import create_development_key
+from countermand.saga.audit.log import AuditLog
+from countermand.servers.web.access import Account, Role
+from countermand.servers.web.app import Site
+from countermand.testing.worlds import WorldUnderTest
+from tests.support.redis_servers import RedisServer, valkey_program
+
+TOKEN = "page" * 8
+HEADERS = {"authorization": f"Bearer {TOKEN}"}
+
+DEADLINE = 180_000
+"""Milliseconds that a browser waits for something to appear, on a busy machine."""
+
+ORDER = "a small environment in eu-west for ada@example.com at {}.example.dev, two load balancers"
+
+
+@dataclass(frozen=True)
+class Served:
+    """The page, as a server of its own serves it.
+
+    Attributes:
+        url: Its address.
+        site: Its application.
+        world: The simulated providers.
+    """
+
+    url: str
+    site: Site
+    world: WorldUnderTest
+
+    @property
+    def client(self) -> Client:
+        return self.site.desk.client
+
+    async def say(self, text: str, *, team: Team | None = None, model: str = "stub") -> TurnTicket:
+        """Start a conversation whose customer has confirmed in advance."""
+        desk = self.site.desk
+        chat = replace(desk, session=f"chat-{uuid.uuid4().hex[:8]}", team=team or desk.team, model=model)
+        return await chat.say(Say(turn_id="one", text=text, confirmed=True))
+
+    def order(self) -> str:
+        """An order for a host name that no other test uses."""
+        return ORDER.format(f"h{uuid.uuid4().hex[:8]}")
+
+
+@asynccontextmanager
+async def serve(site: Site, port: int = 0) -> AsyncGenerator[str]:
+    """Serve the page inside the context; returns its address."""
+    config = uvicorn.Config(site.app(), log_config=None, lifespan="off", timeout_graceful_shutdown=1)
+    with listen(port=port) as listener:
+        async with serve_app(config, listener):
+            yield url_of(listener)
+
+
+@pytest.fixture(scope="package")
+def page_valkey(tmp_path_factory: pytest.TempPathFactory) -> Generator[RedisServer]:
+    with RedisServer(valkey_program(), tmp_path_factory.mktemp("valkey")) as server:
+        yield server
+
+
+@pytest.fixture
+async def site(
+    temporal_local: Client, world: WorldUnderTest, page_valkey: RedisServer, tmp_path: Path
+) -> AsyncGenerator[Site]:
+    """The page's application, with workers for chats and swarms and with an audit log."""
+    queue = f"web-{uuid.uuid4().hex[:8]}"
+    create_development_key(tmp_path)
+    async with AsyncExitStack() as stack:
+        feed = Feed(await stack.enter_async_context(Connection(page_valkey.url)))
+        log = AuditLog.in_folder(tmp_path)
+        stack.callback(log.close)
+        config = temporal_local.config()
+        config["plugins"] = [CountermandPlugin(feed=feed, audit=log)]
+        client = Client(**config)
+        await stack.enter_async_context(providers_at(world.url))
+        await stack.enter_async_context(run_workers(client, task_queue=queue))
+        desk = Chat(
+            client=client,
+            task_queue=queue,
+            session="",
+            model="stub",
+            team=default_team(),
+            model_queue=queue_of_models(queue),
+            options=SagaOptions(audit=True),
+            feed=feed,
+        )
+        yield Site(
+            desk=desk,
+            feed=feed,
+            state_folder=tmp_path,
+            accounts={"owner": Account(role=Role.OPERATOR, token=TOKEN)},
+            hosts=frozenset({"127.0.0.1"}),
+        )
+
+
+@pytest.fixture
+async def served(site: Site, world: WorldUnderTest) -> AsyncGenerator[Served]:
+    async with serve(site) as url:
+        yield Served(url, site, world)

@@ -1,0 +1,78 @@
+"""Check by the providers' ledger that a disrupted order ended as the invariants require."""
+
+from temporalio.client import WorkflowExecutionStatus
+
+from countermand.demo.world.control import State
+from countermand.demo.world.ledger import LedgerEntry
+from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.model.types import SagaState
+from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga.recovery.sagas import read_saga
+from tests.support.planned_orders import EFFECTS
+from tests.system.crash.cases import Disruption, Phase
+from tests.system.crash.holding import Held, described
+from tests.system.crash.testbed import CrashTestbed
+
+_FINAL = {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION}
+
+
+async def end_state(testbed: CrashTestbed, saga_id: str) -> SagaState | None:
+    """The final state of a saga, reached by its workflow or by its recovery; None while it is running."""
+    for name in (saga_id, f"{RECOVER}{saga_id}"):
+        now = await described(testbed, name)
+        if now is None or now.status is WorkflowExecutionStatus.RUNNING:
+            return None
+        state = now.typed_search_attributes.get(SAGA_STATE)
+        if state in _FINAL:
+            return SagaState(state)
+    return None
+
+
+async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: State) -> list[str]:
+    """The invariants that an ended order violates."""
+    mine = [entry for entry in world.ledger if (entry.key or "").startswith(f"{held.saga_id}:")]
+    active = sorted(effect.kind for effect in world.standing if effect.key.startswith(f"{held.saga_id}:"))
+    detail = await read_saga(testbed.client, held.saga_id)
+    found: list[str] = []
+    if detail.state is not end:
+        found.append(f"its state reads {detail.state}, but it ended as {end}")
+    if end is SagaState.COMMITTED and active != _ALL_EFFECTS:
+        found.append(f"I2: committed, but the active effects are {active}")
+    if end is SagaState.COMPENSATED and active:
+        found.append(f"I2: compensated, but still in effect: {active}")
+    if end is SagaState.NEEDS_ATTENTION:
+        left = {residual.key for residual in detail.residuals}
+        found.append(f"I10: it needs attention although all faults are removed: {left}, still in effect: {active}")
+    found += _repeated(mine)
+    found += _out_of_order(mine)
+    if held.case.disruption is Disruption.CANCEL and held.case.phase is not Phase.RECOVERY:
+        now = await described(testbed, held.saga_id)
+        if now is None or now.status is not WorkflowExecutionStatus.COMPLETED:
+            found.append("the workflow of a cancelled saga did not complete")
+    return found
+
+
+_ALL_EFFECTS = sorted(EFFECTS)
+
+
+def _repeated(entries: list[LedgerEntry]) -> list[str]:
+    """I1 and I3: each step takes effect at most once and is undone at most once."""
+    seen: set[tuple[str, str]] = set()
+    found: list[str] = []
+    for entry in entries:
+        what = (entry.direction, _step_key(entry))
+        if what in seen:
+            found.append(f"I1: {entry.operation} took effect twice under {entry.key}")
+        seen.add(what)
+    return found
+
+
+def _out_of_order(entries: list[LedgerEntry]) -> list[str]:
+    """I3: steps are undone in reverse order."""
+    undone = [int(_step_key(entry).rpartition(":")[2]) for entry in entries if entry.direction == "undo"]
+    return [] if undone == sorted(undone, reverse=True) else [f"I3: undone in the order {undone}"]
+
+
+def _step_key(entry: LedgerEntry) -> str:
+    """The key of the step that an effect or an undo belongs to."""
+    return (entry.key or "").partition(":undo")[0]

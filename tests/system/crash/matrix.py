@@ -1,0 +1,139 @@
+"""Run the crash matrix in batches of cases with the same disruption, each order held at a different point."""
+
+import asyncio
+import uuid
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import suppress
+from itertools import groupby
+from random import Random
+
+from countermand.saga.model.types import Frozen, SagaState
+from countermand.testing.waiting import until
+from tests.system.crash.cases import SINGLE_ORDER, Case
+from tests.system.crash.disruptions import disrupt_all, disrupt_one
+from tests.system.crash.holding import Held, NotHeld, begin, check_held, wait_held
+from tests.system.crash.judge import end_state, violations
+from tests.system.crash.testbed import CrashTestbed, elapse
+
+BATCH = 12
+TOGETHER, ALONE = 3, 3
+"""Attempts at a case: first in a batch, then alone, which even a slow machine can hold."""
+
+BOUND_S = 90.0
+"""I10: seconds within which every saga of a batch must end once the faults are removed."""
+
+
+class Verdict(Frozen):
+    """The result of a case; ``seconds`` from the disruption to the end of the saga."""
+
+    plan: str
+    step: int
+    point: str
+    fault: str
+    seed: int
+    end_state: str
+    seconds: float
+    violations: tuple[str, ...] = ()
+
+
+async def run_cases(testbed: CrashTestbed, cases: Iterable[Case]) -> AsyncGenerator[tuple[Case, Verdict]]:
+    """Run each case until it counts: a case runs again if its order was not held when it was disrupted.
+
+    Raises:
+        AssertionError: A case did not count in any of its attempts.
+    """
+    left = list(cases)
+    for attempt in range(TOGETHER + ALONE):
+        missed: list[Case] = []
+        for batch in _batches(left, BATCH if attempt < TOGETHER else 1):
+            counted = await _run_batch(testbed, batch, attempt)
+            missed += [case for case in batch if case not in counted]
+            for case, verdict in counted.items():
+                yield case, verdict
+        left = missed
+    if left:
+        raise AssertionError(f"never held: {', '.join(case.name for case in left)}")
+
+
+def _batches(cases: list[Case], size: int) -> list[list[Case]]:
+    found: list[list[Case]] = []
+    ordered = sorted(cases, key=lambda case: (case.disruption, case.phase))
+    for _, alike in groupby(ordered, key=lambda case: (case.disruption, case.phase)):
+        mine = list(alike)
+        found += [mine[start : start + size] for start in range(0, len(mine), size)]
+    return found
+
+
+async def _run_batch(testbed: CrashTestbed, batch: list[Case], attempt: int) -> dict[Case, Verdict]:
+    """Run a batch; returns the verdicts of the cases that count."""
+    clock = asyncio.get_running_loop().time
+    await testbed.world.reset()
+    held = [_new(case, case.seed(attempt)) for case in batch]
+    await asyncio.gather(*(begin(testbed, one) for one in held))
+    await wait_held(testbed, held)
+    disrupted = await _disrupt(testbed, held)
+    await testbed.world.clear_faults()
+    ends = await final_states(testbed, held)
+    # A slow call may land after its saga has ended: the tombstone must reject it.
+    await elapse(max(0.0, *(one.disrupted_at + one.late + 0.5 - clock() for one in held)))
+    world = await testbed.world.state()
+    verdicts: dict[Case, Verdict] = {}
+    for one in disrupted:
+        end, at = ends.get(one.saga_id, (None, clock()))
+        wrong = [f"I10: no end within {BOUND_S:.0f} s"] if end is None else await violations(testbed, one, end, world)
+        verdicts[one.case] = Verdict(
+            plan=one.case.plan,
+            step=one.case.step,
+            point=one.case.point,
+            fault=one.case.disruption,
+            seed=one.seed,
+            end_state=end or "no end",
+            seconds=round(at - one.disrupted_at, 2),
+            violations=tuple(wrong),
+        )
+    return verdicts
+
+
+def _new(case: Case, seed: int) -> Held:
+    # The seed determines the random choices; the id must be new, since saga ids can't be reused.
+    return Held(case=case, seed=seed, saga_id=f"crash-{uuid.uuid4().hex[:12]}", draw=Random(seed))  # noqa: S311 - not a secret
+
+
+async def _disrupt(testbed: CrashTestbed, held: list[Held]) -> list[Held]:
+    """Disrupt the orders that are held; returns them."""
+    disruption = held[0].case.disruption
+    for one in held:
+        one.disrupted_at = asyncio.get_running_loop().time()
+    results = await asyncio.gather(*(_is_held(testbed, one, single=disruption in SINGLE_ORDER) for one in held))
+    disrupted = [one for one, counts in zip(held, results, strict=True) if counts]
+    if disruption not in SINGLE_ORDER and disrupted:
+        await disrupt_all(testbed, disruption, held[0].draw.uniform(0.5, 2.0))
+    return disrupted
+
+
+async def _is_held(testbed: CrashTestbed, held: Held, *, single: bool) -> bool:
+    try:
+        await check_held(testbed, held)
+        if single:
+            await disrupt_one(testbed, held)
+    except NotHeld:
+        return False
+    return True
+
+
+async def final_states(testbed: CrashTestbed, held: list[Held]) -> dict[str, tuple[SagaState, float]]:
+    """Each saga's final state and when it was reached; without those that are still running after ``BOUND_S``."""
+    clock = asyncio.get_running_loop().time
+    ends: dict[str, tuple[SagaState, float]] = {}
+
+    async def all_ended() -> bool:
+        for one in held:
+            if one.saga_id not in ends and (state := await end_state(testbed, one.saga_id)) is not None:
+                ends[one.saga_id] = (state, clock())
+        await elapse(0.2)
+        return len(ends) == len(held)
+
+    # The verdict reports sagas that have not ended.
+    with suppress(AssertionError):
+        await until(all_ended, deadline=BOUND_S)
+    return ends

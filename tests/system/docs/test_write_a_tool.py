@@ -1,0 +1,60 @@
+"""Runs the files shown in docs/write-a-tool.md and docs/sql-tools.md."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+DOCS = Path(__file__).parents[3] / "docs"
+TEXT = (DOCS / "write-a-tool.md").read_text("utf-8") + (DOCS / "sql-tools.md").read_text("utf-8")
+FILES = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", TEXT, re.DOTALL))
+(CONFIG,) = re.findall(r"```toml\n(.*?)```", TEXT, re.DOTALL)
+
+
+MORE = """
+from temporalio.worker import Worker
+
+from countermand.testing.contract import check_tool
+from existing_tools import STICK_NOTE
+from shelf import SHELF
+from shelf_workflow import Relabel
+
+
+async def test_the_workflow_commits(saga_env):
+    client = saga_env.client
+    async with Worker(client, task_queue="relabel", workflows=[Relabel]):
+        assert await client.execute_workflow(Relabel.run, "maps", id="relabel", task_queue="relabel") == "maps"
+    assert SHELF.labels["B"] == "maps"
+
+
+async def test_the_existing_tool_meets_the_contract():
+    async def sample():
+        return STICK_NOTE.args.model_validate({"shelf": "C", "text": "maps"})
+
+    SHELF.labels["C"] = None
+    assert await check_tool(STICK_NOTE, sample, SHELF) == []
+"""
+"""Tests for the files that the page shows without a test."""
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text)
+    (tmp_path / "test_more.py").write_text(MORE)
+    (tmp_path / "pyproject.toml").write_text(CONFIG)
+    return tmp_path
+
+
+def test_every_python_block_is_a_file_that_runs() -> None:
+    assert TEXT.count("```python") == len(FILES)
+
+
+def test_the_files_on_the_pages_work(folder: Path) -> None:
+    program = [sys.executable, "-m", "pytest", "-q"]
+    ran = subprocess.run(program, cwd=folder, capture_output=True, text=True, timeout=400, check=False)
+
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert "7 passed" in ran.stdout

@@ -1,0 +1,34 @@
+"""The page on real servers, and a real browser."""
+
+from collections.abc import AsyncGenerator
+
+import pytest
+from playwright.async_api import Browser, Page, async_playwright
+
+from tests.support.chromium import HOW, find_chromium
+from tests.support.left_out import leave_out
+from tests.support.web_servers import DEADLINE, HEADERS, Served, page_valkey, served, site
+
+__all__ = ["page_valkey", "served", "site"]
+
+
+@pytest.fixture(scope="package")
+async def browser() -> AsyncGenerator[Browser]:
+    program = find_chromium() or leave_out(f"Chromium is not installed: {HOW}")
+    async with async_playwright() as playwright:
+        # Chromium's sandbox does not run as root, as in a container.
+        browser = await playwright.chromium.launch(executable_path=program, args=["--no-sandbox"])
+        yield browser
+        await browser.close()
+
+
+@pytest.fixture
+async def page(browser: Browser, served: Served) -> AsyncGenerator[Page]:
+    """A window; the test fails if a script on the page fails."""
+    context = await browser.new_context(base_url=served.url, extra_http_headers=HEADERS)
+    context.set_default_timeout(DEADLINE)
+    problems: list[str] = []
+    context.on("weberror", lambda error: problems.append(str(error.error)))
+    yield await context.new_page()
+    await context.close()
+    assert problems == []

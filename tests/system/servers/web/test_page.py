@@ -1,0 +1,289 @@
+"""The page in a real browser, judged by what it shows and by the providers' ledger."""
+
+import asyncio
+import uuid
+from collections.abc import Callable
+
+import pytest
+from axe_playwright_python.async_playwright import Axe  # pyright: ignore[reportMissingTypeStubs]
+from playwright.async_api import Browser, Page, Route, expect
+from pydantic import BaseModel
+from redis.asyncio import Redis
+from temporalio.client import WorkflowExecution
+
+from countermand.agents.models.scripted import ScriptStep
+from countermand.agents.swarm import client as swarms
+from countermand.agents.swarm.batch_store import split_into_pages
+from countermand.agents.swarm.line import Line
+from countermand.agents.swarm.state import SwarmState
+from countermand.demo.teams import ORDER_TEAM
+from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.policy.approvals import NotApprovable, decide_approval, pending_approvals
+from countermand.testing.waiting import until
+from countermand.testing.worlds import WorldUnderTest
+from tests.support.redis_servers import RedisServer
+from tests.support.web_servers import DEADLINE, HEADERS, Served, serve
+
+expect.set_options(timeout=DEADLINE)
+
+_RECORD_UNDOS = """
+window.undone = [];
+new MutationObserver(() => {
+  // The last step first: on a busy machine, the page receives several undos at once.
+  for (const step of [...document.querySelectorAll(".step:has(.node.undo.finished)")].reverse())
+    if (!window.undone.includes(step.dataset.key)) window.undone.push(step.dataset.key);
+}).observe(document, {childList: true, subtree: true, attributes: true});
+"""
+
+_GAP = """(document.querySelector(".composer").getBoundingClientRect().top
+  - [...document.querySelectorAll(".answer")].at(-1).getBoundingClientRect().bottom)"""
+"""The pixels between the last answer and the composer; negative if the composer covers it."""
+
+
+class Violation(BaseModel):
+    """A finding of axe."""
+
+    id: str
+    impact: str | None
+
+
+class Findings(BaseModel):
+    """What axe found on a page."""
+
+    violations: list[Violation]
+
+
+async def test_an_order_is_placed_step_by_step(page: Page, served: Served) -> None:
+    await page.goto("/")
+    await page.get_by_label("Your message").fill(served.order())
+    await page.keyboard.press("Enter")
+    await expect(page.locator(".answer")).to_contain_text("Say yes to place the order")
+    await page.get_by_label("Your message").fill("yes")
+    await page.get_by_role("button", name="Send").click()
+    await expect(page.locator(".track .end")).to_have_text("Committed")
+    await expect(page.locator(".step .node.finished")).to_have_count(8)
+    await expect(page.locator(".pivot")).to_have_text("Point of no return")
+    assert len(await served.world.active_effects()) > 0
+
+
+async def test_a_plan_does_not_count_as_a_saga(page: Page, served: Served) -> None:
+    await page.goto("/")
+    await page.get_by_label("Your message").fill(served.order())
+    await page.get_by_role("button", name="Plan only").click()
+    await expect(page.locator(".plan .pivot")).to_have_text("Point of no return")
+    assert await served.world.ledger() == []
+
+    async def dry_runs() -> list[WorkflowExecution]:
+        return [one async for one in served.client.list_workflows("WorkflowId STARTS_WITH 'dry-run-'")]
+
+    await until(dry_runs)
+    assert [one.typed_search_attributes.get(SAGA_STATE) for one in await dry_runs()] == [None]
+
+
+async def test_a_rollback_is_seen_in_reverse_order(page: Page, served: Served) -> None:
+    await served.world.fault("dns.register", "http_503")
+    for undo in ("cloud.delete_load_balancer", "cloud.terminate_cluster", "payments.void", "inventory.release"):
+        await served.world.fault(undo, "slow", delay_s=0.2)
+    await page.add_init_script(_RECORD_UNDOS)
+    ticket = await served.say(served.order())
+    await page.goto(f"/chat/{ticket.saga_id.partition('/')[0]}")
+    await expect(page.locator(".saga .badge")).to_have_text("Rolled back")
+    await expect(page.locator(".turn")).to_contain_text("dns.register")
+    await expect(page.locator("[data-key=step-7] .do")).to_contain_text("a probe found no effect")
+    assert await page.evaluate("window.undone") == ["step-6", "step-5", "step-4", "step-3", "step-2"]
+    orders = [await page.locator(f"[data-key=step-{no}] .node.undo").inner_text() for no in range(2, 7)]
+    assert orders == ["5", "4", "3", "2", "1"]
+    assert await served.world.active_effects() == []
+
+
+async def test_stop_undoes_a_running_order(page: Page, served: Served) -> None:
+    await served.world.fault("dns.register", "slow", delay_s=8)
+    ticket = await served.say(served.order())
+    await page.goto(f"/chat/{ticket.saga_id.partition('/')[0]}")
+    await expect(page.locator("[data-key=step-7]")).to_be_visible()
+    await page.get_by_role("button", name="Stop and undo").click()
+    await expect(page.locator(".saga .badge")).to_have_text("Rolled back")
+    assert await served.world.active_effects() == []
+
+
+async def test_an_approval_is_granted_in_another_window(page: Page, served: Served) -> None:
+    team = ORDER_TEAM.model_copy(update={"approvals": {"capture_payment": "always"}})
+    ticket = await served.say(served.order(), team=team)
+    await page.goto(f"/chat/{ticket.saga_id.partition('/')[0]}")
+    await expect(page.locator(".approval")).to_contain_text("capture_payment")
+    other = await page.context.new_page()
+    await other.goto("/approvals")
+    waiting = other.locator(f"[data-key='{ticket.saga_id}:8']")
+    await expect(waiting).to_contain_text("Refund the captured amount")
+    await waiting.get_by_role("button", name="Approve").click()
+    await expect(waiting).to_have_count(0)
+    await expect(page.locator(".track .end")).to_have_text("Committed")
+
+
+async def test_who_sent_a_message_can_not_approve_its_calls(page: Page, served: Served) -> None:
+    team = ORDER_TEAM.model_copy(update={"approvals": {"capture_payment": "always"}, "four_eyes": True})
+    session = (await served.say("hello", team=team)).saga_id.partition("/")[0]
+    await page.goto(f"/chat/{session}")
+    for text in (served.order(), "yes"):
+        await page.get_by_label("Your message").fill(text)
+        await page.keyboard.press("Enter")
+        await expect(page.locator(".answer, .approval").last).to_contain_text("Say yes" if text != "yes" else "capture")
+    await expect(page.locator(".approval")).to_contain_text("another person must approve it")
+    await expect(page.get_by_role("button", name="Approve")).to_have_count(0)
+    (waiting,) = [one for one in await pending_approvals(served.client) if one.id.startswith(session)]
+    with pytest.raises(NotApprovable, match="another person"):
+        await decide_approval(served.client, waiting.id, granted=True, by="owner")
+    await decide_approval(served.client, waiting.id, granted=True, by="grace")
+    await expect(page.locator(".track .end")).to_have_text("Committed")
+    await page.get_by_role("link", name="Details").click()
+    await expect(page.locator(".audit .entries")).to_contain_text("message by operator:owner")
+    await expect(page.locator(".audit .entries")).to_contain_text("approval by operator:grace")
+
+
+async def test_a_message_can_be_written_while_the_conversation_loads(page: Page, served: Served) -> None:
+    session = (await served.say("hello")).saga_id.partition("/")[0]
+    written = asyncio.Event()
+
+    async def when_written(route: Route) -> None:
+        await written.wait()
+        await route.continue_()
+
+    await page.route("**/api/live*", when_written)
+    await page.goto(f"/chat/{session}")
+    await page.get_by_label("Your message").fill(served.order())
+    written.set()
+    await expect(page.locator(".answer")).to_be_visible()
+
+    await page.keyboard.press("Enter")
+
+    await expect(page.locator(".answer").last).to_contain_text("Say yes")
+
+
+async def test_a_residual_is_undone_again(page: Page, served: Served) -> None:
+    await served.world.fault("dns.register", "http_503")
+    await served.world.fault("cloud.terminate_cluster", "http_503")
+    ticket = await served.say(served.order())
+    await page.goto("/residuals")
+    left = page.locator(f"[data-key='{ticket.saga_id}']")
+    await expect(left).to_contain_text("Provision cluster")
+    assert [effect.provider for effect in await served.world.active_effects()] == ["cloud"]
+    await served.world.clear_faults()
+    await left.get_by_role("button", name="Undo again").click()
+    await expect(left).to_have_count(0)
+    assert await served.world.active_effects() == []
+
+
+async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
+    ticket = await served.say(served.order())
+    await page.goto(f"/sagas/{ticket.saga_id}")
+    await page.get_by_text("Revoke this saga").click()
+    await expect(page.locator(".revoke")).to_contain_text("Can't be undone: Send confirmation")
+    await page.get_by_role("button", name="Revoke").click()
+    await expect(page.locator(".head .badge")).to_have_text("Rolled back")
+    await expect(page.get_by_text("remains in effect: Send confirmation")).to_be_visible()
+    await expect(page.locator("[data-key=step-2] .undo.done")).to_contain_text("Undone")
+    assert {effect.provider for effect in await served.world.active_effects()} == {"mail"}
+    await expect(page.locator(".audit .badge").first).to_have_text("Signature valid")
+
+
+async def test_a_swarm_is_watched(page: Page, served: Served) -> None:
+    batch = f"batch-{uuid.uuid4().hex[:8]}"
+    lines = [Line(number=no, id=f"l{no}", text=served.order() + ", card tok_decline" * (no == 2)) for no in (1, 2, 3)]
+    lines[2] = lines[2].model_copy(update={"text": lines[2].text + " please" * 100})
+    ref, _ = split_into_pages(batch, lines)
+    desk = served.site.desk
+    state = SwarmState(batch=ref, model="stub", team=desk.team)
+    await swarms.start(
+        served.client, batch, lines, state, task_queue=swarms.queue_of_swarms(served.site.desk.task_queue)
+    )
+    await page.goto("/swarms")
+    await page.get_by_role("link", name=batch).click()
+    await expect(page.locator(".legend")).to_contain_text("3 of 3 lines ended")
+    await expect(page.locator(".legend")).to_contain_text("2 committed")
+    await expect(page.locator("[data-key=l2] .badge")).to_have_text("Rolled back")
+    await expect(page.get_by_text("Why lines failed")).to_be_visible()
+    for width in (375, 1200):
+        await page.set_viewport_size({"width": width, "height": 740})
+        assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), width
+
+
+@pytest.mark.parametrize("size", [(360, 740), (1200, 800)])
+async def test_the_end_of_a_conversation_is_above_the_composer(
+    page: Page, served: Served, size: tuple[int, int]
+) -> None:
+    await page.set_viewport_size({"width": size[0], "height": size[1]})
+    ticket = await served.say(served.order())
+    await page.goto(f"/chat/{ticket.saga_id.partition('/')[0]}")
+    await expect(page.locator(".answer")).to_contain_text("Placed")
+    await page.evaluate("scrollTo(0, document.body.scrollHeight)")
+    assert await page.evaluate(_GAP) > 0
+
+    await page.evaluate("scrollTo(0, 0)")
+    await page.get_by_label("Your message").fill("hello")
+    await page.keyboard.press("Enter")
+    await expect(page.locator(".answer")).to_have_count(2)
+    await page.wait_for_function(f"{_GAP} > 0")
+
+
+async def test_a_hostile_text_is_only_text(page: Page, served: Served, script: Callable[..., str]) -> None:
+    hostile = "<script>window.hacked = 1</script><img src=x onerror='window.hacked = 2'>\x1b[31mred\u202e"
+    ticket = await served.say(hostile, model=script(ScriptStep(say=hostile)))
+    await page.goto(f"/chat/{ticket.saga_id.partition('/')[0]}")
+    await expect(page.locator(".answer")).to_contain_text("<script>window.hacked = 1</script>")
+    await expect(page.locator(".answer")).to_contain_text(r"\u001b[31mred\u202e")
+    assert await page.evaluate("window.hacked") is None
+    assert await page.locator("main img, main script").count() == 0
+
+
+async def test_a_page_catches_up_after_every_interruption(
+    page: Page, served: Served, world: WorldUnderTest, page_valkey: RedisServer
+) -> None:
+    """The page is reloaded, Redis is flushed and the server is restarted, all in the middle of a turn."""
+    await world.fault("cloud.create_cluster", "slow", delay_s=4)
+    async with serve(served.site) as url:
+        port = int(url.rpartition(":")[2])
+        ticket = await served.say(served.order())
+        await page.goto(f"{url}/chat/{ticket.saga_id.partition('/')[0]}")
+        await expect(page.locator("[data-key=step-4]")).to_be_visible()
+        await page.reload()
+        await expect(page.locator("[data-key=step-4]")).to_be_visible()
+        async with Redis(host="127.0.0.1", port=page_valkey.port) as redis:
+            await redis.flushall()
+    await expect(page.get_by_role("alert")).to_contain_text("catches up")
+    async with serve(served.site, port):
+        await expect(page.locator(".track .end")).to_have_text("Committed")
+        await expect(page.get_by_role("alert")).to_be_hidden()
+        assert await page.locator(".step").count() == 9
+
+
+@pytest.mark.parametrize("theme", ["light", "dark"])
+async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Served, theme: str) -> None:
+    await served.world.fault("dns.register", "http_503")
+    ticket = await served.say(served.order())
+    team = ORDER_TEAM.model_copy(update={"approvals": {"reserve_stock": "always"}})
+    await served.say(served.order(), team=team)
+    context = await browser.new_context(
+        base_url=served.url,
+        extra_http_headers=HEADERS,
+        color_scheme="dark" if theme == "dark" else "light",
+        viewport={"width": 360, "height": 740},
+        bypass_csp=True,  # axe evaluates its script
+    )
+    context.set_default_timeout(DEADLINE)
+    page = await context.new_page()
+    session = ticket.saga_id.partition("/")[0]
+    for path, ready in {
+        "/": ".examples",
+        f"/chat/{session}": ".turn",
+        "/sagas": ".list",
+        f"/sagas/{ticket.saga_id}": ".turn",
+        "/approvals": ".approval",
+        "/residuals": ".empty, .card",
+        "/swarms": ".empty, .card",
+    }.items():
+        await page.goto(path)
+        await page.locator(ready).first.wait_for()
+        found = Findings.model_validate((await Axe().run(page)).response)
+        assert [one.id for one in found.violations if one.impact in {"serious", "critical"}] == [], path
+        assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
+    await context.close()

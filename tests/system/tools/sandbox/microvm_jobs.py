@@ -1,0 +1,53 @@
+"""Scripts in real virtual machines: ``make vm``, which needs Debian packages, and some seconds for each machine."""
+
+import pytest
+
+from countermand.tools.sandbox import microvm
+from countermand.tools.sandbox.job import Limits, SandboxFailed, SandboxResult
+from tests.system.tools.sandbox.test_bwrap import ATTEMPTS, FORKS
+
+LIMITS = Limits(seconds=30, cpu_seconds=30)
+
+
+async def run_python(source: str, limits: Limits = LIMITS, **files: bytes) -> SandboxResult:
+    return await microvm.run(files, ["python3", "-c", source], limits)
+
+
+async def test_a_job_returns_its_exit_code_its_text_and_the_files_that_it_changed() -> None:
+    result = await microvm.run({"given": b"text"}, ["sh", "-c", "cat given; tr a-z A-Z <given >upper; exit 3"], LIMITS)
+
+    assert (result.exit_code, result.stdout, result.files) == (3, "text", {"upper": b"TEXT"})
+    assert (result.backend, result.isolation_level) == ("qemu-microvm", "vm")
+
+
+async def test_a_script_has_no_network_no_rights_and_few_resources() -> None:
+    attempts = [
+        "open('/etc/hostname')",
+        "socket.socket(type=socket.SOCK_DGRAM).connect(('192.0.2.1', 9))",
+        "socket.socket(socket.AF_VSOCK)",
+        "open('/new', 'w')",
+        "open('/dev/ttyS0', 'w')",
+        "os.setuid(0)",
+        "open('one', 'wb').truncate(10**9)",
+        "for n in range(99): open(str(n), 'wb').write(b'x' * 10**6)",
+    ]
+
+    result = await run_python(f"import time\n{ATTEMPTS.format(attempts=attempts)}{FORKS}")
+
+    *outcomes, forks = result.stdout.split()
+    assert len(outcomes) == len(attempts)
+    assert [attempt for attempt, outcome in zip(attempts, outcomes, strict=True) if outcome == "succeeded"] == []
+    assert 0 < int(forks) < LIMITS.processes
+
+
+async def test_a_script_that_never_ends_is_stopped_with_its_daemons() -> None:
+    source = "import os\nprint('begun', flush=True)\nif os.fork() == 0: os.setsid()\nwhile True: pass"
+
+    result = await run_python(source, Limits(seconds=10))
+
+    assert (result.timed_out, result.exit_code, result.stdout) == (True, 137, "begun\n")
+
+
+async def test_a_script_that_kills_what_reports_its_outcome() -> None:
+    with pytest.raises(SandboxFailed, match="the sandbox did not report the job's outcome"):
+        await run_python("import os\nos.kill(os.getppid(), 9)")

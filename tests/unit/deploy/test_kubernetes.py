@@ -1,0 +1,71 @@
+"""The manifests follow the schemas of Kubernetes, run commands that exist, and scale on the workers' queues."""
+
+from collections.abc import Iterator
+
+import kubernetes_validate  # pyright: ignore[reportMissingTypeStubs]
+import pytest
+import yaml
+from pydantic import BaseModel, JsonValue, TypeAdapter
+
+from countermand.agents.swarm.client import queue_of_swarms
+from countermand.agents.turn.think import queue_of_models
+from countermand.cli.main import app
+from countermand.settings import Settings
+from tests.support.compose_services import ROOT
+
+FOLDER = ROOT / "deploy" / "kubernetes"
+
+
+class Metadata(BaseModel):
+    """A queue that the workers' number depends on."""
+
+    taskQueue: str  # noqa: N815 - as in KEDA
+
+
+class Trigger(BaseModel):
+    """Starts workers."""
+
+    metadata: Metadata
+
+
+Resource = dict[str, JsonValue]
+
+
+def resources() -> Iterator[Resource]:
+    """The resources that ``kubectl apply -k`` creates."""
+    for file in yaml.safe_load((FOLDER / "kustomization.yaml").read_text("utf-8"))["resources"]:
+        yield from yaml.safe_load_all((FOLDER / file).read_text("utf-8"))
+
+
+def commands(value: JsonValue) -> Iterator[list[str]]:
+    """The arguments of all containers."""
+    if isinstance(value, dict):
+        if "args" in value:
+            yield TypeAdapter(list[str]).validate_python(value["args"])
+        value = list(value.values())
+    if isinstance(value, list):
+        for part in value:
+            yield from commands(part)
+
+
+@pytest.mark.parametrize("version", ["1.31", "1.37"])
+def test_the_manifests_follow_the_schemas(version: str) -> None:
+    for resource in resources():
+        kubernetes_validate.validate(resource, version, strict=True)
+
+
+def test_the_containers_run_commands_that_exist() -> None:
+    found = list(commands(list(resources())))
+
+    assert sorted(arguments[0] for arguments in found) == ["cache", "setup", "worker"]
+    for arguments in found:
+        app.parse_args(arguments, exit_on_error=False, print_error=False)
+
+
+def test_workers_scale_on_every_queue_that_they_serve() -> None:
+    scaling = yaml.safe_load((FOLDER / "scaling.yaml").read_text("utf-8"))
+    triggers = TypeAdapter(list[Trigger]).validate_python(scaling["spec"]["triggers"])
+
+    chats = Settings.model_fields["task_queue"].default
+    served = {chats, queue_of_models(chats), queue_of_swarms(chats), queue_of_models(queue_of_swarms(chats))}
+    assert {trigger.metadata.taskQueue for trigger in triggers} == served
