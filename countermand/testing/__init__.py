@@ -1,7 +1,6 @@
 """The public API for tests of agents and tools: real servers, scripted models, the tool contract, proofs of rollback.
 
-The pytest fixtures (``saga_env``, ``world``, ``script``, ``cassette``) are loaded by pytest itself where countermand is
-installed.
+The pytest fixtures (``saga_env``, ``world``, ``script``, ``cassette``) are in ``countermand.testing.plugin``.
 """
 
 from typing import TYPE_CHECKING

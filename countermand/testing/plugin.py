@@ -1,4 +1,7 @@
-"""pytest fixtures: real servers for tests of agents, tools and sagas. pytest loads them where countermand is installed.
+"""pytest fixtures: real servers for tests of agents, tools and sagas.
+
+Enable them with ``addopts = ["-p", "countermand.testing.plugin"]``. They have no entry point, because pytest would then
+import Temporal and LangChain for every project in the environment.
 
 Servers start once per test process (once per pytest-xdist worker), on free ports. Each test has an empty world and its
 own task queue.

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
-DEADLINE = 300.0
+DEADLINE = 90.0
 """Seconds to wait by default: a busy machine needs most of a minute to start a program."""
 
 FIRST_INTERVAL, LONGEST_INTERVAL = 0.01, 0.25

@@ -62,7 +62,7 @@ class WorldUnderTest:
 
     async def call(self, operation: str, key: str, **body: JsonValue) -> dict[str, JsonValue]:
         """Call an operation as a tool would, with any key; returns the response."""
-        async with httpx2.AsyncClient(base_url=self.url, timeout=30) as client:
+        async with httpx2.AsyncClient(base_url=self.url, timeout=30, verify=_NO_TLS) as client:
             path = f"/{operation.replace('.', '/')}"
             response = await client.post(path, json=body, headers={"Idempotency-Key": key})
         if response.is_error:

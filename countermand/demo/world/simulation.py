@@ -110,8 +110,12 @@ class Simulation:
     def reset(self) -> None:
         """Delete all data, keys and faults, and restore the default stock and settings."""
         with self._engine.begin() as connection:
-            Base.metadata.drop_all(connection)
-            Base.metadata.create_all(connection)
+            # The ledger's rows can't be deleted. Creating all other tables again would be slow.
+            ledger = Base.metadata.tables["ledger"]
+            ledger.drop(connection)
+            ledger.create(connection)
+            for table in reversed(Base.metadata.sorted_tables):
+                connection.execute(table.delete())
             with Session(connection) as session:
                 inventory.set_stock(session, catalogue.STOCK)
                 session.flush()

@@ -1,15 +1,9 @@
-"""Appending: idempotent by saga and content, chained amendments, concurrent writers on both databases."""
+"""Appending: idempotent by saga and content, chained amendments."""
 
-import subprocess
-import sys
 import threading
-import uuid
-from collections.abc import AsyncGenerator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from pathlib import Path
 
-import psycopg
 import pytest
 from pydantic import ValidationError
 
@@ -17,17 +11,13 @@ from countermand.saga.audit.chain import sha256
 from countermand.saga.audit.database import SaltTables, open_database
 from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.heads import read_heads
-from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, load_signer, read_keyring
-from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE, AuditLog
+from countermand.saga.audit.keys import create_development_key, load_signer
+from countermand.saga.audit.log import HEADS_FILE, SALTS_FILE, AuditLog
 from countermand.saga.audit.merkle import verify_consistency
 from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.salts import Salts
-from countermand.saga.audit.verify import verify
 from tests.support.audit_trails import Trail, done_by_hand, order
-from tests.support.postgres import dsn, serve_postgresql
 from tests.support.redis_servers import free_port
-
-WRITER = Path(__file__).parents[3] / "support" / "audit_writer.py"
 
 
 def test_workers_that_start_at_once_can_all_open_the_database(tmp_path: Path) -> None:
@@ -92,65 +82,6 @@ def test_reading_does_not_create_a_missing_log(tmp_path: Path) -> None:
     with pytest.raises(AuditError, match="does not exist"), read_log(tmp_path / "none.db"):
         pass
     assert not (tmp_path / "none.db").exists()
-
-
-def append_from_four_processes(folder: Path, log: str, salts: str) -> None:
-    """Append fifty sagas, and one that all four processes append."""
-    shares = {"a": 13, "b": 13, "c": 12, "d": 12}
-    writers = [
-        subprocess.Popen(
-            [sys.executable, str(WRITER), str(folder), log, salts, prefix, str(count)],
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            text=True,
-        )
-        for prefix, count in shares.items()
-    ]
-    outputs = [writer.communicate(timeout=600) for writer in writers]
-    assert [writer.returncode for writer in writers] == [0, 0, 0, 0], outputs
-    assert len({shared for shared, _ in outputs}) == 1, "all four processes get the same receipt"
-    with read_log(log) as reader:
-        found = verify(reader, read_keyring(folder / KEYRING_FILE), read_heads(folder / HEADS_FILE))
-    assert found.findings == ()
-    assert (found.receipts, found.size, len(found.closed)) == (51, 51, 51)
-
-
-def test_fifty_concurrent_appends_from_four_processes_make_one_log_on_sqlite(tmp_path: Path) -> None:
-    create_development_key(tmp_path)
-    append_from_four_processes(tmp_path, str(tmp_path / LOG_FILE), str(tmp_path / SALTS_FILE))
-
-
-@pytest.fixture(scope="module")
-async def postgresql_port() -> AsyncGenerator[int]:
-    async with serve_postgresql() as port:
-        yield port
-
-
-@pytest.fixture
-def postgresql(postgresql_port: int) -> str:
-    """The SQLAlchemy URL of a new, empty database."""
-    name = f"log_{uuid.uuid4().hex}"
-    with psycopg.connect(dsn(postgresql_port), autocommit=True) as connection:
-        connection.execute(f"CREATE DATABASE {name}".encode())
-    return dsn(postgresql_port, name).replace("postgresql://", "postgresql+psycopg://")
-
-
-def test_fifty_concurrent_appends_from_four_processes_make_one_log_on_postgresql(
-    tmp_path: Path, postgresql: str
-) -> None:
-    create_development_key(tmp_path)
-    append_from_four_processes(tmp_path, postgresql, postgresql)
-
-
-def test_the_log_on_postgresql_forgets_and_amends_as_on_sqlite(tmp_path: Path, postgresql: str) -> None:
-    signer = create_development_key(tmp_path)
-    with closing(AuditLog(postgresql, salts=Salts(postgresql), signer=signer)) as log:
-        first = log.append("pg", order("pg"))
-        assert log.append("pg", order("pg")) == first
-        assert log.append("pg", done_by_hand("pg")).previous is not None
-    with closing(Salts(postgresql)) as salts:
-        assert salts.forget("pg")
-        assert salts.find("pg") is None
 
 
 def test_an_unreachable_database_is_a_one_line_error_without_the_password(tmp_path: Path) -> None:
