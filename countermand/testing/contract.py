@@ -90,7 +90,7 @@ async def check_tool(
     if tool.effect is not Effect.READ:
         scenarios = [_duplicate_forward, _probe_before, _outage]
     if tool.undo is not None:
-        scenarios += [_undone, _undone_without_result, _undo_before_do]
+        scenarios += [_undone, _undone_without_result, _undo_before_do] if tool.undoes_by_key else [_undone]
     for scenario in scenarios:
         case = _Case(tool, await sample(), downstream)
         await case.begin()
@@ -150,7 +150,7 @@ class _Case(Generic[ArgsT, ResultT]):
 
     async def check_refused(self) -> None:
         """A late attempt: a forward call arrives after its undo."""
-        if not self.tool.rejects_late_calls:
+        if not self.tool.fenced:
             # The executor waits until no attempt of such a tool can still be running before it undoes the step.
             return
         try:
@@ -177,6 +177,15 @@ async def _duplicate_forward(case: _Case[ArgsT, ResultT]) -> None:
     effects = await case.new()
     if not effects:
         case.find(Rule.HAS_EFFECT, "the downstream's ledger has no new effect: should the tool be declared as a read?")
+    if case.tool.idempotent:
+        await _check_key(case, effects)
+    probed = await case.probe()
+    # Without a probe the answer is always unknown; then the undo must work without the result.
+    if probed.answer is ProbeAnswer.NOT_LANDED or (probed.answer is ProbeAnswer.LANDED and probed.result != result):
+        case.find(Rule.PROBE_LANDED, f"the call returned {result!r}, the probe {probed.answer}, {probed.result!r}")
+
+
+async def _check_key(case: _Case[ArgsT, ResultT], effects: Sequence[Happened]) -> None:
     key = case.call().key
     if minted := [one for one in effects if one.key is None or not (one.key == key or one.key.startswith(f"{key}:"))]:
         case.find(Rule.USES_KEY, f"call.key was {key!r}, the downstream got {_shown(minted)}")
@@ -188,10 +197,6 @@ async def _duplicate_forward(case: _Case[ArgsT, ResultT]) -> None:
             raise
     if again := await case.new():
         case.find(Rule.DUPLICATE_FORWARD, f"the second attempt had {_shown(again)}")
-    probed = await case.probe()
-    # Without a probe the answer is always unknown; then the undo must work without the result.
-    if probed.answer is ProbeAnswer.NOT_LANDED or (probed.answer is ProbeAnswer.LANDED and probed.result != result):
-        case.find(Rule.PROBE_LANDED, f"the call returned {result!r}, the probe {probed.answer}, {probed.result!r}")
 
 
 async def _probe_before(case: _Case[ArgsT, ResultT]) -> None:

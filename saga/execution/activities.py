@@ -16,11 +16,11 @@ from countermand.saga.model.activity_inputs import (
     RESULT_INVALID,
     RESULT_TOO_LARGE,
     UNAVAILABLE,
-    Earlier,
     LocalOutput,
     PriceInput,
     ProbeOutput,
     StepInput,
+    StepOutput,
     UndoInput,
     UndoOutput,
     price_name,
@@ -30,7 +30,16 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.ijson import well_formed, well_formed_texts
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, over_limit, truncated
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import JSON_OBJECT, JsonObject, Money, ProbeAnswer, StepContext, Undone
+from countermand.saga.model.types import (
+    JSON_OBJECT,
+    Effect,
+    JsonObject,
+    Money,
+    ProbeAnswer,
+    Probed,
+    StepContext,
+    Undone,
+)
 from countermand.saga.model.wording import as_one_line
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
@@ -76,15 +85,15 @@ def activities_of(tools: Iterable[AnyTool], watcher: Watcher | None = None) -> l
 
 def _forward(tool: AnyTool, watcher: Watcher | None) -> Activity:
     @activity.defn(name=tool.name)
-    async def forward(step: StepInput) -> JsonObject | LocalOutput:
-        call = _this_attempt(step.call, step.earlier)
+    async def forward(step: StepInput) -> StepOutput | LocalOutput:
+        call = _this_attempt(step.call, repeated=step.repeated)
         began = asyncio.get_running_loop().time()
         async with _watched(watcher, call), _attempt(step if activity.info().is_local else None):
             args = tool.args.model_validate(step.args)
-            result = await (tool.forward(call, args) if call.attempt == 1 else _retry(tool, call, args, step.earlier))
+            result = await (tool.forward(call, args) if call.attempt == 1 else _retry(tool, call, args))
             payload = _payload(tool, result)
         if not activity.info().is_local:
-            return payload
+            return StepOutput(result=payload, attempt=call.attempt)
         return LocalOutput(step=step, result=payload, seconds=asyncio.get_running_loop().time() - began)
 
     return forward
@@ -124,7 +133,7 @@ def _readable_result(tool: AnyTool, result: JsonObject) -> BaseModel | None:
         return None
 
 
-async def _retry(tool: AnyTool, call: StepContext, args: BaseModel, earlier: Earlier | None) -> BaseModel:
+async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel:
     """Call again, after asking whether an earlier attempt had its effect; it may also still be running."""
     if tool.probe:
         try:
@@ -134,12 +143,12 @@ async def _retry(tool: AnyTool, call: StepContext, args: BaseModel, earlier: Ear
             raise ToolUnavailable(f"the probe for an earlier attempt was refused: {error}") from error
         if probed.answer is ProbeAnswer.LANDED and probed.result is not None:
             return probed.result
+    if not tool.repeatable:
+        raise ToolUnavailable("not called again: the tool is not idempotent, and an earlier attempt may take effect")
     try:
         return await tool.forward(call, args)
     except ToolRefused as error:
-        info = activity.info()
-        timed_out_in = min(HEARTBEAT_TIMEOUT, info.start_to_close_timeout or HEARTBEAT_TIMEOUT)
-        if earlier is not Earlier.MAY_RUN and info.started_time - info.scheduled_time < timed_out_in:
+        if tool.effect is Effect.READ:
             raise
         raise ToolUnavailable(f"refused ({error}), but an earlier attempt may still be running") from error
 
@@ -189,8 +198,28 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
             given = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
         args = tool.args.model_validate(given[0])
         result = None if given[1] is None else _readable_result(tool, given[1])
+        if given[1] is None and not tool.undoes_by_key:
+            probed = await _evidence(tool, step.call, args)
+            if probed.answer is ProbeAnswer.NOT_LANDED:
+                return Undone(effective=False, detail="the call never landed")
+            result = probed.result
         undone = await tool.undo(_this_attempt(step.call), args, result)
     return undone.model_copy(update={"detail": well_formed(undone.detail)})
+
+
+async def _evidence(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+    """Find out whether a call without a result landed: an undo by its arguments could hit another party's effect.
+
+    Raises:
+        ToolRefused: The tool has no probe.
+        ToolUnavailable: The probe can't tell.
+    """
+    if tool.probe is None:
+        raise ToolRefused("not undone, because the effect could be another party's: check it at the provider")
+    probed = await tool.probe(call.model_copy(update={"key": call.step_key}), args)
+    if probed.answer is ProbeAnswer.UNKNOWN:
+        raise ToolUnavailable("the probe can't tell whether the call had its effect")
+    return probed
 
 
 def _probe(tool: AnyTool) -> Activity:
@@ -224,9 +253,9 @@ def _price(tool: AnyTool) -> Activity:
     return price
 
 
-def _this_attempt(call: StepContext, earlier: Earlier | None = None) -> StepContext:
+def _this_attempt(call: StepContext, *, repeated: bool = False) -> StepContext:
     """The call with the number of this attempt, which counts one that was made by a local activity."""
-    return call.model_copy(update={"attempt": activity.info().attempt + (earlier is not None)})
+    return call.model_copy(update={"attempt": activity.info().attempt + repeated})
 
 
 @asynccontextmanager
@@ -298,9 +327,6 @@ async def _time_limit() -> AsyncGenerator[None]:
     except TimeoutError as error:
         if not time.expired():
             raise
-        if info.is_local:
-            # The provider may still work on it, unlike after an answer that it is unavailable.
-            raise ApplicationError(f"no answer within {limit}", type="TimedOut", category=_EXPECTED) from error
         raise ToolUnavailable(f"no answer within {limit}") from error
 
 

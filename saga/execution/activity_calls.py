@@ -14,6 +14,7 @@ from countermand.saga.model.activity_inputs import (
     PriceInput,
     ProbeOutput,
     StepInput,
+    StepOutput,
     UndoInput,
     UndoOutput,
     price_name,
@@ -29,16 +30,15 @@ _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 """The workflow waits for a cancelled call, which may still have its effect."""
 
 
-async def call_forward(step: Step, *, max_attempts: int) -> JsonObject:
+async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
     """Run the forward call; its activity id is ``step:<n>``. Raises ``ActivityError``."""
     policy = step.tool.policy
     # Temporal takes 0 for no limit.
-    attempts = max(1, (policy.max_attempts or max_attempts) - (step.earlier is not None))
+    attempts = max(1, (policy.max_attempts or max_attempts) - step.stray_attempt) if step.tool.repeatable else 1
     return await workflow.execute_activity(
         step.tool.name,
-        StepInput(call=step.call, args=step.args, earlier=step.earlier),
-        # Not JsonObject: each workflow has its own converter, and building one for that recursive type takes 1 ms.
-        result_type=dict,
+        StepInput(call=step.call, args=step.args, repeated=step.stray_attempt),
+        result_type=StepOutput,
         activity_id=f"{STEP}{step.no}",
         summary=step.summary,
         start_to_close_timeout=policy.start_to_close,
@@ -117,7 +117,8 @@ async def call_undo(step: Step, *, again: int = 0, followed_by: Sequence[Step] =
         result_type=UndoOutput,
         activity_id=f"{STEP}{step.no}:undo" + (f":{again}" if again else ""),
         summary=f"undo of step {step.no}, {step.tool.name}",
-        start_to_close_timeout=policy.start_to_close,
+        # What is slow to do is usually slow to undo.
+        start_to_close_timeout=max(policy.start_to_close, step.tool.policy.start_to_close),
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
         retry_policy=_retries(policy, policy.max_attempts),
         cancellation_type=_WAIT,

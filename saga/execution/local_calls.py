@@ -21,8 +21,6 @@ from countermand.saga.execution.step import Step
 from countermand.saga.history.unrecorded import STEP
 from countermand.saga.model.activity_inputs import (
     REFUSED,
-    UNAVAILABLE,
-    Earlier,
     LocalOutput,
     StepInput,
 )
@@ -117,11 +115,11 @@ class LocalCalls:
 
     async def forward(self, step: Step) -> bool:
         """Make the first attempt of a call, if it may be local; whether that determined the step's outcome."""
-        if not (self._enabled and step.derivable and step.tool.runs_locally):
+        if not (self._enabled and step.derivable and step.tool.runs_locally) or step.stray_attempt:
             return False
         if step.tool.effect is not Effect.READ and self.may_have_lost_task(f"step {step.no}"):
             # The current task may be run again, after a worker that was lost or only slow made this call.
-            step.earlier = Earlier.MAY_RUN
+            step.stray_attempt = True
             return False
         size = json_bytes(step.args) + step.tool.max_bytes
         if not self._has_room(size):
@@ -161,10 +159,8 @@ def _is_final(step: Step, error: FailureError) -> bool:
     if step.stopped:
         step.fail(Outcome.REFUSED if reads else Outcome.UNKNOWN, CauseKind.CANCELLED, "cancelled while it ran")
         return True
-    kind = reason.type if isinstance(reason, ApplicationError) else None
-    if kind == REFUSED and isinstance(reason, ApplicationError):
+    if isinstance(reason, ApplicationError) and reason.type == REFUSED:
         step.fail(Outcome.REFUSED, CauseKind.REFUSED, reason.message)
         return True
-    if not reads:
-        step.earlier = Earlier.ENDED if kind == UNAVAILABLE else Earlier.MAY_RUN
+    step.stray_attempt = not reads
     return False

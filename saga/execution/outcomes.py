@@ -4,7 +4,6 @@ from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError, CancelledError
-from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.activity_calls import call_probe
 from countermand.saga.execution.step import Step
@@ -13,19 +12,12 @@ from countermand.saga.model.activity_inputs import (
     RESULT_INVALID,
     RESULT_TOO_LARGE,
     UNAVAILABLE,
-    Earlier,
 )
 from countermand.saga.model.types import CauseKind, Effect, Outcome, ProbeAnswer
 
 
-async def find_outcome(step: Step, error: ActivityError, *, took_long: bool) -> None:
-    """Record the outcome of a call that failed.
-
-    Args:
-        step: The call.
-        error: How its last attempt ended.
-        took_long: Whether an earlier attempt may have timed out. It may still run, whatever ended the last one.
-    """
+async def find_outcome(step: Step, error: ActivityError) -> None:
+    """Record the outcome of a call whose last attempt ended with this error."""
     reason = error.cause
     if isinstance(reason, ApplicationError) and reason.type == REFUSED:
         step.fail(Outcome.REFUSED, CauseKind.REFUSED, reason.message)
@@ -42,8 +34,7 @@ async def find_outcome(step: Step, error: ActivityError, *, took_long: bool) -> 
     if step.tool.effect is Effect.READ:
         step.outcome = Outcome.REFUSED
     elif not step.stopped and step.failure and step.failure.kind is not CauseKind.LIMIT:
-        may_run = took_long or step.earlier is Earlier.MAY_RUN or isinstance(reason, ActivityTimeout)
-        await ask_probe(step, may_run=may_run)
+        await ask_probe(step)
         if step.outcome is Outcome.DONE and step.result is None:
             # The forward call may already have said why its result can't be used.
             why = "it landed, but its result is not known, or is over max_bytes"
@@ -52,23 +43,24 @@ async def find_outcome(step: Step, error: ActivityError, *, took_long: bool) -> 
             step.fail(Outcome.UNKNOWN, CauseKind.LIMIT, why)
 
 
-async def ask_probe(step: Step, *, may_run: bool) -> None:
-    """Ask the probe about a call that returned no result.
+async def ask_probe(step: Step) -> None:
+    """Ask the tool's probe, if it has one, about a call that returned no result.
 
-    "Not landed" is final only when no attempt can still be running. If one can, and the provider would accept it after
-    the undo, this asks again until ``start_to_close`` is over.
+    "Not landed" does not make it a refusal: a request can take effect after its error, as behind a proxy's 504. Without
+    a fence, this asks until ``late_window`` has passed. Even then, a step that has an undo stays unknown and is undone.
     """
-    until = workflow.now() + step.tool.policy.start_to_close
-    pause = timedelta(seconds=1)
+    if step.tool.probe is None:
+        return
     answer = await call_probe(step)
-    while answer is not ProbeAnswer.LANDED and may_run and (step.irreversible or not step.tool.rejects_late_calls):
-        # If the probe itself took longer than that, it is asked once more without a pause.
-        if (left := until - workflow.now()) > timedelta():
-            await workflow.sleep(min(pause, left))
-        pause *= 2
+    left, pause = timedelta() if step.tool.fenced else step.tool.late_window, timedelta(seconds=1)
+    while answer is not ProbeAnswer.LANDED and left > timedelta():
+        await workflow.sleep(min(pause, left))
+        left, pause = left - pause, 2 * pause
         answer = await call_probe(step)
-        may_run = workflow.now() < until
     if answer is ProbeAnswer.LANDED:
         step.outcome, step.failure = Outcome.DONE, None
-    elif answer is ProbeAnswer.NOT_LANDED and not may_run:
+    elif answer is ProbeAnswer.NOT_LANDED and step.irreversible:
         step.outcome = Outcome.REFUSED
+    elif not step.tool.fenced:
+        # The window has passed, so the undo need not wait again.
+        step.stray_attempt = False

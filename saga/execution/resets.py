@@ -12,7 +12,6 @@ from countermand.saga.execution.slim_steps import same_call, slim
 from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import all_steps, describe_workflow
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.activity_inputs import Earlier
 from countermand.saga.model.retries import PROBE_POLICY
 from countermand.saga.model.types import Cause, CauseKind, Compensation, Outcome
 from countermand.saga.model.workflow_ids import RECOVER
@@ -43,7 +42,7 @@ async def reset_conflict(ledger: Ledger, *, before: int | None = None) -> Cause 
         if step.no in undone:
             return _conflict(step, "undone before the workflow was reset")
         if any(one.may_be_in_effect and same_call(one, step) for one in recorded):
-            step.earlier = Earlier.MAY_RUN
+            step.stray_attempt = True
     for step in ledger.steps[: None if before is None else before - 1]:
         if step.no in undone and step.may_be_in_effect and step.outcome is Outcome.DONE:
             return _conflict(step, "undone before the workflow was reset")

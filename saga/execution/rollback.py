@@ -28,7 +28,7 @@ async def roll_back(ledger: Ledger) -> None:
     ledger.steps = sorted([*ledger.steps, *orphans], key=lambda step: step.no)
     for step in ledger.steps:
         if step.irreversible and step.outcome is Outcome.UNKNOWN:
-            await ask_probe(step, may_run=True)
+            await ask_probe(step)
     if ledger.pivoted:
         ledger.enter(SagaState.NEEDS_ATTENTION if orphans or _incomplete(ledger) else SagaState.COMMITTED)
     else:
@@ -79,9 +79,9 @@ async def undo_step(ledger: Ledger, step: Step, *, followed_by: Sequence[Step] =
     """Run a step's compensation, unless a later step's has included it, and record how it ended."""
     if step.undo_no is None:
         step.undo_no = 1 + max(other.undo_no or 0 for other in ledger.steps)
-    if step.outcome is Outcome.UNKNOWN and not step.tool.rejects_late_calls:
+    if step.stray_attempt and not step.in_doubt and not step.tool.fenced:
         # The provider would accept a late attempt: none may still run when the undo looks for an effect.
-        await workflow.sleep(step.tool.policy.start_to_close)
+        await workflow.sleep(step.tool.late_window)
     try:
         undone = step.undone
         if undone is None:

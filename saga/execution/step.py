@@ -9,7 +9,6 @@ from pydantic import BaseModel
 from temporalio import workflow
 
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.activity_inputs import Earlier
 from countermand.saga.model.tool import AnyTool, tool_named
 from countermand.saga.model.types import (
     Cause,
@@ -38,7 +37,7 @@ class Step:
         left_out: The digests of arguments and result, where the step was handed over without them.
         derivable: Whether the call may be made before it is recorded: it can be derived from the plan and the results
             that history has, or it is a read.
-        earlier: What is known of an attempt that no regular activity made.
+        stray_attempt: An attempt ended without an answer, so it may still take effect, whatever later ones return.
         result_task: The workflow task that records the result of a local call when it completes, by history length.
         task: The task that runs the call; None before it is launched.
     """
@@ -57,7 +56,7 @@ class Step:
     failed_undo: datetime | None = None
     left_out: LeftOut | None = None
     derivable: bool = False
-    earlier: Earlier | None = None
+    stray_attempt: bool = False
     result_task: int | None = None
     task: asyncio.Task[None] | None = field(default=None, repr=False)
 
@@ -79,6 +78,7 @@ class Step:
             undo_error=recorded.message,
             failed_undo=recorded.failed_undo,
             left_out=recorded.left_out,
+            stray_attempt=recorded.stray_attempt,
         )
 
     def recorded(self) -> RecordedStep:
@@ -94,6 +94,7 @@ class Step:
             message=self.undo_error,
             failed_undo=self.failed_undo,
             left_out=self.left_out,
+            stray_attempt=self.stray_attempt,
         )
 
     @property
@@ -124,16 +125,22 @@ class Step:
 
     @property
     def may_be_in_effect(self) -> bool:
-        """Whether an effect of this step may be in effect now."""
+        """True if the call may have taken effect and has not been undone."""
         return (
             self.tool.effect is not Effect.READ
             and self.outcome is not Outcome.REFUSED
             and self.compensation not in {Compensation.DONE, Compensation.NOOP}
         )
 
+    @property
+    def in_doubt(self) -> bool:
+        """True if the outcome is unknown, and neither a key nor a probe can identify the effect: a person decides."""
+        return self.outcome is Outcome.UNKNOWN and not self.tool.undoes_by_key and self.tool.probe is None
+
     def fail(self, outcome: Outcome, kind: CauseKind, message: str) -> Cause:
         """Record that the forward call returned no result, and return why."""
         self.outcome = outcome
+        self.stray_attempt |= outcome is Outcome.UNKNOWN
         # The model reads a refusal, and may need all of it.
         text = message if kind is CauseKind.REFUSED else as_one_line(message)
         self.failure = Cause(kind=kind, step_no=self.no, message=f"{self.tool.name}: {text}")
@@ -161,7 +168,9 @@ class Step:
 
     def residual(self) -> Residual:
         """The step as an effect that was not undone."""
-        if self.undo_error:
+        if self.in_doubt:
+            message = f"{self.tool.name} is in doubt: it may have had its effect, and no key or probe can tell"
+        elif self.undo_error:
             message = f"{self.tool.undo_name} failed: {as_one_line(self.undo_error)}"
         elif self.outcome is Outcome.UNKNOWN:
             message = f"{self.tool.name} may have had its effect"

@@ -1,16 +1,13 @@
 """The step runner: takes a registered step to its outcome."""
 
 import asyncio
-from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.exceptions import ActivityError
 
-from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
 from countermand.saga.execution.activity_calls import call_forward
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.outcomes import find_outcome
-from countermand.saga.execution.recorded_answers import recorded_answer
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
 from countermand.saga.execution.rollback import undo_step
 from countermand.saga.execution.size_limits import InFlight, too_large
@@ -88,22 +85,15 @@ class StepRunner:
     async def _call_forward(self, step: Step) -> None:
         if await self._ledger.local_calls.forward(step):
             return
-        started = workflow.now()
         try:
             with self._ledger.local_calls.regular_call():
-                step.result = await call_forward(step, max_attempts=self._ledger.options.max_attempts)
-            step.outcome = Outcome.DONE
+                output = await call_forward(step, max_attempts=self._ledger.options.max_attempts)
+            step.outcome, step.result, step.stray_attempt = Outcome.DONE, output.result, output.attempt > 1
         except ActivityError as error:
-            await find_outcome(step, error, took_long=self._took_long(step, workflow.now() - started))
+            await find_outcome(step, error)
             # A refusal is returned to the caller, who may choose differently: the saga continues.
             if step.failure and step.failure.kind is not CauseKind.REFUSED and not step.stopped:
                 await self._apply_failure_policy(step, step.failure)
-
-    def _took_long(self, step: Step, took: timedelta) -> bool:
-        """Whether one of a call's attempts may have timed out."""
-        long = took >= min(HEARTBEAT_TIMEOUT, step.tool.policy.start_to_close)
-        # After local calls, the workflow's clock may differ in a replay.
-        return recorded_answer(f"took long: step {step.no}", answer=long) if self._ledger.options.fast_path else long
 
     async def _apply_failure_policy(self, step: Step, failure: Cause) -> None:
         """Fail the saga, unless its tool is allowed to fail and leaves no effect."""

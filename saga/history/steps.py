@@ -20,6 +20,7 @@ from countermand.saga.model.activity_inputs import (
     LocalOutput,
     ProbeOutput,
     StepInput,
+    StepOutput,
     UndoInput,
     UndoOutput,
 )
@@ -51,6 +52,7 @@ class RecordedStep(Frozen):
     args: JsonObject
     outcome: Outcome
     result: JsonObject | None = None
+    stray_attempt: bool = Field(default=True, description="False only if the first attempt was answered.")
     compensation: Compensation = Compensation.NONE
     undo_no: int | None = None
     started: datetime | None = None
@@ -138,6 +140,7 @@ async def _add_local(steps: dict[int, RecordedStep], marker: LocalMarker, conver
             args=output.step.args,
             outcome=Outcome.DONE,
             result=output.result,
+            stray_attempt=False,
             started=marker.began,
             ended=marker.ended,
         )
@@ -149,6 +152,7 @@ async def _add_local(steps: dict[int, RecordedStep], marker: LocalMarker, conver
             call=given.call,
             args=given.args,
             outcome=Outcome.REFUSED,
+            stray_attempt=False,
             started=marker.began,
             ended=marker.ended,
             message=truncated(await failure_message(converter, marker.failure)),
@@ -176,6 +180,7 @@ def _merge(one: RecordedStep, other: RecordedStep) -> RecordedStep:
     undo = max(one, other, key=_undo_certainty)
     return _change(
         forward,
+        stray_attempt=one.stray_attempt or other.stray_attempt,
         started=min(filter(None, (one.started, other.started)), default=None),
         compensation=undo.compensation,
         # An operator's retry keeps the place of the undo that failed.
@@ -235,6 +240,7 @@ def _undoing(steps: Mapping[int, RecordedStep], given: UndoInput, when: datetime
             result=given.result,
             started=when,
             left_out=given.left_out,
+            stray_attempt=not _has_result(given),
         )
     undo_no = step.undo_no or 1 + max((other.undo_no or 0 for other in steps.values()), default=0)
     return _change(step, compensation=Compensation.PENDING, undo_no=undo_no, undo_started=when)
@@ -249,13 +255,19 @@ async def _close_forward(
 ) -> RecordedStep:
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         payloads = event.activity_task_completed_event_attributes.result
-        result = await _decode(converter, payloads, JsonObject)
-        return _change(step, outcome=Outcome.DONE, result=result, ended=when)
+        output = await _decode(converter, payloads, StepOutput)
+        return _change(step, outcome=Outcome.DONE, result=output.result, stray_attempt=output.attempt > 1, ended=when)
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
         failure = event.activity_task_failed_event_attributes.failure
         refused = failure.application_failure_info.type == REFUSED
         outcome = Outcome.REFUSED if refused else Outcome.UNKNOWN
-        return _change(step, outcome=outcome, ended=when, message=truncated(await failure_message(converter, failure)))
+        return _change(
+            step,
+            outcome=outcome,
+            stray_attempt=not refused,
+            ended=when,
+            message=truncated(await failure_message(converter, failure)),
+        )
     return _change(step, ended=when, message="timed out or cancelled")
 
 

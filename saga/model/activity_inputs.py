@@ -1,7 +1,5 @@
 """Inputs and outputs of a step's activities: the wire format of calls, probes, prices and undos."""
 
-from enum import StrEnum
-
 from pydantic import Field
 
 from countermand.saga.model.tool import AnyTool
@@ -16,23 +14,23 @@ RESULT_INVALID = "ResultInvalid"
 """The call was made, but its result can't be read back from a payload."""
 
 
-class Earlier(StrEnum):
-    """An attempt before this activity, by a local activity or before a reset: it has ended, or it may still run."""
-
-    ENDED = "ended"
-    MAY_RUN = "may_run"
-
-
 class StepInput(Frozen):
     """The input of a forward call or a probe; where ``left_out`` is set, the probe reads the arguments from history.
 
-    ``earlier`` is set if this is not the first attempt, although the activity is new.
+    ``repeated`` is set if the call was attempted before this activity: locally, or before a reset.
     """
 
     call: StepContext
     args: JsonObject
     left_out: Reference = None
-    earlier: Earlier | None = Field(default=None, exclude_if=lambda earlier: earlier is None)
+    repeated: bool = False
+
+
+class StepOutput(Frozen):
+    """The result of a forward call, and the attempt that returned it. No earlier attempt has a known outcome."""
+
+    result: JsonObject
+    attempt: int
 
 
 class LocalOutput(Frozen):

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
+from datetime import timedelta
 from types import CodeType, MappingProxyType
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
@@ -42,8 +43,10 @@ class Tool(Generic[ArgsT, ResultT]):
         approval: When a person must approve a call first.
         parallel: Whether other calls of the same model message may run in parallel with it.
         after: Names of tools whose calls in the same message must have ended before it runs.
-        rejects_late_calls: Whether the provider refuses a forward call that arrives after its undo. If not, the
-            executor waits for ``start_to_close`` before it trusts "not landed".
+        idempotent: Whether calls with the same key have one effect. Only such calls, and reads, are retried.
+        undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
+        rejects_late_calls: Whether the provider refuses a forward call that arrives after its undo.
+        late_calls_within: The declared ``late_window``; None: as long as one attempt may take.
         price: What a call costs, by its arguments; read-only. Limits and approvals by amount need it.
         free: Whether an effect costs nothing, or is paid for by another call.
         purchase: The argument that names what is bought. Tools that serve the same purchase are counted once.
@@ -74,7 +77,10 @@ class Tool(Generic[ArgsT, ResultT]):
     approval: Approval = "irreversible"
     parallel: bool = False
     after: tuple[str, ...] = ()
+    idempotent: bool = True
+    undoes_by_key: bool = True
     rejects_late_calls: bool = True
+    late_calls_within: timedelta | None = None
     price: Callable[[ArgsT], Awaitable[Money]] | None = field(default=None, repr=False)
     free: bool = False
     purchase: str | None = None
@@ -89,6 +95,21 @@ class Tool(Generic[ArgsT, ResultT]):
     provider: str | None = None
 
     @property
+    def repeatable(self) -> bool:
+        """Whether another attempt can't cause a second effect. A probe is not enough: the first may land after it."""
+        return self.idempotent or self.effect is Effect.READ
+
+    @property
+    def fenced(self) -> bool:
+        """Whether an undo rules out a late effect, also if the call's outcome is unknown."""
+        return self.rejects_late_calls and self.undoes_by_key and self.effect is Effect.COMPENSABLE
+
+    @property
+    def late_window(self) -> timedelta:
+        """How long after an attempt has ended its request may still take effect."""
+        return self.policy.start_to_close if self.late_calls_within is None else self.late_calls_within
+
+    @property
     def runs_locally(self) -> bool:
         """Whether its first attempt may be a local activity, which is limited to a second.
 
@@ -99,8 +120,8 @@ class Tool(Generic[ArgsT, ResultT]):
         return (
             fast
             and self.policy.max_attempts != 1
-            and self.rejects_late_calls
-            and self.effect is not Effect.IRREVERSIBLE
+            and self.repeatable
+            and (self.fenced or self.effect is Effect.READ)
             and self.provider is None
         )
 

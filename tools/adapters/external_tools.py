@@ -3,9 +3,8 @@
 External tools must meet the same requirements as ``@tool``, checked at registration. The arguments of a compensation
 are matched by name: from the forward call's arguments, the fields of its result, and the idempotency keys.
 
-A call with an unknown outcome has no result. So the compensation must work with the call's arguments and the keys
-alone, or a probe must find the result; otherwise the tool is rejected. A forward call that has neither a probe nor an
-idempotency key is never retried, because a retry could charge twice.
+A call with an unknown outcome has no result. It is undone only if the compensation takes the call's key, or if a probe
+finds its effect; otherwise it is in doubt, and a person decides. A call without an idempotency key is never retried.
 """
 
 from collections.abc import Awaitable, Callable
@@ -18,7 +17,7 @@ from jsonschema_rs import Validator
 from pydantic import AfterValidator, BaseModel, ConfigDict, JsonValue, RootModel
 from typing_extensions import override
 
-from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import ToolDeclarationError, ToolError, ToolRefused, ToolUnavailable
 from countermand.saga.model.retries import CallPolicy
 from countermand.saga.model.tool import Tool, check_costs, declare
 from countermand.saga.model.types import Effect, JsonObject, Money, ProbeAnswer, Probed, StepContext, Undone
@@ -51,6 +50,7 @@ class ExternalTool:
         description: The description shown to the model.
         schema: JSON schema of its arguments.
         call: Calls it. Raises ``ExternalToolError`` for an error result, or any other exception if there is no result.
+        in_thread: Whether it runs in a thread, which continues after its call has timed out.
     """
 
     origin: str
@@ -58,6 +58,7 @@ class ExternalTool:
     description: str
     schema: JsonObject
     call: Callable[[JsonObject], Awaitable[JsonObject]]
+    in_thread: bool = False
 
     @cached_property
     def validator(self) -> Validator:
@@ -142,8 +143,10 @@ def adapt(
     """
     args = args_model(forward)
     check_costs(forward.name, Effect(effect), priced=price is not None, free=free)
-    _check(forward, compensation, result_fields=result_fields, effect=effect, probed=probe is not None)
-    repeatable = effect == "read" or probe is not None or forward.always_keyed
+    _check(forward, compensation, result_fields=result_fields, effect=effect)
+    by_key = compensation is not None and _undoes_by_key(forward, compensation)
+    # A thread may send its request at any time after the attempt was given up. Only a fence protects against that.
+    bounded = not forward.in_thread or (by_key and rejects_late_calls)
     adapted = Tool(
         name=forward.name,
         description=forward.description,
@@ -151,11 +154,13 @@ def adapt(
         args=args,
         result=result,
         forward=_forward(forward, result, effect, probe),
-        undo=_undo(forward, compensation, probe) if compensation else None,
+        undo=_undo(forward, compensation) if compensation else None,
         # For another tool, the same compensation takes different arguments, so it is a separate activity.
         undo_name=f"{forward.name}.{compensation.name}" if compensation else None,
-        probe=None if effect == "read" else _probe(probe),
-        policy=CallPolicy(start_to_close=start_to_close, max_attempts=None if repeatable else 1),
+        probe=_probe(probe, bounded=bounded) if probe and effect != "read" else None,
+        policy=CallPolicy(start_to_close=start_to_close),
+        idempotent=forward.always_keyed and bounded,
+        undoes_by_key=by_key and bounded,
         on_failure="continue" if effect == "read" else "rollback",
         rejects_late_calls=rejects_late_calls,
         price=_price(price) if price else None,
@@ -175,7 +180,6 @@ def _check(
     *,
     result_fields: set[str],
     effect: EffectName,
-    probed: bool,
 ) -> None:
     name = f"tool {forward.name!r}"
     if effect == "compensable" and compensation is None:
@@ -185,26 +189,25 @@ def _check(
         )
     if effect != "compensable" and compensation is not None:
         raise ToolDeclarationError(f"{name} has effect {effect!r}, which takes no compensation: remove undo=")
-    if effect == "irreversible" and not probed:
-        raise ToolDeclarationError(
-            f"{name} is irreversible but has no probe: pass probe=<async (call, args) -> Probed>"
-        )
     if compensation is None:
         return
     compensation.validator  # noqa: B018 - an invalid schema is rejected now, not when an undo runs
-    keys = {name for name in compensation.fields if is_key(name) or is_original_key(name)}
-    known = {*keys, *forward.required, *forward.defaults}
     undo = f"its compensation {compensation.name!r}"
-    if missing := compensation.required - known - result_fields:
+    if missing := _needed_from_result(forward, compensation) - result_fields:
         raise ToolDeclarationError(
             f"{name}: {undo} needs {_quoted(missing)}, which is neither a required argument of the call nor a field "
             "that its result always has"
         )
-    if (missing := compensation.required - known) and not probed:
-        raise ToolDeclarationError(
-            f"{name}: {undo} needs {_quoted(missing)} from the result, but a call with an unknown outcome has no "
-            f"result: pass probe=<async (call, args) -> Probed>, or give it an argument {ORIGINAL_KEY!r}"
-        )
+
+
+def _needed_from_result(forward: ExternalTool, compensation: ExternalTool) -> set[str]:
+    keys = {name for name in compensation.fields if is_key(name) or is_original_key(name)}
+    return compensation.required - {*keys, *forward.required, *forward.defaults}
+
+
+def _undoes_by_key(forward: ExternalTool, compensation: ExternalTool) -> bool:
+    names_the_call = forward.always_keyed and any(map(is_original_key, compensation.fields))
+    return names_the_call and not _needed_from_result(forward, compensation)
 
 
 def _quoted(names: set[str]) -> str:
@@ -257,14 +260,9 @@ def _forward(
 
 
 def _undo(
-    tool: ExternalTool, compensation: ExternalTool, probe: Probe[ResultT] | None
-) -> Callable[[StepContext, Args, ResultT | None], Awaitable[Undone]]:
-    async def undo(call: StepContext, args: Args, result: ResultT | None) -> Undone:
-        if result is None and probe is not None:
-            probed = await probe(call, args.root)
-            if probed.answer is ProbeAnswer.NOT_LANDED:
-                return Undone(effective=False, detail="the call never landed")
-            result = probed.result
+    tool: ExternalTool, compensation: ExternalTool
+) -> Callable[[StepContext, Args, BaseModel | None], Awaitable[Undone]]:
+    async def undo(call: StepContext, args: Args, result: BaseModel | None) -> Undone:
         known = {name: call.step_key for name in compensation.fields if is_original_key(name)}
         known |= tool.defaults | args.root | (result.model_dump(mode="json") if result else {})
         known |= dict.fromkeys(compensation.keys, call.key) | {ORIGINAL_KEY: call.step_key}
@@ -281,9 +279,10 @@ def _undo(
     return undo
 
 
-def _probe(probe: Probe[ResultT] | None) -> Callable[[StepContext, Args], Awaitable[Probed[ResultT]]]:
+def _probe(probe: Probe[ResultT], *, bounded: bool) -> Callable[[StepContext, Args], Awaitable[Probed[ResultT]]]:
     async def ask(call: StepContext, args: Args) -> Probed[ResultT]:
-        return await probe(call, args.root) if probe else Probed(ProbeAnswer.UNKNOWN)
+        probed = await probe(call, args.root)
+        return probed if bounded or probed.answer is ProbeAnswer.LANDED else Probed(ProbeAnswer.UNKNOWN)
 
     return ask
 
@@ -298,7 +297,7 @@ def _price(price: Price) -> Callable[[Args], Awaitable[Money]]:
 async def _call_tool(tool: ExternalTool, args: JsonObject) -> JsonObject:
     try:
         return await tool.call(args)
-    except ExternalToolError:
+    except (ExternalToolError, ToolError):
         raise
     except Exception as error:
         # Third-party code can raise anything; in any case there is no result.

@@ -4,7 +4,9 @@ import inspect
 from collections.abc import Mapping
 from datetime import timedelta
 
-from langchain_core.tools import BaseTool, ToolException
+from langchain_core.messages import ToolMessage
+from langchain_core.tools import BaseTool, StructuredTool, ToolException
+from langchain_core.tools import Tool as SimpleTool
 from langchain_core.tools.base import ArgsSchema
 from pydantic import BaseModel
 
@@ -80,12 +82,24 @@ def _schema(args: ArgsSchema) -> JsonObject:
     return JSON_OBJECT.validate_python(args.model_json_schema() if issubclass(args, BaseModel) else args.schema())
 
 
+def _runs_in_thread(tool: BaseTool) -> bool:
+    """Whether the tool has only a synchronous implementation."""
+    if isinstance(tool, StructuredTool | SimpleTool):
+        return tool.coroutine is None
+    return type(tool)._arun is BaseTool._arun  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - its extension point
+
+
 def _external_tool(tool: BaseTool) -> ExternalTool:
+    # LangChain returns a handled error like a result, which would count as a success.
+    tool = tool.model_copy(update={"handle_tool_error": False, "handle_validation_error": False})
+
     async def call(args: JsonObject) -> JsonObject:
         try:
             result: object = await tool.ainvoke(args)
         except ToolException as error:
             raise ExternalToolError(str(error)) from error
+        if isinstance(result, ToolMessage) and result.status == "error":
+            raise ExternalToolError(result.text)
         if isinstance(result, BaseModel):
             return result.model_dump(mode="json")
         return JSON_OBJECT.validate_python(result if isinstance(result, Mapping) else {"result": result})
@@ -97,4 +111,5 @@ def _external_tool(tool: BaseTool) -> ExternalTool:
         description=tool.description,
         schema=_schema(tool.tool_call_schema),
         call=call,
+        in_thread=_runs_in_thread(tool),
     )

@@ -78,11 +78,8 @@ def check(rule: ToolRule, tools: Listing) -> Iterator[str]:
 
 
 def unprotected(rule: ToolRule) -> bool:
-    """Whether a lost response leaves an effect that can't be undone automatically: only the result names it."""
-    needs_result = rule.undo is not None and any(
-        path[0] in {"result", "text"} for _, path in references(rule.undo.args)
-    )
-    return needs_result and rule.probe is None
+    """Whether a lost response leaves the step in doubt: neither a key nor a probe identifies its effect."""
+    return rule.undo is not None and not rule.undoes_by_key and rule.probe is None
 
 
 def _check_call(

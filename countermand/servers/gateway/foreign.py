@@ -1,7 +1,6 @@
 """The connections to the MCP servers behind the gateway: kept open, and opened again when they are lost."""
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 
@@ -42,8 +41,6 @@ _MAX_RETRY_DELAY = 5.0
 _NOT_RUN = {mcp_types.INVALID_REQUEST, mcp_types.METHOD_NOT_FOUND, mcp_types.INVALID_PARAMS}
 """JSON-RPC errors by which a server rejects a call before it runs it."""
 
-_KEPT = 10_000
-"""How many ended calls are remembered."""
 
 log = structlog.get_logger()
 
@@ -67,7 +64,6 @@ class ForeignServer:
         self._connected = asyncio.Event()
         self._look_again = asyncio.Event()
         self._running = 0
-        self._ended: OrderedDict[str, None] = OrderedDict()
         self._error = "not connected yet"
 
     async def run(self) -> None:
@@ -88,13 +84,12 @@ class ForeignServer:
             await asyncio.sleep(delay)
             delay = min(2 * delay, _MAX_RETRY_DELAY)
 
-    async def call(self, tool: str, args: JsonObject, *, key: str, seconds: float, progress: Progress) -> JsonObject:
+    async def call(self, tool: str, args: JsonObject, *, seconds: float, progress: Progress) -> JsonObject:
         """Call a tool and return the complete result, as on the wire.
 
         Args:
             tool: The tool's name.
             args: Its arguments.
-            key: Identifies the call for ``has_ended``.
             seconds: Time to wait for a lost connection, and then for the result.
             progress: Receives the server's progress notifications.
 
@@ -120,9 +115,6 @@ class ForeignServer:
             raise ToolUnavailable(f"{self.name} returned no result: {as_one_line(error)}") from error
         finally:
             self._running -= 1
-        self._ended[key] = None
-        while len(self._ended) > _KEPT:
-            self._ended.popitem(last=False)
         return result.model_dump(mode="json", by_alias=True, exclude_none=True)
 
     async def pass_on(self, request: Request) -> JsonObject:
@@ -153,10 +145,6 @@ class ForeignServer:
         if self._client is None or not self._connected.is_set():
             raise ToolRefused(f"not run: {self.name} is unavailable: {self._error}")
         return self._client
-
-    def has_ended(self, key: str) -> bool:
-        """Whether a call is known to have ended, so that it can have no effect from now on."""
-        return key in self._ended
 
     def _new_client(self) -> ProxyClient[ClientTransport]:
         """A client that passes results on without checking them against the server's schemas.

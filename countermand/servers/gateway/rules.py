@@ -37,7 +37,7 @@ class Probe(Template):
     """A read-only call that shows whether a call landed.
 
     It landed if ``landed`` leads to a value that is neither null nor false nor empty; without it, if the probe returns
-    no error. What the probe returns then replaces the lost result.
+    no error. An error shows nothing. What the probe returns then replaces the lost result.
     """
 
     landed: str | None = None
@@ -94,6 +94,12 @@ class ToolRule(Rule):
     def name(self) -> str:
         """The tool's name in sagas; it can't be that of any other activity."""
         return f"{self.server}/{self.do}"
+
+    @property
+    def undoes_by_key(self) -> bool:
+        """Whether the undo names the call by its key, and needs no result."""
+        roots = {path[0] for _, path in references(self.undo.args if self.undo else None)}
+        return self.key is not None and "key" in roots and roots.isdisjoint({"result", "text"})
 
     @property
     def seconds(self) -> float:

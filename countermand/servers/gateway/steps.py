@@ -1,6 +1,5 @@
 """Tools of the servers behind the gateway as steps of a saga: call, undo and probe by their rules."""
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Protocol
@@ -77,16 +76,12 @@ class Progress(Protocol):
 class Server(Protocol):
     """A server behind the gateway; see ``foreign.ForeignServer``."""
 
-    async def call(self, tool: str, args: JsonObject, *, key: str, seconds: float, progress: Progress) -> JsonObject:
+    async def call(self, tool: str, args: JsonObject, *, seconds: float, progress: Progress) -> JsonObject:
         """Call a tool and return the complete result, as on the wire."""
         ...
 
     async def pass_on(self, request: "Request") -> JsonObject:
         """Pass on a request that only reads, and return the complete result, as on the wire."""
-        ...
-
-    def has_ended(self, key: str) -> bool:
-        """Whether a call is known to have ended, so that it can have no effect from now on."""
         ...
 
 
@@ -105,9 +100,8 @@ async def _ignore(_call: StepContext, _done: float, _total: float | None, _messa
 def as_step(rule: ToolRule, report: Report = _ignore) -> ForeignTool:
     """A tool of a server behind the gateway, as the saga's executor runs it."""
     calls = _Calls(rule, report)
-    repeatable = rule.effect is Effect.READ or rule.key is not None or rule.probe is not None
-    # Each request may first wait for a lost connection. An undo also waits for a call that may still run, and probes.
-    forward, undo = (timedelta(seconds=times * rule.seconds + _MARGIN) for times in (2, 7))
+    # Each request may first wait for a lost connection. An undo may probe before and after it.
+    forward, undo = (timedelta(seconds=times * rule.seconds + _MARGIN) for times in (2, 6))
     return Tool(
         name=rule.name,
         description=rule.name,
@@ -117,13 +111,15 @@ def as_step(rule: ToolRule, report: Report = _ignore) -> ForeignTool:
         forward=calls.forward,
         undo=calls.described_undo() if rule.undo else None,
         undo_name=f"{rule.name}.undo" if rule.undo else None,
-        probe=None if rule.effect is Effect.READ else calls.probe,
-        policy=CallPolicy(start_to_close=forward, max_attempts=None if repeatable else 1),
+        probe=calls.probe if rule.probe and rule.effect is not Effect.READ else None,
+        policy=CallPolicy(start_to_close=forward),
         undo_policy=UNDO_POLICY.model_copy(update={"start_to_close": undo}),
         on_failure="continue" if rule.effect is Effect.READ else "rollback",
         approval=rule.approval,
-        # The undo itself waits for a call that may still run.
-        rejects_late_calls=True,
+        idempotent=rule.key is not None,
+        undoes_by_key=rule.undoes_by_key,
+        rejects_late_calls=rule.rejects_late_calls,
+        late_calls_within=timedelta(seconds=rule.seconds),
         untrusted_output=True,
         max_bytes=LARGEST_MAX_BYTES,
     )
@@ -167,17 +163,9 @@ class _Calls:
 
     async def undo(self, call: StepContext, args: CallArgs, result: Answer | None) -> Undone:
         """Undo the call with the tool that its rule names."""
-        rule, server = self._rule, server_named(self._rule.server)
+        rule = self._rule
         if rule.undo is None:
             raise ToolRefused(f"{rule.name} has no undo in gateway.yaml any more: add it and restart the gateway")
-        if result is None:
-            may_run = not (rule.rejects_late_calls or server.has_ended(call.step_key))
-            if may_run and call.attempt == 1:
-                await asyncio.sleep(rule.seconds)
-            probed = await self.probe(call, args)
-            if probed.answer is ProbeAnswer.NOT_LANDED:
-                return Undone(effective=False, detail="the call never landed")
-            result = probed.result
         answer = await self._send(call, rule.undo.tool, self._filled(rule.undo, call, args, result))
         if answer.is_error:
             if (await self.probe(call, args)).answer is ProbeAnswer.NOT_LANDED:
@@ -191,15 +179,13 @@ class _Calls:
         if probe is None:
             return Probed(ProbeAnswer.UNKNOWN)
         answer = await self._send(call, probe.tool, self._filled(probe, call, args, None))
-        if probe.landed is None:
-            landed = not answer.is_error
-        elif answer.is_error:
+        if answer.is_error:
+            # It may mean "not found", or that the server's database is down.
             return Probed(ProbeAnswer.UNKNOWN)
-        else:
-            try:
-                landed = is_landed(fill(probe.landed, {"result": answer.data, "text": answer.text}))
-            except Unresolved:
-                landed = False
+        try:
+            landed = probe.landed is None or is_landed(fill(probe.landed, {"result": answer.data, "text": answer.text}))
+        except Unresolved:
+            landed = False
         return Probed(ProbeAnswer.LANDED, answer) if landed else Probed(ProbeAnswer.NOT_LANDED)
 
     async def _send(self, call: StepContext, tool: str, args: JsonObject) -> Answer:
@@ -207,7 +193,7 @@ class _Calls:
             await self._report(call, progress, total, message)
 
         server = server_named(self._rule.server)
-        return Answer(answer=await server.call(tool, args, key=call.key, seconds=self._rule.seconds, progress=report))
+        return Answer(answer=await server.call(tool, args, seconds=self._rule.seconds, progress=report))
 
     def _filled(self, template: Template, call: StepContext, args: CallArgs, result: Answer | None) -> JsonObject:
         """The arguments of an undo or a probe.

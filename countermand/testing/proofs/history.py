@@ -259,7 +259,7 @@ def _kind(tool: AnyTool) -> Tool:
         return "irreversible"
     if tool.on_failure == "continue":
         return "optional"
-    return "fenced" if tool.rejects_late_calls else "unfenced"
+    return "fenced" if tool.fenced else "unfenced"
 
 
 async def _decode(converter: DataConverter, payloads: Payloads, hint: type[T]) -> T:

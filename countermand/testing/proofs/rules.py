@@ -41,7 +41,7 @@ class Rule(Enum):
         "A recovery undoes nothing if the saga was reset since",
         "saga.recovery.workflows.recovery:RecoverySaga.run",
     )
-    DERIVED = "Unrecorded local calls are derived from the plan", "saga.plan:unrecorded_calls"
+    DERIVED = "Unrecorded local calls are derived from the plan", "saga.model.plan:unrecorded_calls"
     LOST_TASK = (
         "A rollback includes calls of lost workflow tasks",
         "saga.execution.local_calls:LocalCalls.may_have_lost_task",

@@ -4,12 +4,16 @@ import random
 from typing import Literal
 
 RequestFault = Literal[
-    "none", "slow", "no answer", "never arrives", "refused", "busy", "answer lost", "breaks"
+    "none", "slow", "no answer", "never arrives", "refused", "busy", "answer lost", "breaks", "late"
 ]  # fmt: skip
-"""What happens to a request. ``busy``: it has no effect. ``breaks``: the tool raises an error after the effect."""
+"""What happens to a request.
+
+``busy``: it has no effect. ``breaks``: the tool raises an error after the effect. ``late``: a proxy answers with an
+error at once, and delivers the request later.
+"""
 
 _REQUEST_FAULTS: tuple[RequestFault, ...] = (
-    "slow", "no answer", "never arrives", "refused", "busy", "answer lost", "breaks",
+    "slow", "no answer", "never arrives", "refused", "busy", "answer lost", "breaks", "late",
 )  # fmt: skip
 
 

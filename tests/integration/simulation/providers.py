@@ -15,12 +15,14 @@ T = TypeVar("T")
 
 
 class Providers:
-    """What the providers have done, by idempotency key: a key has its effect once, and is undone once."""
+    """What the providers have done, by step."""
 
     def __init__(self, faults: Faults) -> None:
         self._faults = faults
         self._made: dict[str, str] = {}
         self._undone: set[str] = set()
+        self._tombstones: set[str] = set()
+        self.harmed: list[str] = []
         self._ledger: list[LedgerEntry] = []
 
     def state(self) -> State:
@@ -32,20 +34,24 @@ class Providers:
         ]
         return State.model_construct(ledger=self._ledger, standing=active)
 
-    def do(self, key: str) -> str:
+    def do(self, key: str, *, keyed: bool) -> str:
         """Have an effect, and return its id. Raises ``ToolRefused`` if the key has a tombstone."""
-        if key in self._undone:
+        if key in self._tombstones:
             raise ToolRefused("it was undone before")
-        if key not in self._made:
-            self._made[key] = f"effect-{len(self._made) + 1}"
+        if not keyed or self.find(key) is None:
+            self._made[key] = f"effect-{len(self._ledger) + 1}"
+            self._undone.discard(key)
             self._record("do", key)
         return self._made[key]
 
-    def undo(self, key: str, *, tombstone: bool) -> bool:
+    def undo(self, key: str, *, keyed: bool, tombstone: bool) -> bool:
         """Undo an effect, and return whether there was one. A ``tombstone`` rejects a call that arrives later."""
-        if key in self._undone or key not in self._made:
-            if tombstone:
-                self._undone.add(key)
+        if tombstone:
+            self._tombstones.add(key)
+        if not keyed and key not in self._made:
+            # An undo by arguments alone hits whoever got the room that this step asked for.
+            self.harmed.append(key)
+        if self.find(key) is None:
             return False
         self._undone.add(key)
         self._record("undo", key)
@@ -63,7 +69,7 @@ class Providers:
         """Send a request and wait for its answer; without one, this waits forever.
 
         While the sender waits, and after it has given up, the request may still be on its way, for up to ``latest``
-        seconds. An error means that it is not.
+        seconds.
         """
         fault = self._faults.of_a_request()
         if fault in {"none", "slow", "no answer", "never arrives"}:
@@ -77,6 +83,8 @@ class Providers:
             raise ToolRefused("out of stock")
         if fault in {"answer lost", "breaks"}:
             work()
+        if fault == "late":
+            self._send(work, self._faults.within(latest), None)
         if fault == "breaks":
             raise RuntimeError("a bug in the tool")
         raise ToolUnavailable("the connection was lost", retry_after=timedelta(seconds=self._faults.within(4)))

@@ -93,5 +93,6 @@ async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tup
     async with asyncio.timeout(ENDS_WITHIN):
         result = await server.result
     await asyncio.sleep(ENDS_WITHIN)
+    assert not far_side.harmed, f"undos hit other parties' effects: {far_side.harmed}"
     (report,) = CONVERTER.payload_converter.from_payloads([result], [SagaReport])
     return Judge(report, far_side.state()), server.history.events

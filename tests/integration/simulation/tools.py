@@ -26,7 +26,13 @@ class Made(Frozen):
 
 
 def _tool(
-    name: str, effect: Effect = Effect.COMPENSABLE, *, slow: bool = False, fenced: bool = True
+    name: str,
+    effect: Effect = Effect.COMPENSABLE,
+    *,
+    slow: bool = False,
+    keyed: bool = True,
+    probed: bool = True,
+    fenced: bool = True,
 ) -> Tool[Given, Made]:
     """Declare a tool. One that is not ``fenced`` calls a provider that accepts a call after its undo."""
     policy = FORWARD_POLICY.model_copy(update={"start_to_close": timedelta(seconds=20 if slow else 10)})
@@ -37,7 +43,9 @@ def _tool(
         provider = providers.get()
         try:
             async with asyncio.timeout(CLIENT_TIMEOUT):
-                return Made(id=await provider.request(call.key, lambda: provider.do(call.step_key), latest=latest))
+                return Made(
+                    id=await provider.request(call.key, lambda: provider.do(call.step_key, keyed=keyed), latest=latest)
+                )
         except TimeoutError:
             raise ToolUnavailable("no answer") from None
 
@@ -45,7 +53,7 @@ def _tool(
         provider = providers.get()
 
         def work() -> bool:
-            return provider.undo(call.step_key, tombstone=fenced)
+            return provider.undo(call.step_key, keyed=keyed, tombstone=fenced)
 
         return Undone(effective=await provider.request(call.key, work, latest=latest))
 
@@ -67,8 +75,10 @@ def _tool(
         forward=look if reads else forward,
         undo=undo if undoable else None,
         undo_name=f"undo_{name}" if undoable else None,
-        probe=None if reads else probe,
+        probe=probe if probed and not reads else None,
         policy=policy,
+        idempotent=keyed,
+        undoes_by_key=keyed,
         rejects_late_calls=fenced,
     )
     declare(tool)
@@ -79,6 +89,10 @@ REVERSIBLE = (
     _tool("sim_reserve"),
     _tool("sim_provision", slow=True),
     _tool("sim_book", fenced=False),
+    _tool("sim_hold", probed=False),
+    _tool("sim_rent", probed=False, fenced=False),
+    _tool("sim_enrol", keyed=False, fenced=False),
+    _tool("sim_write", keyed=False, probed=False, fenced=False),
     _tool("sim_look_up", Effect.READ),
     _tool("sim_search", Effect.READ, slow=True),
 )

@@ -9,14 +9,14 @@ WITHOUT: dict[str, tuple[Change, ...]] = {
     "without the doubt about a refusal while an earlier attempt may run": (
         Change(
             "saga/execution/activities.py",
-            "        if earlier is not Earlier.MAY_RUN and info.started_time - info.scheduled_time < timed_out_in:\n",
+            "        if tool.effect is Effect.READ:\n",
             "        if True:\n",
         ),
     ),
     "without the wait for a provider that accepts late calls": (
         Change(
             "saga/execution/rollback.py",
-            "        await workflow.sleep(step.tool.policy.start_to_close)\n",
+            "        await workflow.sleep(step.tool.late_window)\n",
             "        pass\n",
         ),
     ),

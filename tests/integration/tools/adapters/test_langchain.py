@@ -94,11 +94,6 @@ def test_a_tool_that_could_not_be_undone_is_rejected(undo: BaseTool | None, mess
         from_langchain(book_seat, undo=undo, free=True)
 
 
-def test_an_irreversible_tool_needs_a_probe() -> None:
-    with pytest.raises(ToolDeclarationError, match="tool 'book_seat' is irreversible but has no probe"):
-        from_langchain(book_seat, effect="irreversible", free=True)
-
-
 def test_a_read_takes_no_compensation() -> None:
     with pytest.raises(ToolDeclarationError, match="tool 'seats_left' has effect 'read', which takes no compensation"):
         from_langchain(seats_left, effect="read", undo=cancel_seat)

@@ -140,11 +140,6 @@ async def test_invalid_arguments_are_refused_with_the_field_before_any_call(shop
             "refund_payment",
             "needs 'payment_id', which is neither a required argument of the call nor a field that its result",
         ),
-        (
-            "charge",
-            "refund_payment",
-            "needs 'payment_id' from the result, but a call with an unknown outcome has no result",
-        ),
         ("charge", None, "tool 'charge' is compensable but has no compensation"),
         ("charge", "refund", "has no tool 'refund'; it has charge, charge_once"),
         ("pay", "refund_charge", "has no tool 'pay'"),
@@ -162,9 +157,3 @@ def test_an_unreachable_server_is_reported_with_its_address() -> None:
         ToolDeclarationError, match=r"could not list the tools of the MCP server http://127\.0\.0\.1:9/mcp"
     ):
         from_mcp("http://127.0.0.1:9/mcp", "charge", undo="refund_charge", free=True)
-
-
-def test_a_tool_without_a_key_and_a_probe_is_never_retried(shop: Shop) -> None:
-    once = from_mcp(shop.url, "charge_once", undo="refund_charge", free=True)
-
-    assert once.policy.max_attempts == 1
