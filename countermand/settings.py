@@ -185,9 +185,8 @@ class Settings(BaseSettings):
     tools: str = Field(default="", description="Modules that register your own tools, comma-separated.")
     sandbox: SandboxName = Field(
         default="vm",
-        description="What separates the scripts of the tool `run_script` from the worker: `vm`, `wasm` (only "
-        "Python), `firecracker` (unverified), or for development `shared-kernel`. If it is not available, scripts are "
-        "refused.",
+        description="What separates the scripts of the tool `run_script` from the worker: `vm`, "
+        "`firecracker` (unverified), or for development `shared-kernel`. If it is not available, scripts are refused.",
     )
     audit_database: Annotated[str, AfterValidator(_database)] = Field(
         default="",
@@ -204,6 +203,12 @@ class Settings(BaseSettings):
     payload_folder: Annotated[Path, AfterValidator(_absolute)] | None = Field(
         default=None,
         description="A folder that all processes share: payloads over 256 KiB are kept there, not in Temporal.",
+    )
+    temporal_program: Annotated[Path, AfterValidator(_absolute)] | None = Field(
+        default=None, description="The path of the `temporal` program that runs the embedded Temporal server."
+    )
+    redis_program: Annotated[Path, AfterValidator(_absolute)] | None = Field(
+        default=None, description="The path of the `valkey-server` or `redis-server` that runs the embedded cache."
     )
     state_folder: Annotated[Path, AfterValidator(_absolute)] = Field(
         default_factory=_state_folder, description="Folder for the embedded servers' data and logs."

@@ -3,6 +3,7 @@
 import gc
 import os
 import random
+import signal
 from collections.abc import AsyncGenerator, Generator
 from pathlib import Path
 
@@ -13,7 +14,6 @@ from hypothesis import HealthCheck, settings
 from countermand.demo.client import providers_at
 from countermand.testing.worlds import WorldUnderTest
 from tests.support import ast_parse
-from tests.support.shared_cases import FOLDER
 
 pytest_plugins = ["tests.support.audit_trails", "tests.support.saga_fixtures"]
 
@@ -50,6 +50,13 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.hypothesis_seed = str(random.SystemRandom().getrandbits(32))
 
 
+def pytest_sessionstart() -> None:
+    """Keep ignoring what ``nohup`` or ``&`` ignore, but with handlers, which child processes don't inherit."""
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, lambda _number, _frame: None)
+
+
 def pytest_collection_finish() -> None:
     """Exclude all modules and tests from garbage collections, which then take milliseconds."""
     gc.collect()
@@ -58,29 +65,6 @@ def pytest_collection_finish() -> None:
 
 def pytest_report_header(config: pytest.Config) -> str:
     return f"generated examples: reproduce them with --hypothesis-seed={config.getoption('--hypothesis-seed')}"
-
-
-def pytest_sessionstart() -> None:
-    if os.environ.get("CI") == "true" and not FOLDER.is_dir():
-        raise pytest.UsageError(f"CI runs all tests, but {FOLDER} does not exist: set SHARED_CASES")
-
-
-def _needs_cases(path: Path) -> bool:
-    return "from tests.support.shared_cases import" in path.read_text("utf-8")
-
-
-def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    skipped = collection_path.match("test_*.py") and not FOLDER.is_dir() and _needs_cases(collection_path)
-    return True if skipped else None
-
-
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    # Computed here, since with xdist another process collects the tests.
-    if not FOLDER.is_dir():
-        skipped = sorted(path.relative_to(TESTS) for path in TESTS.rglob("test_*.py") if _needs_cases(path))
-        terminalreporter.section(f"{len(skipped)} modules skipped", red=True)
-        terminalreporter.write_line(f"{FOLDER} does not exist: set SHARED_CASES to the folder of shared cases.")
-        terminalreporter.write_line(" ".join(map(str, skipped)))
 
 
 @pytest.fixture(autouse=True)

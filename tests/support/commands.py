@@ -13,6 +13,9 @@ from countermand.runtime.embedded.connect import wait_until_stopped
 from countermand.runtime.embedded.endpoints import Endpoints, SupervisorReply
 from countermand.testing.servers import servers_group
 from countermand.testing.waiting import until
+from tests.support.forked import Forked, Launch, fork_command
+
+Process = asyncio.subprocess.Process | Forked
 
 
 @dataclass(frozen=True)
@@ -28,7 +31,7 @@ class CommandResult:
 class Running:
     """A ``countermand up`` whose servers are healthy."""
 
-    process: asyncio.subprocess.Process
+    process: Process
     answer: SupervisorReply
 
     @property
@@ -78,21 +81,32 @@ class Terminal:
 
 @dataclass(frozen=True)
 class Commands:
-    """Runs ``countermand`` with a state folder."""
+    """Runs ``countermand`` with a state folder.
+
+    Commands are forked with most modules loaded. Set ``cold`` to test what a new interpreter does or imports.
+    """
 
     folder: Path
     environment: dict[str, str] = field(default_factory=dict[str, str])
     python: str = sys.executable
+    cold: bool = False
 
-    async def start(self, *arguments: str, stdin: int = asyncio.subprocess.DEVNULL) -> asyncio.subprocess.Process:
-        """Start a command without waiting for it."""
-        return await self._start("-m", "countermand", *arguments, stdin=stdin)
+    async def start(self, *arguments: str, piped: str = "") -> Process:
+        """Start a command without waiting for it, with ``piped`` as its standard input."""
+        if not self.cold:
+            launch = Launch(arguments, piped.encode(), self.folder.parent, self._variables(), servers_group())
+            return await fork_command(launch)
+        process = await self._start("-m", "countermand", *arguments)
+        assert process.stdin is not None
+        process.stdin.write(piped.encode())
+        process.stdin.close()
+        return process
 
     @asynccontextmanager
     async def in_terminal(self, *arguments: str) -> AsyncGenerator["Terminal"]:
         """Run a command in a new terminal; it is killed if it is still running afterwards."""
         program = (self.python, "-m", "countermand", *arguments)
-        process = await self._start("-c", _IN_TERMINAL, *program, stdin=asyncio.subprocess.PIPE)
+        process = await self._start("-c", _IN_TERMINAL, *program)
         terminal = Terminal(process)
         reading = asyncio.create_task(terminal.read())
         try:
@@ -103,24 +117,26 @@ class Commands:
             await process.wait()
             await reading
 
-    async def _start(self, *arguments: str, stdin: int) -> asyncio.subprocess.Process:
+    def _variables(self) -> dict[str, str]:
         own = {name: value for name, value in os.environ.items() if not name.startswith(("COUNTERMAND_", "TEMPORAL_"))}
+        return {**own, "COUNTERMAND_STATE_FOLDER": str(self.folder), **self.environment}
+
+    async def _start(self, *arguments: str) -> asyncio.subprocess.Process:
         return await asyncio.create_subprocess_exec(
             self.python,
             *arguments,
-            stdin=stdin,
+            stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
             cwd=self.folder.parent,
-            env={**own, "COUNTERMAND_STATE_FOLDER": str(self.folder), **self.environment},
+            env=self._variables(),
             process_group=servers_group(),
         )
 
-    async def run(self, *arguments: str, piped: str | None = None) -> CommandResult:
+    async def run(self, *arguments: str, piped: str = "") -> CommandResult:
         """Run a command to completion, with ``piped`` as its standard input."""
-        stdin = asyncio.subprocess.DEVNULL if piped is None else asyncio.subprocess.PIPE
-        process = await self.start(*arguments, stdin=stdin)
-        out, err = await process.communicate(None if piped is None else piped.encode())
+        process = await self.start(*arguments, piped=piped)
+        out, err = await process.communicate()
         return CommandResult(process.returncode, out.decode(), err.decode())
 
     @asynccontextmanager

@@ -8,6 +8,7 @@ from temporalio.testing import WorkflowEnvironment
 
 from countermand.runtime.embedded.process import run_servers
 from countermand.runtime.embedded.servers import Ports, valkey
+from countermand.settings import Settings
 from tests.support.commands import Commands
 from tests.support.postgres import serve_postgresql
 from tests.support.redis_servers import RedisServer, redis_program
@@ -20,8 +21,8 @@ async def test_that_is_killed(temporal_local: Client, temporal_skipping: Workflo
     del temporal_local, temporal_skipping
     (tmp_path / "logs").mkdir()
     with RedisServer(redis_program(), tmp_path), world_process("--db", tmp_path / "world.db"):
-        async with serve_postgresql(), run_servers(valkey(Ports().with_free_ports(), tmp_path)):
-            command = await Commands(tmp_path / "state").start("world", "serve", "--port", "0")
+        async with serve_postgresql(), run_servers(valkey(Settings(), Ports().with_free_ports(), tmp_path)):
+            command = await Commands(tmp_path / "state", cold=True).start("world", "serve", "--port", "0")
             assert command.stdout
             assert await command.stdout.readline()
             print(STARTED, flush=True)  # noqa: T201 - test_death_watch waits for this line

@@ -2,12 +2,11 @@
 
 from collections.abc import Mapping
 
-from countermand.tools.sandbox import bwrap, firecracker, microvm, wasm
+from countermand.tools.sandbox import bwrap, firecracker, microvm
 from countermand.tools.sandbox.job import Sandbox, SandboxName
 
 BACKENDS: Mapping[SandboxName, Sandbox] = {
     "vm": microvm.run,
-    "wasm": wasm.run,
     "shared-kernel": bwrap.run,
     "firecracker": firecracker.run,
 }

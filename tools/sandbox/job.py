@@ -15,9 +15,8 @@ from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.sandbox.inside import LONGEST_PATH
 
-IsolationLevel = Literal["shared-kernel", "wasm", "vm"]
-"""What separates a job from the machine: the kernel that both use, a WebAssembly runtime, or a virtual machine with a
-kernel of its own."""
+IsolationLevel = Literal["shared-kernel", "vm"]
+"""What separates a job from the machine: the kernel that both use, or a virtual machine with its own kernel."""
 
 SandboxName = Literal[IsolationLevel, "firecracker"]
 """What an operator can choose: the tested backend of a level, or the unverified one."""

@@ -16,11 +16,8 @@ from countermand.tools.sandbox.process import PATH, read_report
 GRACE = 40.0
 """Seconds beyond a job's own limit after which the machine is killed. Without KVM, it needs some to start."""
 
-HOW = (
-    "apt-get install qemu-system-x86 busybox-static linux-image-cloud-amd64, "
-    "or set COUNTERMAND_SANDBOX to wasm (only Python) or, for development, to shared-kernel"
-)
-"""How to get a sandbox if the programs or the kernel of this one are missing."""
+HOW = "apt-get install qemu-system-x86 busybox-static, or for development set COUNTERMAND_SANDBOX=shared-kernel"
+"""How to get a sandbox if the programs of this one are missing."""
 
 PROBE = 5.0
 """Seconds in which a machine has to start with KVM. A device /dev/kvm does not mean that it does."""
@@ -53,17 +50,18 @@ async def _has_kvm() -> bool:
 async def _boot(job: Job, accelerator: str, seconds: float) -> bytes:
     """Start a machine, and return what it reports before it stops."""
     qemu, busybox, python = map(find_program, ("qemu-system-x86_64", "busybox", "python3"))
-    kernel = _find_kernel()
     system = await to_thread(initial_file_system, job.model_dump_json().encode(), python, busybox)
     memory = job.limits.memory + job.limits.disk + 4 * len(system)
-    with os.fdopen(os.memfd_create("system"), "wb") as file:
+    # Both are passed as open files, since QEMU's account may have no access to their folders.
+    with _find_kernel().open("rb") as kernel, os.fdopen(os.memfd_create("system"), "wb") as file:
         file.write(system)
         file.flush()
         command = (
             *("setpriv", "--pdeathsig", "KILL", qemu, "-M", "microvm,acpi=off", "-accel", accelerator, "-cpu", "max"),
             *("-m", f"{memory // 2**20}M", "-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"),
             *("-sandbox", "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"),
-            *("-serial", "stdio", "-kernel", kernel, "-initrd", f"/proc/self/fd/{file.fileno()}"),
+            *("-serial", "stdio"),
+            *("-kernel", f"/proc/self/fd/{kernel.fileno()}", "-initrd", f"/proc/self/fd/{file.fileno()}"),
             *("-append", f"quiet panic=-1 reboot=t disk={job.limits.disk}"),
         )
         return await read_report(
@@ -71,7 +69,7 @@ async def _boot(job: Job, accelerator: str, seconds: float) -> bytes:
             seconds=seconds,
             limit=largest_report(job.limits),
             environment={"PATH": PATH},
-            pass_fds=(file.fileno(),),
+            pass_fds=(kernel.fileno(), file.fileno()),
         )
 
 
@@ -88,7 +86,11 @@ def find_program(program: str) -> Path:
 
 
 def _find_kernel() -> Path:
-    kernels = sorted(Path("/boot").glob("vmlinuz-*-cloud-amd64"))
-    if not kernels:
-        raise SandboxFailed(f"the sandbox needs a Linux kernel in /boot: {HOW}")
+    configured = os.environ.get("COUNTERMAND_SANDBOX_KERNEL")
+    kernels = [Path(configured)] if configured else sorted(Path("/boot").glob("vmlinuz-*-cloud-amd64"))
+    if not kernels or not os.access(kernels[-1], os.R_OK):
+        raise SandboxFailed(
+            f"the sandbox can't read a Linux kernel at {configured or '/boot'}: unpack Debian's cloud kernel, "
+            "and set COUNTERMAND_SANDBOX_KERNEL to its vmlinuz file (docs/agents.md)"
+        )
     return kernels[-1]

@@ -23,7 +23,6 @@ async def read_report(
     seconds: float,
     limit: int,
     job: bytes = b"",
-    folder: Path | None = None,
     environment: Mapping[str, str] | None = None,
     pass_fds: Sequence[int] = (),
 ) -> bytes:
@@ -34,7 +33,6 @@ async def read_report(
         seconds: Time after which it is killed.
         limit: The most bytes that it may write.
         job: Its standard input.
-        folder: Its working folder.
         environment: Its environment; by default empty.
         pass_fds: Open files that it inherits.
 
@@ -45,7 +43,6 @@ async def read_report(
     try:
         process = await asyncio.create_subprocess_exec(
             *command,
-            cwd=folder,
             env=environment or {},
             # Pipes only: a job could open a file again through /proc, and write to it.
             stdin=asyncio.subprocess.PIPE,

@@ -37,6 +37,8 @@ def system_call_filter() -> Generator[int]:
             Arg,
             SyscallFilter,
         )
+    except ImportError as error:
+        raise SandboxFailed("pyseccomp is missing: pip install 'countermand[sandbox]'") from error
     except RuntimeError as error:
         raise SandboxFailed(
             "libseccomp is missing: install your distribution's package, such as libseccomp2"

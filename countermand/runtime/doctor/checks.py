@@ -9,16 +9,12 @@ from enum import StrEnum
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.runtime.doctor.facts import Facts, TemporalFacts
 from countermand.runtime.doctor.variables import VARIABLES
+from countermand.runtime.embedded.programs import OLDEST_REDIS, OLDEST_TEMPORAL
 from countermand.saga.drills.proofs import PROOF_LASTS
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import counted
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.settings import PREFIX
-
-OLDEST_TEMPORAL = (1, 28)
-"""The first server on which update-with-start, which starts a conversation, is generally available."""
-
-OLDEST_REDIS = (6, 2)
 
 MAX_CLOCK_DIFFERENCE = timedelta(seconds=30)
 """The janitor looks for sagas that closed since its last sweep, by this machine's clock, and allows for a minute."""
@@ -74,6 +70,11 @@ def _settings(facts: Facts) -> Iterator[Finding]:
         yield _warning("settings", f"{name} has no effect", fix)
     if not facts.unknown_variables:
         yield _ok("settings", "all are valid")
+
+
+def _programs(facts: Facts) -> Iterator[Finding]:
+    for program in facts.programs:
+        yield _ok("program", str(program))
 
 
 def _temporal(facts: Facts) -> Iterator[Finding]:
@@ -202,6 +203,7 @@ def _disk(facts: Facts) -> Iterator[Finding]:
 
 _CHECKS: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
     _settings,
+    _programs,
     _temporal,
     _redis,
     _encryption,

@@ -23,6 +23,7 @@ from countermand.runtime.client import TemporalUnreachable, connect, load_profil
 from countermand.runtime.doctor.facts import Facts, RedisFacts, TemporalFacts
 from countermand.runtime.doctor.variables import unknown_variables
 from countermand.runtime.embedded import Endpoints
+from countermand.runtime.embedded.programs import Program, last_used
 from countermand.runtime.provider_queues import providers_of, queue_of_provider
 from countermand.saga.audit.database import LogTables, SaltTables, open_database
 from countermand.saga.audit.errors import AuditError
@@ -48,6 +49,7 @@ async def collect(settings: Settings, endpoints: Endpoints) -> Facts:
     cipher = load_cipher(settings.state_folder)
     return Facts(
         embedded=endpoints.embedded,
+        programs=_programs(settings) if endpoints.embedded else (),
         temporal=await _temporal(settings, endpoints),
         redis=await _redis(endpoints.redis_url),
         state_folder=str(settings.state_folder),
@@ -57,6 +59,11 @@ async def collect(settings: Settings, endpoints: Endpoints) -> Facts:
         audit_problem=_audit_problem(settings),
         unknown_variables=unknown_variables(),
     )
+
+
+def _programs(settings: Settings) -> tuple[Program, ...]:
+    servers = ["temporal"] if "redis_url" in settings.configured_urls else ["temporal", "valkey"]
+    return tuple(program for server in servers if (program := last_used(settings.state_folder, server)))
 
 
 async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts | str:

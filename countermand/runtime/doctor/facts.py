@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 
+from countermand.runtime.embedded.programs import Program
 from countermand.saga.model.types import Frozen
 from countermand.saga.recovery.janitor_schedule import JanitorHealth
 
@@ -54,6 +55,7 @@ class Facts(Frozen):
 
     Attributes:
         embedded: Whether the embedded servers are used.
+        programs: The programs that run the embedded servers.
         temporal: The server, or why it can't be used.
         redis: The server, or why it can't be used.
         state_folder: The state folder.
@@ -65,6 +67,7 @@ class Facts(Frozen):
     """
 
     embedded: bool
+    programs: tuple[Program, ...] = ()
     temporal: TemporalFacts | str
     redis: RedisFacts | str
     state_folder: str

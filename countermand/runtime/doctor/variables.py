@@ -29,6 +29,9 @@ _NOT_SETTINGS = {
     "SECRETS_FOLDER": Variable(
         default="", purpose="A folder of secrets: each file is a variable, with the file's name and content."
     ),
+    "SANDBOX_KERNEL": Variable(
+        default="`/boot/vmlinuz-*-cloud-amd64`", purpose="The Linux kernel of the sandbox `vm`, readable by all users."
+    ),
     "MODEL_TIMEOUT": Variable(default="`60`", purpose="Seconds until a silent model provider counts as failed."),
     "MODEL_FOLDER": Variable(
         default="", purpose="A folder whose scripts and cassettes every workflow may use as models."

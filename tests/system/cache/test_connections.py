@@ -1,6 +1,5 @@
 """Every URL form against a real server: TLS and ACL, Sentinel, Cluster, a Unix socket."""
 
-import ssl
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,7 +12,6 @@ from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.values import CacheCounters, FeedEvent
-from countermand.testing.proxy import tcp_proxy
 from countermand.testing.waiting import until
 from tests.support.certificates import write_certificate
 from tests.support.contexts import context
@@ -76,15 +74,17 @@ async def test_a_unix_socket_works(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-async def secured(tmp_path: Path) -> AsyncGenerator[tuple[int, Path]]:
-    """A TLS-only port with one enabled user, and its certificate. A proxy adds TLS: the servers from wheels lack it."""
+def secured(tmp_path: Path) -> Generator[tuple[int, Path]]:
+    """A TLS-only port with one enabled user, and its certificate."""
     certificate, key = write_certificate(tmp_path)
-    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    tls.load_cert_chain(certificate, key)
-    options = ["--user", "default", "off", "--user", "worker", *ACL.split()]
-    with RedisServer(valkey_program(), tmp_path, options) as server:
-        async with tcp_proxy(server.port, tls) as proxy:
-            yield proxy.port, certificate
+    port = free_port()
+    options = [
+        *("--port", "0", "--tls-port", str(port), "--tls-auth-clients", "no"),
+        *("--tls-cert-file", str(certificate), "--tls-key-file", str(key)),
+        *("--user", "default", "off", "--user", "worker", *ACL.split()),
+    ]
+    with RedisServer(redis_program(), tmp_path, options):
+        yield port, certificate
 
 
 async def test_the_cache_works_over_tls_with_least_privileges(secured: tuple[int, Path]) -> None:

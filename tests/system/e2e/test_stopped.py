@@ -6,7 +6,7 @@ import os
 import pty
 import signal
 import uuid
-from asyncio.subprocess import PIPE, Process
+from asyncio.subprocess import PIPE
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +15,7 @@ import pytest
 
 from countermand.testing.waiting import DEADLINE, until
 from countermand.testing.worlds import WorldUnderTest
-from tests.support.commands import CommandResult, Commands, Running
+from tests.support.commands import CommandResult, Commands, Process, Running
 from tests.support.planned_orders import EFFECTS
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
@@ -43,7 +43,7 @@ async def wait_for_line(process: Process, text: bytes) -> bytes:
 
 @pytest.mark.parametrize("imported", ["cyclopts", "temporalio.client"])
 async def test_ctrl_c_during_imports_exits_cleanly(commands: Commands, imported: str) -> None:
-    verbose = replace(commands, environment={"PYTHONVERBOSE": "1"})
+    verbose = replace(commands, cold=True, environment={"PYTHONVERBOSE": "1"})
     process = await verbose.start("saga", "list")
     assert process.stderr is not None
     while f"import '{imported}'".encode() not in (line := await process.stderr.readline()):
@@ -148,10 +148,7 @@ async def test_a_signal_stops_watching_a_swarm_but_not_the_swarm(
 ) -> None:
     slow = await embedded_world.fault("dns.register", "slow", delay_s=2, times=1)
     batch = f"batch-{uuid.uuid4().hex[:12]}"
-    process = await commands.start("swarm", "run", "-", "--batch", batch, stdin=PIPE)
-    assert process.stdin is not None
-    process.stdin.write(json.dumps({"id": "a", "text": ORDER}).encode())
-    process.stdin.close()
+    process = await commands.start("swarm", "run", "-", "--batch", batch, piped=json.dumps({"id": "a", "text": ORDER}))
     await until(lambda: embedded_world.fired(slow))
 
     process.send_signal(signal.SIGTERM)

@@ -35,6 +35,14 @@ async def test_a_second_up_finds_the_first(shared: Commands, running: Running) -
     assert "http://127.0.0.1:8720  served by 'countermand web'" in again.out
 
 
+async def test_doctor_shows_the_programs_that_run(shared: Commands, running: Running) -> None:
+    ran = await shared.run("doctor", "--json")
+
+    for server in ("start-dev", f"127.0.0.1:{urlsplit(running.endpoints.redis_url).port}"):
+        program = running.servers()[running.server(server)].split()[0]
+        assert f"{program} (server " in ran.out
+
+
 async def test_every_server_responds(running: Running) -> None:
     endpoints = running.endpoints
     assert endpoints.temporal_ui is not None

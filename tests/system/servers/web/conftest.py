@@ -5,8 +5,7 @@ from collections.abc import AsyncGenerator
 import pytest
 from playwright.async_api import Browser, Page, async_playwright
 
-from tests.support.chromium import HOW, find_chromium
-from tests.support.left_out import leave_out
+from tests.support.programs import CHROMIUM
 from tests.support.web_servers import DEADLINE, HEADERS, Served, page_valkey, served, site
 
 __all__ = ["page_valkey", "served", "site"]
@@ -14,7 +13,7 @@ __all__ = ["page_valkey", "served", "site"]
 
 @pytest.fixture(scope="package")
 async def browser() -> AsyncGenerator[Browser]:
-    program = find_chromium() or leave_out(f"Chromium is not installed: {HOW}")
+    program = CHROMIUM.require()
     async with async_playwright() as playwright:
         # Chromium's sandbox does not run as root, as in a container.
         browser = await playwright.chromium.launch(executable_path=program, args=["--no-sandbox"])

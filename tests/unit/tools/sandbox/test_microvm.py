@@ -1,4 +1,4 @@
-"""Virtual machines where their programs are missing. Their other tests are in ``microvm_jobs.py``."""
+"""Virtual machines where their programs are missing. Their other tests are in the system tier."""
 
 from pathlib import Path
 

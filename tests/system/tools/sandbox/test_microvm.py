@@ -1,12 +1,27 @@
-"""Scripts in real virtual machines: ``make vm``, which needs Debian packages, and some seconds for each machine."""
+"""Scripts in real virtual machines, each of which takes some seconds to start."""
 
 import pytest
 
 from countermand.tools.sandbox import microvm
 from countermand.tools.sandbox.job import Limits, SandboxFailed, SandboxResult
+from tests.support.programs import BUSYBOX, KERNEL, QEMU
 from tests.system.tools.sandbox.test_bwrap import ATTEMPTS, FORKS
 
 LIMITS = Limits(seconds=30, cpu_seconds=30)
+
+
+@pytest.fixture(autouse=True)
+def _programs(monkeypatch: pytest.MonkeyPatch) -> None:
+    QEMU.require()
+    BUSYBOX.require()
+    monkeypatch.setenv("COUNTERMAND_SANDBOX_KERNEL", str(KERNEL.require()))
+
+
+async def test_a_missing_kernel_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COUNTERMAND_SANDBOX_KERNEL", "/missing")
+
+    with pytest.raises(SandboxFailed, match="can't read a Linux kernel at /missing: unpack"):
+        await microvm.run({}, ["true"], LIMITS)
 
 
 async def run_python(source: str, limits: Limits = LIMITS, **files: bytes) -> SandboxResult:
