@@ -29,7 +29,7 @@ from countermand.runtime.embedded.process import run_servers
 from countermand.runtime.embedded.servers import Ports
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga import PlannedSaga, SagaOptions
+from countermand.saga import PlannedSaga
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.requests import if_found
@@ -105,7 +105,7 @@ async def compare(serial: int, crowd: int) -> Figures:
 
 @asynccontextmanager
 async def worker() -> AsyncGenerator[Client]:
-    """Run the embedded servers and a worker with an audit log on disk, synced at every commit."""
+    """Run the embedded servers, a worker without an audit log, and one with a log on disk, synced at every commit."""
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (folder / "logs").mkdir()
@@ -118,18 +118,20 @@ async def worker() -> AsyncGenerator[Client]:
         )
         endpoints = servers.endpoints_of(settings, ports)
         await stack.enter_async_context(world_at(endpoints.world_url))
-        plugin = CountermandPlugin([bench_pay, bench_provision, bench_route], audit=log)
-        client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])
-        await stack.enter_async_context(build_worker(client, task_queue=QUEUE))
-        yield client
+        clients: dict[bool, Client] = {}
+        for audit in (True, False):
+            plugin = CountermandPlugin([bench_pay, bench_provision, bench_route], audit=log if audit else None)
+            clients[audit] = await Client.connect(
+                endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin]
+            )
+            await stack.enter_async_context(build_worker(clients[audit], task_queue=f"{QUEUE}-{audit}"))
+        yield clients[False]
 
 
 async def one(client: Client, *, audit: bool) -> str:
     """Run one saga until its result; returns its id."""
     saga = uuid.uuid4().hex
-    options = SagaOptions(audit=audit, fast_path=True)
-    start = plan(saga).model_copy(update={"options": options})
-    await client.execute_workflow(PlannedSaga.run, start, id=saga, task_queue=QUEUE)
+    await client.execute_workflow(PlannedSaga.run, plan(saga), id=saga, task_queue=f"{QUEUE}-{audit}")
     return saga
 
 

@@ -194,7 +194,7 @@ async def measure_rebuild(count: int) -> list[Row]:
 
         async def rebuild(session: str) -> str:
             handle = client.get_workflow_handle(session)
-            return (await handle.query("context", result_type=Context)).digest
+            return (await handle.query("countermand.context", result_type=Context)).digest
 
         rows: list[Row] = []
         for kib in (4, 64):

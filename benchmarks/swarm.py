@@ -103,7 +103,7 @@ class Bench:
             model="stub",
             team=ORDER_TEAM,
             concurrency=CONCURRENCY,
-            options=SagaOptions(audit=True),
+            options=SagaOptions(),
             model_queue=queue_of_models(swarms.queue_of_swarms(QUEUE)),
         )
         await swarms.start(self.client, batch, lines, state, task_queue=swarms.queue_of_swarms(QUEUE))

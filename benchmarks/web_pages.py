@@ -98,7 +98,7 @@ async def measure(pages: int, conversations: int, rounds: int) -> dict[str, floa
                 model="stub",
                 team=default_team(),
                 model_queue=queue_of_models(queue),
-                options=SagaOptions(audit=True),
+                options=SagaOptions(),
             )
             for _ in range(conversations)
         ]

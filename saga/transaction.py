@@ -44,7 +44,7 @@ async def transaction(options: SagaOptions | None = None, *, session: str | None
             workflow can complete normally and return what was undone.
         ApplicationError: The workflow already had a saga.
     """
-    if workflow.get_query_handler("status") is not None:
+    if workflow.get_query_handler("countermand.status") is not None:
         # Temporal would retry the workflow task forever after any other exception.
         raise ApplicationError(
             "a workflow has one saga: start another workflow for the second transaction",
@@ -53,7 +53,7 @@ async def transaction(options: SagaOptions | None = None, *, session: str | None
         )
     saga = Saga(options, session=session)
     _current.set(saga)
-    workflow.set_query_handler("status", saga.report)
+    workflow.set_query_handler("countermand.status", saga.report)
     saga.approvals.register_handlers()
     try:
         yield saga

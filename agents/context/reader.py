@@ -27,7 +27,7 @@ class ContextReader:
         reads.add(1, {"source": "workflow" if context is None else "cache"})
         if context is None:
             session = activity.client().get_workflow_handle(ref.session)
-            context = await session.query("context", result_type=Context)
+            context = await session.query("countermand.context", result_type=Context)
             await self._put(context)
         return from_json(context.messages)
 

@@ -80,7 +80,7 @@ class ChatSession:
             workflow.continue_as_new(self._next_input())
         return self.status()
 
-    @workflow.update
+    @workflow.update(name="countermand.say")
     async def say(self, message: Say) -> TurnTicket:
         """Accept a message, and return at once where the turn's result will be."""
         if message.turn_id not in self._turns:
@@ -103,23 +103,23 @@ class ChatSession:
                 f"{MAX_QUEUED} turns are already waiting: send the message again when one has ended", type=BUSY
             )
 
-    @workflow.signal(name="close")
+    @workflow.signal(name="countermand.close")
     def close(self) -> None:
         """End the session after the turns that it has accepted."""
         self._closed = True
 
-    @workflow.query(name="status")
+    @workflow.query(name="countermand.status")
     def status(self) -> SessionStatus:
         """The status of the session."""
         newest = tuple(self._ticket(turn_id) for turn_id in [*self._turns][-SHOWN_TURNS:])
         return SessionStatus(session=workflow.info().workflow_id, version=self._version, turns=newest)
 
-    @workflow.query(name="context")
+    @workflow.query(name="countermand.context")
     def context(self) -> Context:
         """The conversation that the next turn continues."""
         return self._context()
 
-    @workflow.query(name="facts")
+    @workflow.query(name="countermand.facts")
     def facts(self) -> Facts:
         """The facts that tools and MCP clients stored."""
         kept = tuple(self._facts.values())
@@ -131,7 +131,7 @@ class ChatSession:
             facts=kept,
         )
 
-    @workflow.update
+    @workflow.update(name="countermand.put_fact")
     async def put_fact(self, put: PutFact) -> Fact | FactConflict:
         """Store a fact if its current version is the expected one; 0 means that it does not exist."""
         known = self._facts.get(put.name)

@@ -87,29 +87,29 @@ class Swarm:
             workflow.continue_as_new(self._state(wait_for=tuple(self._running)))
         return self._state()
 
-    @workflow.signal(name="pause")
+    @workflow.signal(name="countermand.pause")
     def pause(self, reason: str) -> None:
         """Start no more lines; running lines continue."""
         self._paused = reason
 
-    @workflow.signal(name="resume")
+    @workflow.signal(name="countermand.resume")
     def resume(self) -> None:
         """Start lines again."""
         self._paused, self._stopped, self._failed = "", False, 0
 
-    @workflow.signal(name="retry")
+    @workflow.signal(name="countermand.retry")
     def retry(self) -> None:
         """Try the failed lines again, which are those without effects."""
         due = {one.place for one in self._again} | self._running.keys()
         self._again.extend(self._next_attempts(place for place in self._state().failures() if place not in due))
         self.resume()
 
-    @workflow.query(name="status")
+    @workflow.query(name="countermand.status")
     def status(self) -> SwarmStatus:
         """The status of the swarm."""
         return status_of(self._state(), running=len(self._running))
 
-    @workflow.query(name="ended")
+    @workflow.query(name="countermand.ended")
     def ended(self, since: int) -> tuple[EndedAttempt, ...]:
         """The next attempts that have ended after the first ``since``, in their order; empty at the end."""
         return self._ended.part(since, since + ENDED_PER_QUERY)

@@ -30,7 +30,7 @@ async def recover(
         if status:
             return await _show_status(client, as_json=json_output)
         while True:
-            done = await sweep(client, SweepInput(saga_id=saga, options=SagaOptions(audit=True)))
+            done = await sweep(client, SweepInput(saga_id=saga, options=SagaOptions()))
             reports = [
                 await client.get_workflow_handle_for(RecoverySaga.run, RECOVER + saga_id).result()
                 for saga_id in done.recovered

@@ -55,7 +55,7 @@ async def _prepare(client: Client, task_queue: str) -> SetupResult:
     try:
         kept = await retention(client)
         registered = await register_saga_state(client)
-        await schedule_janitor(client, SagaOptions(audit=True), task_queue=task_queue)
+        await schedule_janitor(client, SagaOptions(), task_queue=task_queue)
     except RPCError as error:
         raise CommandError(f"Temporal rejected the setup ({error.status.name.lower()}): {error.message}") from error
     short = (

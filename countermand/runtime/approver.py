@@ -28,6 +28,5 @@ def options_of(settings: Settings) -> SagaOptions:
     approver = load_approver(settings)
     return SagaOptions(
         max_attempts=settings.max_activity_retries,
-        audit=True,
         approver=base64.b64encode(approver.public).decode() if approver else "",
     )

@@ -52,7 +52,7 @@ class CountermandPlugin(SimplePlugin):
     Args:
         tools: The tools to serve; by default all that are declared in this process.
         cache: Shares conversations between workers; without it, workers query the session's workflow.
-        audit: The audit log of sagas that run with ``SagaOptions(audit=True)``.
+        audit: Records every saga that this worker closes. Give all workers of a task queue the same log.
         feed: Publishes a session's steps and text while they are produced.
         prices: The prices of models, to calculate costs.
         cipher: Encrypts everything that Temporal stores; see ``load_cipher``.
@@ -72,6 +72,7 @@ class CountermandPlugin(SimplePlugin):
         # Now, and not in the first turn: importing LangGraph takes longer than a workflow task may.
         import_module("countermand.agents.turn.graph")
         thinker = Thinker(ContextReader(cache), feed, prices, served={tool.name for tool in served})
+        audit_writers = [AuditWriter(audit)] if audit else []
         super().__init__(
             "countermand.CountermandPlugin",
             data_converter=partial(data_converter, cipher),
@@ -102,9 +103,9 @@ class CountermandPlugin(SimplePlugin):
                 sweep_activity,
                 steps_of_all_runs,
                 newest_run,
-                *([AuditWriter(audit).append] if audit else []),
+                *(writer.append for writer in audit_writers),
             ],
-            interceptors=[InitialState()],
+            interceptors=[InitialState(), *audit_writers],
             workflow_runner=_pass_through,
         )
 

@@ -34,7 +34,6 @@ class SagaEnv:
         task_queue: Used by this test only.
         world: Empty when the test starts.
         visibility: Whether the server knows the search attribute ``SagaState``.
-        audit: Whether the worker serves an audit log.
         fast_path: Whether sagas run with ``SagaOptions.fast_path``.
     """
 
@@ -42,14 +41,13 @@ class SagaEnv:
     task_queue: str
     world: WorldUnderTest
     visibility: bool = True
-    audit: bool = False
     fast_path: bool = False
     started: list[str] = field(default_factory=list)
 
     @property
     def options(self) -> SagaOptions:
         """Options for sagas in this environment."""
-        return SagaOptions(visibility=self.visibility, audit=self.audit, fast_path=self.fast_path)
+        return SagaOptions(visibility=self.visibility, fast_path=self.fast_path)
 
     def new_id(self, kind: str = "saga") -> str:
         """A new workflow id; ``replay`` replays its history."""

@@ -143,7 +143,7 @@ class _Trial:
         async with _replaceable_worker(self._env.client, queue, injector):
             saga = await self._start(queue)
             await saga.result()
-            report = await saga.query("status", result_type=SagaReport)
+            report = await saga.query("countermand.status", result_type=SagaReport)
         return _Run(report, before, await self._snapshot(), injector.reached)
 
     async def _start(self, queue: str) -> WorkflowHandle[object, object]:

@@ -10,6 +10,9 @@ from countermand.saga.audit.entries import SagaEntries
 
 APPEND = "append_to_audit_log"
 
+HAS_LOG = "countermand.has_audit_log"
+"""The extern function that a worker with an audit log offers to its workflows."""
+
 
 @workflow.defn(name="AuditSaga")
 class AuditSaga:

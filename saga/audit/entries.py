@@ -141,7 +141,7 @@ class RecoveryEntry(EntryBase):
     """The janitor found a saga whose workflow closed without finishing it, and recovers it."""
 
     kind: Literal["recovery"] = "recovery"
-    closed_as: Literal["terminated", "timed_out", "failed", "canceled"]
+    closed_as: Literal["terminated", "timed_out", "failed", "canceled", "completed", "continued_as_new"]
     found: SagaState
 
 

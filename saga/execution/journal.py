@@ -9,7 +9,7 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ActivityError, WorkflowAlreadyStartedError
 
-from countermand.saga.audit.append_workflow import APPEND, AuditSaga
+from countermand.saga.audit.append_workflow import APPEND, HAS_LOG, AuditSaga
 from countermand.saga.audit.chain import Receipt
 from countermand.saga.audit.entries import (
     ApprovalEntry,
@@ -27,10 +27,11 @@ from countermand.saga.audit.entries import (
     VerdictEntry,
     digest,
 )
+from countermand.saga.execution.recorded_answers import recorded_answer
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.types import Outcome, SagaOptions, SagaReport, SagaState
+from countermand.saga.model.types import Outcome, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import AUDIT
 
 
@@ -48,11 +49,13 @@ _APPEND_TIMEOUT = timedelta(seconds=2)
 
 
 class Journal:
-    """One workflow's entries about one saga. Records nothing if ``options.audit`` is off."""
+    """One workflow's entries about one saga. They are appended if the worker that closes the saga has a log."""
 
-    def __init__(self, saga_id: str, options: SagaOptions) -> None:
+    def __init__(self, saga_id: str) -> None:
         self._saga_id = saga_id
-        self._enabled = options.audit
+        self._worker_has_log = HAS_LOG in workflow.extern_functions()
+        # A replay learns only at the close whether the original worker had a log.
+        self._enabled = self._worker_has_log or workflow.unsafe.is_replaying()
         self._entries: list[Entry] = []
         self._with_outcome: set[Step] = set()
 
@@ -171,7 +174,7 @@ class Journal:
 
     async def close(self, report: SagaReport) -> None:
         """Append all entries to the log. An unavailable log delays the saga's result by two seconds at most."""
-        if not self._enabled or report.state not in _FINAL_STATES:
+        if report.state not in _FINAL_STATES or not recorded_answer("audited", answer=self._worker_has_log):
             return
         cause = report.cause
         self._entries.append(

@@ -26,7 +26,7 @@ class Ledger:
         self.saga_id = saga_id
         self.steps = steps
         self.options = options
-        self.journal = Journal(saga_id, options)
+        self.journal = Journal(saga_id)
         self.local_calls = LocalCalls(options)
         self.state = SagaState.OPEN
         self.failure: Cause | None = None

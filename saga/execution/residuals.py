@@ -89,7 +89,7 @@ class ResidualsWorkflow:
         self._decisions: list[Decided] = []
         self._one_at_a_time = asyncio.Lock()
         self._state = SagaState.NEEDS_ATTENTION
-        self._journal = Journal(start.saga_id, start.options)
+        self._journal = Journal(start.saga_id)
         for step in self._held.values():
             self._journal.record_residual(step, decision="left", by="executor", reason="")
 
@@ -113,7 +113,7 @@ class ResidualsWorkflow:
             if not self._undecided():
                 return
 
-    @workflow.update
+    @workflow.update(name="countermand.decide")
     async def decide(self, decision: Decision) -> Decided:
         """Carry out a decision; for a step that is settled already, return how it was settled."""
         async with self._one_at_a_time:
@@ -135,7 +135,7 @@ class ResidualsWorkflow:
             self._decisions.append(decided)
             return decided
 
-    @workflow.signal(name="reopen")
+    @workflow.signal(name="countermand.reopen")
     def reopen(self, found: tuple[RecordedStep, ...]) -> None:
         """Hold more steps whose effects were found; one that is still undecided is left as it is."""
         for step in map(Step.of, found):
@@ -158,7 +158,7 @@ class ResidualsWorkflow:
         if decision.choice is Choice.RETRY and step.tool.undo is None:
             raise ApplicationError(f"{step.tool.name} can't be undone: decide --done-by-hand or --give-up")
 
-    @workflow.query(name="report")
+    @workflow.query(name="countermand.report")
     def report(self) -> ResidualsReport:
         """The remaining residuals, and the decisions so far."""
         saga = SagaReport(

@@ -273,7 +273,6 @@ class SagaOptions(Frozen):
         max_attempts: Attempts at a forward call whose tool sets no other number.
         visibility: Whether the search attribute ``SagaState`` is set, which recovery needs. Switch it off only if the
             server has no such attribute (a workflow on the time-skipping test server hangs on it).
-        audit: Whether every decision and effect is written to the audit log.
         approver: The public key (Ed25519, base64) that must sign decisions about approvals and residuals. Set it where
             others can send updates to Temporal too, as on a shared machine's development server.
         fast_path: Whether a fixed plan's first attempts run as local activities, and quick undos share an activity,
@@ -282,6 +281,5 @@ class SagaOptions(Frozen):
 
     max_attempts: int = Field(default=3, ge=1, le=100)
     visibility: bool = True
-    audit: bool = False
     approver: str = Field(default="", exclude_if=lambda approver: not approver)
     fast_path: bool = Field(default=False, exclude_if=lambda fast: not fast)

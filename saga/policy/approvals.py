@@ -101,10 +101,10 @@ class Approvals:
         return tuple(self._closed.values())
 
     def register_handlers(self) -> None:
-        """Register the workflow's updates ``approve`` and ``refuse``, and its query ``approvals``."""
-        workflow.set_update_handler("approve", self._approve, validator=self._check_approve)
-        workflow.set_update_handler("refuse", self._refuse, validator=self._check_refuse)
-        workflow.set_query_handler("approvals", self._report)
+        """Register the workflow's updates that decide requests, and the query that lists them."""
+        workflow.set_update_handler("countermand.approve", self._approve, validator=self._check_approve)
+        workflow.set_update_handler("countermand.refuse", self._refuse, validator=self._check_refuse)
+        workflow.set_query_handler("countermand.approvals", self._report)
 
     async def request(
         self,
@@ -246,7 +246,7 @@ async def decide_approval(
     if signer is not None:
         decision = decision.model_copy(update={"signature": sign(decision.signed_content(granted=granted), signer)})
     update = client.get_workflow_handle(saga_id).execute_update(
-        "approve" if granted else "refuse", decision, result_type=ClosedApproval
+        "countermand.approve" if granted else "countermand.refuse", decision, result_type=ClosedApproval
     )
     try:
         answered = await if_found(update)
@@ -261,7 +261,7 @@ async def _read(client: Client, saga_id: str) -> ApprovalsReport | None:
     """A saga's requests; None if the saga does not exist, or no worker can answer."""
     try:
         return await client.get_workflow_handle(saga_id).query(
-            "approvals", result_type=ApprovalsReport, rpc_timeout=QUERY_TIMEOUT
+            "countermand.approvals", result_type=ApprovalsReport, rpc_timeout=QUERY_TIMEOUT
         )
     except WorkflowQueryFailedError:
         # It is stuck, or no saga with approvals.

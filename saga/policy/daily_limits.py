@@ -82,7 +82,7 @@ class LimitsWorkflow:
         carried = tuple(one for one in self._reserved.values() if one.place is not ReservationState.FULL)
         workflow.continue_as_new(start.model_copy(update={"reserved": carried, "used": self._used}))
 
-    @workflow.signal(name="reserve")
+    @workflow.signal(name="countermand.reserve")
     def reserve(self, wanted: Reservation) -> None:
         """Reserve, if the limit allows it."""
         if wanted.key in self._reserved:
@@ -91,34 +91,34 @@ class LimitsWorkflow:
         place = ReservationState.FULL if reason else ReservationState.HELD
         self._reserved[wanted.key] = ReservationResult(key=wanted.key, place=place, price=wanted.price, reason=reason)
 
-    @workflow.signal(name="release")
+    @workflow.signal(name="countermand.release")
     def release(self, key: str) -> None:
         """Release a reservation. One with the same key that arrives later is refused."""
         self._reserved[key] = ReservationResult(key=key, place=ReservationState.RELEASED, reason="its saga was undone")
 
-    @workflow.query(name="reserved")
+    @workflow.query(name="countermand.reserved")
     def reserved(self, key: str) -> ReservationResult | None:
         """The result of a reservation, or None."""
         return self._reserved.get(key)
 
-    @workflow.query(name="held")
+    @workflow.query(name="countermand.held")
     def held(self) -> tuple[ReservationResult, ...]:
         """The reservations that count against the limit."""
         return tuple(one for one in self._reserved.values() if one.place is ReservationState.HELD)
 
-    @workflow.signal(name="count_model_use")
+    @workflow.signal(name="countermand.count_model_use")
     def count_model_use(self, call: ModelUse) -> None:
         """Count a model call."""
         if call.key not in self._counted:
             self._counted.add(call.key)
             self._used = self._used.plus(call.used)
 
-    @workflow.signal(name="restart_model_use")
+    @workflow.signal(name="countermand.restart_model_use")
     def restart_model_use(self) -> None:
         """Count model calls from zero again: a person has allowed the budget once more."""
         self._used = Used()
 
-    @workflow.query(name="model_use")
+    @workflow.query(name="countermand.model_use")
     def model_use(self) -> Used:
         """What model calls have used."""
         return self._used
@@ -145,7 +145,7 @@ class LimitsWorkflow:
 
 async def reserve(client: Client, start: LimitsInput, wanted: Reservation, *, task_queue: str) -> ReservationResult:
     """Reserve in a tenant's day. Repeating a key returns its first result."""
-    handle = await _signal(client, start, "reserve", wanted, task_queue=task_queue)
+    handle = await _signal(client, start, "countermand.reserve", wanted, task_queue=task_queue)
     # A query sees every signal sent before it.
     result = await handle.query(LimitsWorkflow.reserved, wanted.key)
     if result is None:
@@ -162,19 +162,19 @@ async def find_reservation(client: Client, tenant: str, day: date, key: str) -> 
 async def release(client: Client, start: LimitsInput, key: str, *, task_queue: str) -> ReservationResult | None:
     """Release a reservation, and return its result from before."""
     before = await find_reservation(client, start.tenant, start.day, key)
-    await _signal(client, start, "release", key, task_queue=task_queue)
+    await _signal(client, start, "countermand.release", key, task_queue=task_queue)
     return before
 
 
 async def count_model_use(client: Client, start: LimitsInput, call: ModelUse, *, task_queue: str) -> Used:
     """Count a model call in a tenant's day, and return what all have used."""
-    handle = await _signal(client, start, "count_model_use", call, task_queue=task_queue)
+    handle = await _signal(client, start, "countermand.count_model_use", call, task_queue=task_queue)
     return await handle.query(LimitsWorkflow.model_use)
 
 
 async def restart_model_use(client: Client, start: LimitsInput, *, task_queue: str) -> None:
     """Count a tenant's model calls of a day from zero again."""
-    await _signal(client, start, "restart_model_use", task_queue=task_queue)
+    await _signal(client, start, "countermand.restart_model_use", task_queue=task_queue)
 
 
 async def _signal(

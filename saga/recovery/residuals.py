@@ -37,7 +37,7 @@ async def hold(client: Client, residuals: ResidualsInput, *, task_queue: str) ->
         residuals.model_copy(update={"steps": steps}),
         id=f"{RESIDUALS}{residuals.saga_id}",
         task_queue=task_queue,
-        start_signal="reopen",
+        start_signal="countermand.reopen",
         start_signal_args=[steps],
     )
 

@@ -4,14 +4,13 @@ from temporalio.client import Client, WorkflowExecutionStatus
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
-from countermand.saga.audit.append_workflow import APPEND
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import all_steps, approver_of, describe_workflow
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Effect, Frozen, SagaOptions, SagaReport, SagaState
-from countermand.saga.model.workflow_ids import AUDIT, RECOVER, REVOKE
+from countermand.saga.model.workflow_ids import RECOVER, REVOKE
 from countermand.saga.recovery.sagas import final_state
 from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSaga
 
@@ -76,13 +75,13 @@ async def resume_revocation(client: Client, saga_id: str) -> bool:
 
 
 async def _start(client: Client, request: RevokeInput) -> bool:
-    """Start the revocation workflow, audited if the saga was; returns False if it was started before."""
+    """Start the revocation workflow; returns False if it was started before."""
     saga = await client.get_workflow_handle(request.saga_id).describe()
-    audited, approver = await _is_audited(client, request.saga_id), await approver_of(client, request.saga_id)
+    approver = await approver_of(client, request.saga_id)
     try:
         await client.start_workflow(
             RevokeSaga.run,
-            request.model_copy(update={"options": SagaOptions(audit=audited, approver=approver)}),
+            request.model_copy(update={"options": SagaOptions(approver=approver)}),
             id=f"{REVOKE}{request.saga_id}",
             task_queue=saga.task_queue,
             id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
@@ -91,14 +90,6 @@ async def _start(client: Client, request: RevokeInput) -> bool:
     except WorkflowAlreadyStartedError:
         return False
     return True
-
-
-async def _is_audited(client: Client, saga_id: str) -> bool:
-    """Whether the saga wrote to the audit log, itself or through its ``AuditSaga``."""
-    if await describe_workflow(client, f"{AUDIT}{saga_id}") is not None:
-        return True
-    history = await client.get_workflow_handle(saga_id).fetch_history()
-    return any(event.activity_task_scheduled_event_attributes.activity_type.name == APPEND for event in history.events)
 
 
 async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:

@@ -213,7 +213,7 @@ async def read_report(client: Client, workflow_id: str, *, within: timedelta = Q
     """A workflow's report of its saga; None if no worker responds in time, or if the workflow was terminated."""
     try:
         return await client.get_workflow_handle(workflow_id).query(
-            "status", result_type=SagaReport, reject_condition=_ONLY_IF_NOT_CUT_OFF, rpc_timeout=within
+            "countermand.status", result_type=SagaReport, reject_condition=_ONLY_IF_NOT_CUT_OFF, rpc_timeout=within
         )
     except (RPCError, WorkflowQueryFailedError, WorkflowQueryRejectedError):
         return None
@@ -225,7 +225,7 @@ async def read_residuals(
     """The residuals that a workflow holds, with their saga's report; None if no worker responds in time."""
     try:
         return await client.get_workflow_handle(workflow_id).query(
-            "report", result_type=ResidualsReport, rpc_timeout=within
+            "countermand.report", result_type=ResidualsReport, rpc_timeout=within
         )
     except (RPCError, WorkflowQueryFailedError):
         return None

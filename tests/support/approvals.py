@@ -18,7 +18,7 @@ async def wait_for_approvals(turn: WorkflowHandle[Any, Any], number: int = 1) ->
     async def wait() -> bool:
         # The turn's workflow may not have started yet.
         with suppress(RPCError, WorkflowQueryFailedError):
-            seen.append(await turn.query("status", result_type=SagaReport))
+            seen.append(await turn.query("countermand.status", result_type=SagaReport))
         return bool(seen) and len(seen[-1].approvals) >= number
 
     await until(wait)

@@ -25,7 +25,7 @@ async def audited_sagas(client: Client, world: WorldUnderTest, folder: Path) -> 
     log = AuditLog.in_folder(folder)
     config = client.config()
     config["plugins"] = [CountermandPlugin(audit=log)]
-    env = SagaEnv(client=Client(**config), task_queue=f"audited-{folder.name}", world=world, audit=True)
+    env = SagaEnv(client=Client(**config), task_queue=f"audited-{folder.name}", world=world)
     async with providers_at(world.url), build_worker(env.client, task_queue=env.task_queue):
         yield env
     log.close()

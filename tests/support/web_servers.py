@@ -105,7 +105,7 @@ async def site(
             model="stub",
             team=default_team(),
             model_queue=queue_of_models(queue),
-            options=SagaOptions(audit=True),
+            options=SagaOptions(),
             feed=feed,
         )
         yield Site(

@@ -58,7 +58,9 @@ async def put_fact(call: StepContext, name: str, value: BaseModel) -> None:
             break
         put = PutFact(name=name, value=new_value, expected_version=current.version if current else 0)
         try:
-            stored = await activity.client().get_workflow_handle(facts.session).execute_update("put_fact", put)
+            stored = (
+                await activity.client().get_workflow_handle(facts.session).execute_update("countermand.put_fact", put)
+            )
         except WorkflowUpdateFailedError as error:
             raise ToolRefused(str(error.cause)) from error
         if isinstance(_PutResult.validate_python(stored), Fact):
@@ -70,7 +72,7 @@ async def put_fact(call: StepContext, name: str, value: BaseModel) -> None:
 async def _facts(call: StepContext) -> Facts:
     if call.session is None:
         raise ToolRefused("facts need a session, and this call belongs to none")
-    return await activity.client().get_workflow_handle(call.session).query("facts", result_type=Facts)
+    return await activity.client().get_workflow_handle(call.session).query("countermand.facts", result_type=Facts)
 
 
 def _find(facts: Facts, name: str) -> Fact | None:

@@ -150,7 +150,7 @@ async def prepare_namespace(endpoints: Endpoints) -> None:
     config = NamespaceConfig()
     config.workflow_execution_retention_ttl.FromTimedelta(RETENTION_AT_LEAST)
     await client.workflow_service.update_namespace(UpdateNamespaceRequest(namespace=endpoints.namespace, config=config))
-    await schedule_janitor(client, SagaOptions(audit=True), task_queue=endpoints.task_queue)
+    await schedule_janitor(client, SagaOptions(), task_queue=endpoints.task_queue)
 
 
 def valkey(settings: Settings, ports: Ports, folder: Path, secret: str = "") -> Server:

@@ -80,7 +80,7 @@ async def _recover_closed(client: Client, queue: str, *, since: datetime) -> Non
     )
     for saga_id in {saga_id_of(execution.id) async for execution in client.list_workflows(query)}:
         try:
-            await recover(client, saga_id, SagaOptions(audit=True))
+            await recover(client, saga_id, SagaOptions())
         except CountermandError as error:
             # Such as a tool that is no longer in gateway.yaml. The worker must still serve the other transactions.
             log.warning("not rolled back", saga=saga_id, error=str(error))

@@ -87,7 +87,7 @@ class Transactions:
                 if alone is not None:
                     return await self._call_alone(alone, request)
                 reply = await self._handle(saga_id).execute_update(
-                    "call", request, id=request.id, result_type=CallReply
+                    "countermand.call", request, id=request.id, result_type=CallReply
                 )
             except (asyncio.CancelledError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
                 cancel = self._handle(saga_id or alone).signal(GatewaySaga.cancel_call, request.id)
@@ -104,7 +104,9 @@ class Transactions:
         """Undo the steps after one."""
         saga_id = self.saga_id
         try:
-            reply = await self._handle(saga_id).execute_update("undo_to", UndoRequest(step=step), result_type=CallReply)
+            reply = await self._handle(saga_id).execute_update(
+                "countermand.undo_to", UndoRequest(step=step), result_type=CallReply
+            )
         except RPCError as error:
             reply = CallReply(error="the transaction has ended", report=await self._closed(saga_id, error))
         if reply.report is not None:
@@ -115,7 +117,7 @@ class Transactions:
         """Commit the open transaction or roll it back, and return its report."""
         saga_id, request = self.saga_id, EndRequest(commit=commit, reason=reason)
         try:
-            report = await self._handle(saga_id).execute_update("end", request, result_type=SagaReport)
+            report = await self._handle(saga_id).execute_update("countermand.end", request, result_type=SagaReport)
         except RPCError as error:
             report = await self._closed(saga_id, error)
         self.saga_id = None
@@ -123,7 +125,9 @@ class Transactions:
 
     async def status(self) -> SagaReport:
         """The report of the open transaction."""
-        return await self._handle(self.saga_id).query("status", result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)
+        return await self._handle(self.saga_id).query(
+            "countermand.status", result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT
+        )
 
     async def close(self) -> None:
         """The client is gone: roll back what it left open, or hold it, as configured."""
@@ -155,7 +159,7 @@ class Transactions:
             id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
         )
         return await self._temporal.execute_update_with_start_workflow(
-            "call", request, start_workflow_operation=start, id=request.id, result_type=CallReply
+            "countermand.call", request, start_workflow_operation=start, id=request.id, result_type=CallReply
         )
 
     async def _closed(self, saga_id: str | None, error: RPCError) -> SagaReport:

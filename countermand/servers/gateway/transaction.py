@@ -110,7 +110,7 @@ class GatewaySaga:
         await workflow.wait_condition(workflow.all_handlers_finished)
         return report
 
-    @workflow.update(name="call")
+    @workflow.update(name="countermand.call")
     async def call(self, request: CallRequest) -> CallReply:
         """Run one tool call as a step."""
         async with self._busy(request.id) as saga:
@@ -122,7 +122,7 @@ class GatewaySaga:
             return reply.model_copy(update={"report": await self._ended()})
         return reply
 
-    @workflow.update(name="undo_to")
+    @workflow.update(name="countermand.undo_to")
     async def undo_to(self, request: UndoRequest) -> CallReply:
         """Undo all steps after one, and keep the transaction open."""
         async with self._busy("undo_to") as saga:
@@ -136,13 +136,13 @@ class GatewaySaga:
                 return CallReply(error=str(error), report=await self._ended())
         return CallReply()
 
-    @workflow.update(name="end")
+    @workflow.update(name="countermand.end")
     async def end(self, request: EndRequest) -> SagaReport:
         """Commit the transaction or roll it back. Ending it again returns the same report."""
         self._end = self._end or request
         return await self._ended()
 
-    @workflow.signal(name="cancel_call")
+    @workflow.signal(name="countermand.cancel_call")
     def cancel_call(self, request_id: str) -> None:
         """Stop one call and undo it; the transaction stays open."""
         self._cancelled.add(request_id)
@@ -152,7 +152,7 @@ class GatewaySaga:
             step.tool = replace(step.tool, on_failure="continue")
             step.task.cancel()
 
-    @workflow.signal(name="disconnected")
+    @workflow.signal(name="countermand.disconnected")
     def disconnected(self) -> None:
         """The client is gone."""
         self._disconnected = True

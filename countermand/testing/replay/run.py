@@ -5,17 +5,14 @@ from contextlib import AsyncExitStack, suppress
 from itertools import zip_longest
 
 from pydantic import JsonValue
-from temporalio import activity
 from temporalio.client import WorkflowFailureError, WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
-from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from temporalio.worker import Worker
 
 from countermand.demo.client import providers_at
 from countermand.demo.world.faults import FaultRequest
 from countermand.demo.world.ledger import LedgerEntry
 from countermand.demo.world.server import serve_world
-from countermand.saga.audit.append_workflow import APPEND
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.tool import declared
 from countermand.saga.model.types import Effect, Frozen, JsonObject, SagaReport
@@ -85,15 +82,13 @@ async def run(
         playback = Playback(await read_recording(history))
         async with AsyncExitStack() as stack:
             for name in (queue, *others):
-                worker = Worker(
-                    client, task_queue=name, workflows=workflows, activities=[_skip_audit], interceptors=[playback]
-                )
+                worker = Worker(client, task_queue=name, workflows=workflows, interceptors=[playback])
                 await stack.enter_async_context(worker)
             saga = await client.start_workflow(first.workflow_type, args=args, id=bundle.saga_id, task_queue=queue)
             with suppress(WorkflowFailureError):
                 # A workflow may fail after its rollback; the report is available either way.
                 await saga.result()
-            report: SagaReport = await saga.query("status", result_type=SagaReport)
+            report: SagaReport = await saga.query("countermand.status", result_type=SagaReport)
         current = await recorded_steps((await saga.fetch_history()).events, pydantic_data_converter)
         ledger = [_line(entry, bundle.saga_id) for entry in await world.ledger()]
     return RerunResult(saga=report, ledger=tuple(ledger), differences=tuple(_compare(recorded, current)))
@@ -109,12 +104,6 @@ def _check_tools(steps: Sequence[RecordedStep], *, own_tools: bool) -> None:
                 f"step {step.no} calls the custom tool {step.tool}, which would act again on the system it is "
                 "configured for: configure a test system, and pass --own-tools"
             )
-
-
-@activity.defn(name=APPEND)
-async def _skip_audit(_entries: JsonObject) -> None:
-    """The audit log has the original run; a repetition is not a new decision."""
-    raise ApplicationError("not audited", non_retryable=True, category=ApplicationErrorCategory.BENIGN)
 
 
 def _queues(history: WorkflowHistory) -> tuple[str, set[str]]:

@@ -47,7 +47,7 @@ async def test_a_row_that_another_saga_changed_since_is_left_and_reported(
     )
 
     async def waits_for_approval() -> bool:
-        return bool((await saga.query("status", result_type=SagaReport)).approvals)
+        return bool((await saga.query("countermand.status", result_type=SagaReport)).approvals)
 
     await until(waits_for_approval)
     other = await saga_env.run_plan(second)

@@ -51,7 +51,7 @@ class RecoverySaga:
             )
         return await self._saga.rollback(Cause(kind=CauseKind.TERMINATED, message=start.reason))
 
-    @workflow.query(name="status")
+    @workflow.query(name="countermand.status")
     def status(self) -> SagaReport:
         """The current ledger."""
         return self._saga.report()

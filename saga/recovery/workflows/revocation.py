@@ -35,7 +35,7 @@ class RevokeSaga:
         """Undo the saga; returns its ledger."""
         return await self._saga.revoke(Cause(kind=CauseKind.REVOKED, message=request.reason))
 
-    @workflow.query(name="status")
+    @workflow.query(name="countermand.status")
     def status(self) -> SagaReport:
         """The current ledger."""
         return self._saga.report()

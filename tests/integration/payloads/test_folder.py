@@ -62,7 +62,7 @@ async def test_a_saga_with_huge_results_is_revoked_and_recovered(client: Client,
     handle = await client.start_workflow(BulkSaga.run, waiting, id="lost", task_queue="huge")
 
     async def done() -> bool:
-        return len((await handle.query("status", result_type=SagaReport)).steps) == len(PLAN.groups)
+        return len((await handle.query("countermand.status", result_type=SagaReport)).steps) == len(PLAN.groups)
 
     await until(done)
     await handle.terminate("an operator")

@@ -159,7 +159,7 @@ async def _interrupted(client: Client, handle: WorkflowHandle[BulkSaga, SagaRepo
     async def ready() -> bool:
         if (await handle.describe()).close_time is not None:
             return True
-        report = await handle.query("status", result_type=SagaReport)
+        report = await handle.query("countermand.status", result_type=SagaReport)
         return len(report.steps) == 4 and all(step.outcome is not None for step in report.steps)
 
     await until(ready)

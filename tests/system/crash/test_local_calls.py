@@ -83,7 +83,7 @@ async def _begin(testbed: CrashTestbed, held: Held) -> None:
     held.fault = await testbed.world.fault(case.operation, "slow", key=key, effect=case.moment, delay_s=HELD_S)
     await testbed.client.start_workflow(
         PlannedSaga.__name__,
-        Plan(steps=order_plan(f"{held.saga_id}.example.dev"), options=SagaOptions(fast_path=True, audit=True)),
+        Plan(steps=order_plan(f"{held.saga_id}.example.dev"), options=SagaOptions(fast_path=True)),
         id=held.saga_id,
         task_queue=testbed.task_queue,
         run_timeout=TIME_OUT if case.disruption is Disruption.TIME_OUT else None,

@@ -98,7 +98,7 @@ async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
         client = await Client.connect(
             direct.temporal_host, namespace=direct.namespace, data_converter=pydantic_data_converter
         )
-        options = SagaOptions(audit=True)
+        options = SagaOptions()
         await schedule_janitor(client, options, task_queue=direct.task_queue, every=JANITOR_EVERY)
         to_temporal = await stack.enter_async_context(tcp_proxy(ports.temporal))
         to_world = await stack.enter_async_context(tcp_proxy(ports.world))

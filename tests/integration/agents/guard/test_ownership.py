@@ -81,7 +81,7 @@ async def test_a_conversation_that_began_before_its_ids_were_kept_may_use_them(
     talk = saga_env.chat(model=script(*PLACED, capture, COMMIT, BYE))
     placed = await talk.say("An order", confirmed=True, turn_id="first")
     session = saga_env.client.get_workflow_handle(talk.chat.session)
-    await session.signal("close")
+    await session.signal("countermand.close")
     await session.result()
 
     # The next run of the session, as an older version continues it.
@@ -221,7 +221,7 @@ class Customer:
         talk = Talk(replace(self.talk.chat, model=self.script(*steps, *end)))
         assert (await talk.say("An order", confirmed=True)).saga.state is SagaState.COMMITTED
         result = await talk.say("And now this", confirmed=True)
-        await talk.chat.client.get_workflow_handle(session).signal("close")
+        await talk.chat.client.get_workflow_handle(session).signal("countermand.close")
 
         refused = [one.tool for one in result.verdicts if one.rule == "ownership"]
         assert refused == [tool for (tool, _, _), foreign in chosen if foreign][: len(refused)]

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
+from countermand import Chat
 from countermand.demo.teams import ORDER_TEAM
-from countermand.saga import SagaOptions, SagaState
+from countermand.saga import SagaState
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE
 from countermand.saga.audit.reader import read_log
@@ -22,7 +23,7 @@ from countermand.saga.recovery.repair import repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import final_states
-from countermand.testing.env import SagaEnv
+from countermand.testing.env import SagaEnv, Talk, replay_workflows
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
 from tests.support.approvals import wait_for_approvals
@@ -195,11 +196,12 @@ async def test_an_unavailable_log_delays_no_saga_and_loses_no_entry(audited: Sag
     assert_verified(folder)
 
 
-async def test_a_saga_that_is_in_temporal_but_not_in_the_log_is_reported(audited: SagaEnv, folder: Path) -> None:
+async def test_a_saga_that_is_in_temporal_but_not_in_the_log_is_reported(
+    audited: SagaEnv, saga_env: SagaEnv, folder: Path
+) -> None:
     known = await audited.run_plan(*ORDER_PLAN)
     await in_the_log(folder, known.id, SagaState.COMMITTED)
-    unaudited = SagaEnv(client=audited.client, task_queue=audited.task_queue, world=audited.world)
-    missing = await unaudited.run_plan(*ORDER_PLAN)
+    missing = await saga_env.run_plan(*ORDER_PLAN)
 
     async def listed() -> bool:
         return {known.id, missing.id} <= {saga_id for saga_id, _ in await final_states(audited.client)}
@@ -222,5 +224,15 @@ async def test_the_log_contains_no_secret_and_no_email_address_in_plain_text(aud
         assert b"tok_visa" not in content
 
 
-def test_sagas_are_not_audited_by_default() -> None:
-    assert not SagaOptions().audit
+async def test_a_chat_is_audited_without_asking_for_it_and_replays_without_a_log(
+    audited: SagaEnv, folder: Path
+) -> None:
+    chat = Chat(
+        client=audited.client, task_queue=audited.task_queue, session=audited.new_id(), model="stub", team=ORDER_TEAM
+    )
+    result = await Talk(chat).say(ORDER_TEXT, confirmed=True)
+
+    entries = await in_the_log(folder, result.saga.id, SagaState.COMMITTED)
+
+    assert "capture_payment" in [entry.tool for entry in entries if entry.kind == "step"]
+    await replay_workflows(audited.client, [result.saga.id])

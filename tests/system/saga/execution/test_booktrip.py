@@ -115,7 +115,7 @@ async def test_the_status_during_a_rollback_matches_the_worlds_ledger(runner: Sa
 
     async def look() -> None:
         handle = runner.client.get_workflow_handle(runner.started[-1])
-        status: SagaReport = await handle.query("status", result_type=SagaReport)
+        status: SagaReport = await handle.query("countermand.status", result_type=SagaReport)
         undone = [row for row in await runner.world.ledger() if row.direction == "undo"]
         seen.append((status, [int((row.key or "").split(":")[1]) for row in undone]))
 
