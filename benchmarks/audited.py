@@ -33,6 +33,7 @@ from countermand.saga import PlannedSaga
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.requests import if_found
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.workflow_ids import AUDIT
 from countermand.settings import Settings
 
@@ -120,7 +121,7 @@ async def worker() -> AsyncGenerator[Client]:
         await stack.enter_async_context(world_at(endpoints.world_url))
         clients: dict[bool, Client] = {}
         for audit in (True, False):
-            plugin = CountermandPlugin([bench_pay, bench_provision, bench_route], audit=log if audit else None)
+            plugin = CountermandPlugin(Toolset(bench_pay, bench_provision, bench_route), audit=log if audit else None)
             clients[audit] = await Client.connect(
                 endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin]
             )

@@ -9,6 +9,9 @@ from temporalio import activity, workflow
 from temporalio.common import RetryPolicy
 from temporalio.langgraph import graph
 
+from countermand.demo.pack import DEMO
+from countermand.saga.model.serving import served_tools
+
 with workflow.unsafe.imports_passed_through():
     from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolMessage
     from langchain_core.messages import ToolCall as ModelCall
@@ -22,7 +25,6 @@ with workflow.unsafe.imports_passed_through():
     from countermand.demo.teams import ORDER_TEAM
     from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT, heartbeats
     from countermand.saga.model.retries import FORWARD_POLICY
-    from countermand.saga.model.tool import declared
     from countermand.saga.model.types import JsonObject, StepContext
 
 PLAIN_GRAPH = "plain-agent"
@@ -47,14 +49,14 @@ async def ask(conversation: Conversation) -> AIMessage:
     """Call the model."""
     agent = ORDER_TEAM.entry
     async with heartbeats():
-        model = resolve_model("stub").bind_tools(tool_schemas(agent, {}))
+        model = resolve_model("stub", DEMO.models).bind_tools(tool_schemas(agent, {}, served_tools()))
         return await model.ainvoke([SystemMessage(f"{agent.instructions}\n{CONFIRMED}\n"), *conversation.messages])
 
 
 @activity.defn
 async def call_tool(call: Call) -> JsonObject:
     """Call a tool."""
-    tool = declared()[call.tool]
+    tool = served_tools()[call.tool]
     made = StepContext(saga_id=call.key, step_no=1, key=call.key)
     async with heartbeats():
         result = await tool.forward(made, tool.args.model_validate(call.args))

@@ -38,6 +38,7 @@ from countermand.runtime.embedded.servers import Ports
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedSaga
+from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
 from countermand.testing.worlds import WorldUnderTest
 
@@ -154,7 +155,7 @@ async def contenders(*, others: bool = False) -> AsyncGenerator[list[Contender]]
         client = await Client.connect(
             endpoints.temporal_host,
             namespace=endpoints.namespace,
-            plugins=[CountermandPlugin([bench_pay, bench_provision, bench_route])],
+            plugins=[CountermandPlugin(Toolset(bench_pay, bench_provision, bench_route))],
         )
         await stack.enter_async_context(build_worker(client, task_queue="saga"))
 

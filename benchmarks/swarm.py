@@ -32,6 +32,7 @@ from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.state import SwarmState
 from countermand.agents.turn.think import queue_of_models
 from countermand.demo.client import providers_at
+from countermand.demo.pack import DEMO
 from countermand.demo.teams import ORDER_TEAM
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import Server, run_servers
@@ -44,7 +45,6 @@ from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.settings import Settings
 from countermand.testing.worlds import WorldUnderTest
-from countermand.tools.registry import load_tools
 
 QUEUE, PLAIN_QUEUE = "bench", "bench-plain"
 ORDER = "a small environment in eu-west for ada@example.com at"
@@ -58,9 +58,10 @@ AT_QUARTER, AT_END = 0, 3
 
 async def serve(address: str, world_url: str, folder: Path, queues: Queues) -> None:
     """Run a worker until it is killed."""
-    load_tools()
     audit = AuditLog.in_folder(folder)
-    client = await Client.connect(address, namespace=Settings().namespace, plugins=[CountermandPlugin(audit=audit)])
+    client = await Client.connect(
+        address, namespace=Settings().namespace, plugins=[CountermandPlugin(DEMO, audit=audit)]
+    )
     plain = Worker(
         client,
         task_queue=PLAIN_QUEUE,
@@ -182,7 +183,7 @@ async def bench(workers: int, *, apart: bool = False) -> AsyncGenerator[Bench]:
         # The default quota is too small for the whole batch.
         await WorldUnderTest(endpoints.world_url).seed(cluster_quota=CLUSTER_QUOTA)
         client = await Client.connect(
-            endpoints.temporal_host, namespace=endpoints.namespace, plugins=[CountermandPlugin()]
+            endpoints.temporal_host, namespace=endpoints.namespace, plugins=[CountermandPlugin(DEMO)]
         )
         yield Bench(client, serving)
 

@@ -24,6 +24,7 @@ from temporalio.api.enums.v1 import EventType, PendingActivityState
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client, WorkflowHandle
 
+from countermand.demo.pack import DEMO
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import Server, run_servers
 from countermand.runtime.embedded.servers import Ports
@@ -34,7 +35,6 @@ from countermand.saga.model.types import JsonObject, SagaReport, SagaState
 from countermand.settings import Settings
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
-from countermand.tools.registry import load_tools
 
 HELD_AT = {2: "inventory.reserve", 3: "payments.authorize", 4: "cloud.create_cluster", 5: "payments.capture"}
 LOCAL = (3, 5)
@@ -57,7 +57,6 @@ class Testbed:
 @asynccontextmanager
 async def start_testbed() -> AsyncGenerator[Testbed]:
     """Run the embedded servers and two workers."""
-    load_tools()
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         folders = [folder, folder / "second"]
@@ -73,7 +72,7 @@ async def start_testbed() -> AsyncGenerator[Testbed]:
         workers = [servers.worker(settings, endpoints, one) for one in folders]
         await stack.enter_async_context(run_servers(*workers))
         client = await Client.connect(
-            endpoints.temporal_host, namespace=endpoints.namespace, plugins=[CountermandPlugin()]
+            endpoints.temporal_host, namespace=endpoints.namespace, plugins=[CountermandPlugin(DEMO)]
         )
         yield Testbed(client, WorldUnderTest(endpoints.world_url), workers, endpoints.task_queue)
 

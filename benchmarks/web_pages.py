@@ -19,13 +19,12 @@ import httpx2
 
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
-from countermand.agents.team.packs import default_team
 from countermand.agents.turn.think import queue_of_models
+from countermand.demo.pack import DEMO
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.saga import SagaOptions
 from countermand.settings import Settings
-from countermand.tools.registry import load_tools
 
 ORDER = "a small environment in eu-west for ada@example.com at {}.example.dev"
 
@@ -87,16 +86,15 @@ async def round_of_turns(chats: list[Chat]) -> list[float]:
 async def measure(pages: int, conversations: int, rounds: int) -> dict[str, float]:
     """Measure rounds of turns, alternately without and with pages."""
     settings = Settings()
-    load_tools(settings.tools)
     async with use_servers(settings) as endpoints, page_server() as pages_client:
-        client, queue = await connect(endpoints), endpoints.task_queue
+        client, queue = await connect(endpoints, tools=DEMO), endpoints.task_queue
         chats = [
             Chat(
                 client=client,
                 task_queue=queue,
                 session=f"bench-{uuid.uuid4().hex[:8]}",
                 model="stub",
-                team=default_team(),
+                team=DEMO.default_team(),
                 model_queue=queue_of_models(queue),
                 options=SagaOptions(),
             )

@@ -11,11 +11,13 @@ from countermand._lazy import exports
 if TYPE_CHECKING:
     from countermand.agents.conversation.client import Chat
     from countermand.agents.team.definition import Agent, Team
-    from countermand.agents.team.packs import BatchRecord, Pack, declare_pack
+    from countermand.agents.team.packs import BatchRecord, Pack
     from countermand.runtime.plugin import CountermandPlugin
     from countermand.saga.execution.executor import Saga
     from countermand.saga.model.errors import CountermandError, SagaRolledBack, ToolRefused, ToolUnavailable
+    from countermand.saga.model.serving import served_tools
     from countermand.saga.model.tool import Tool
+    from countermand.saga.model.toolset import Toolset
     from countermand.saga.model.types import (
         Cause,
         CauseKind,
@@ -70,10 +72,11 @@ __all__ = [
     "Tool",
     "ToolRefused",
     "ToolUnavailable",
+    "Toolset",
     "Undone",
-    "declare_pack",
     "from_langchain",
     "from_mcp",
+    "served_tools",
     "tool",
     "tool_for",
     "transaction",
@@ -83,7 +86,7 @@ __getattr__ = exports(
     __name__,
     {
         "countermand.agents.conversation.client": ("Chat",),
-        "countermand.agents.team.packs": ("BatchRecord", "Pack", "declare_pack"),
+        "countermand.agents.team.packs": ("BatchRecord", "Pack"),
         "countermand.agents.team.definition": ("Agent", "Team"),
         "countermand.runtime.plugin": ("CountermandPlugin",),
         "countermand.saga.model.errors": ("CountermandError", "SagaRolledBack", "ToolRefused", "ToolUnavailable"),
@@ -91,6 +94,8 @@ __getattr__ = exports(
         "countermand.saga.planned": ("Plan", "PlannedSaga", "PlannedStep"),
         "countermand.saga.transaction": ("transaction",),
         "countermand.saga.model.tool": ("Tool",),
+        "countermand.saga.model.toolset": ("Toolset",),
+        "countermand.saga.model.serving": ("served_tools",),
         "countermand.saga.model.types": (
             "Cause",
             "CauseKind",

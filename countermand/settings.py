@@ -182,7 +182,7 @@ class Settings(BaseSettings):
     model_prices: Annotated[Path, AfterValidator(_absolute)] | None = Field(
         default=None, description="A YAML file of model prices; it overrides the built-in list."
     )
-    tools: str = Field(default="", description="Modules that register your own tools, comma-separated.")
+    tools: str = Field(default="", description="Your toolsets and packs as `module:attribute`, comma-separated.")
     sandbox: SandboxName = Field(
         default="vm",
         description="What separates the scripts of the tool `run_script` from the worker: `vm`, "

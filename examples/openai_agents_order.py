@@ -24,6 +24,7 @@ from temporalio.worker import Worker
 
 from agents import Agent, Runner  # noqa: TID251 - the OpenAI Agents SDK
 from countermand import CountermandPlugin, JsonObject, SagaOptions, SagaRolledBack, tool_for, transaction
+from countermand.demo.pack import DEMO
 from countermand.testing import WorldUnderTest, providers_at, serve_world, temporal_skipping
 
 ORDER = "ord_9901"
@@ -66,7 +67,7 @@ async def main() -> None:
             if fault:
                 await world.fault("dns.register", fault)
             async with AgentEnvironment(model=fake_model()) as environment:
-                plugins = [environment.openai_agents_plugin, CountermandPlugin()]
+                plugins = [environment.openai_agents_plugin, CountermandPlugin(DEMO)]
                 client = await Client.connect(temporal.client.service_client.config.target_host, plugins=plugins)
                 async with Worker(client, task_queue=f"orders-{number}", workflows=[OrderAgent]):
                     outcome = await client.execute_workflow(

@@ -22,6 +22,7 @@ from temporalio.client import Client
 from temporalio.worker import Worker
 
 from countermand import CountermandPlugin, JsonObject, SagaOptions, SagaRolledBack, tool_for, transaction
+from countermand.demo.pack import DEMO
 from countermand.testing import WorldUnderTest, providers_at, serve_world, temporal_skipping
 
 ORDER = "ord_9901"
@@ -69,7 +70,7 @@ async def main() -> None:
     """Place the order while DNS is down, then once more while it works."""
     async with serve_world() as served, temporal_skipping() as temporal, providers_at(served.url):
         host = temporal.client.service_client.config.target_host
-        client = await Client.connect(host, plugins=[PydanticAIPlugin(), CountermandPlugin()])
+        client = await Client.connect(host, plugins=[PydanticAIPlugin(), CountermandPlugin(DEMO)])
         world = WorldUnderTest(served.url)
         async with Worker(client, task_queue="orders", workflows=[OrderAgent], plugins=[AgentPlugin(agent)]):
             for number, fault in enumerate(("http_503", None)):

@@ -12,6 +12,7 @@ from temporalio.worker import Worker
 
 from countermand import (
     Compensation,
+    CountermandPlugin,
     Frozen,
     JsonObject,
     ProbeAnswer,
@@ -19,6 +20,7 @@ from countermand import (
     SagaOptions,
     SagaRolledBack,
     StepContext,
+    Toolset,
     Undone,
     tool,
     transaction,
@@ -133,6 +135,9 @@ async def register_domain(call: StepContext, args: RegisterDomain) -> Route:
     return _route(await client.execute("dns.register", dns.Registered, request, key=call.key))
 
 
+TOOLS = Toolset(charge_payment, provision_server, register_domain)
+
+
 @workflow.defn
 class AgentTransactionSagaWorkflow:
     """Pays for, provisions and routes an order, or undoes everything."""
@@ -176,7 +181,11 @@ def _route(written: dns.Registered) -> Route:
 async def main() -> None:
     """Place order ord_9901 for 149.00 USD. Its host name is already in use, so the order is rolled back."""
     taken: JsonObject = {"name": hostname_of("ord_9901"), "type": "CNAME", "values": ["other.example.net"]}
-    async with serve_world() as served, temporal_skipping() as temporal, providers_at(served.url):
+    async with (
+        serve_world() as served,
+        temporal_skipping(CountermandPlugin(TOOLS)) as temporal,
+        providers_at(served.url),
+    ):
         await WorldUnderTest(served.url).seed(records=[taken])
         async with Worker(temporal.client, task_queue="orders", workflows=[AgentTransactionSagaWorkflow]):
             outcome = await temporal.client.execute_workflow(

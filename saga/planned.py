@@ -6,7 +6,8 @@ from temporalio import workflow
 
 from countermand.saga.model.errors import SagaRolledBack
 from countermand.saga.model.plan import PLANNED_SAGA, Plan, PlannedStep, filled_args, invalid_plan, validate_plan
-from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.serving import served_tools
+from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, SagaReport
 from countermand.saga.transaction import transaction
 
@@ -40,7 +41,7 @@ class PlannedSaga:
 
 
 def _tool_of(step: PlannedStep) -> AnyTool:
-    tool = declared().get(step.tool)
+    tool = served_tools().get(step.tool)
     if tool is None:
         raise invalid_plan(f"the plan names an unknown tool: {step.tool!r}")
     return tool

@@ -11,9 +11,12 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
+from countermand.agents.team.packs import Pack
 from countermand.demo.client import providers_at
+from countermand.saga.model.toolset import Toolset
 from countermand.testing.worlds import WorldUnderTest
 from tests.support import ast_parse
+from tests.support.toolset import SHARED
 
 pytest_plugins = ["tests.support.audit_trails", "tests.support.saga_fixtures"]
 
@@ -85,3 +88,10 @@ async def providers(world: WorldUnderTest) -> AsyncGenerator[None]:
     """Connect tools that a test calls directly to the world."""
     async with providers_at(world.url):
         yield
+
+
+@pytest.fixture(scope="session")
+def toolset(request: pytest.FixtureRequest) -> Toolset:
+    """What the session's workers serve: the shared tools, and ``SERVED`` of each test module that has its own."""
+    modules = dict.fromkeys(item.module for item in request.session.items if isinstance(item, pytest.Function))
+    return Pack(SHARED, *(getattr(module, "SERVED", Toolset()) for module in modules))

@@ -8,7 +8,7 @@ from typing import Literal, TypeVar, get_args, get_type_hints, overload
 
 from pydantic import BaseModel
 
-from countermand.saga.drills.plan import drill_of
+from countermand.saga.drills.plan import drill_calls
 from countermand.saga.model.errors import SagaFailed, ToolDeclarationError
 from countermand.saga.model.plan import validate_plan
 from countermand.saga.model.retries import CallPolicy
@@ -21,10 +21,8 @@ from countermand.saga.model.tool import (
     OnFailure,
     Tool,
     check_costs,
-    declare,
-    tool_named,
 )
-from countermand.saga.model.types import Effect, ListedEffect, Money, Probed, SagaOptions, StepContext, Undone
+from countermand.saga.model.types import Effect, ListedEffect, Money, Probed, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -236,7 +234,6 @@ def tool(
         )
         if canary is not None:
             _check_canary(declared)
-        declare(declared)
         return declared
 
     return decorate
@@ -288,9 +285,8 @@ def _check_canary(tool: AnyTool) -> None:
     """Reject a canary that could not be called and undone."""
     if tool.effect is Effect.IRREVERSIBLE:
         raise ToolDeclarationError(f"tool {tool.name!r} can't be undone, so no drill may call it: remove canary=")
-    steps = [step for (step,) in drill_of(tool, SagaOptions()).groups()]
     try:
-        validate_plan([[(step, tool if step.tool == tool.name else tool_named(step.tool))] for step in steps])
+        validate_plan([[call] for call in drill_calls(tool)])
     except SagaFailed as error:
         raise ToolDeclarationError(f"tool {tool.name!r}: its canary can't be called: {error}") from error
 

@@ -23,8 +23,8 @@ from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import initial_state
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ijson import violation
+from countermand.saga.model.serving import served_tools
 from countermand.saga.model.sizes import json_bytes
-from countermand.saga.model.tool import declared
 
 MAX_FACTS = 100
 MAX_FACT_BYTES = 8_000
@@ -94,7 +94,7 @@ class ChatSession:
             raise ApplicationError("the session is closed: start another one", type=CLOSED)
         if message.turn_id in self._turns:
             return
-        if missing := self._team.tools - declared().keys():
+        if missing := self._team.tools - served_tools().keys():
             raise ApplicationError(str(ToolMissing(*missing)), type=TOOL_MISSING)
         if len(self._turns) >= MAX_TURNS:
             raise ApplicationError(f"the session has had its {MAX_TURNS:,} turns: start another one", type=CLOSED)

@@ -21,7 +21,8 @@ from countermand.saga import Saga, SagaState, ToolRefused
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.activity_calls import call_price
 from countermand.saga.execution.step import Step
-from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.serving import served_tools
+from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Compensation, Effect, Frozen, JsonObject, Limit, Money, Outcome
 from countermand.tools.idempotency_keys import find_idempotency_key
 
@@ -102,7 +103,7 @@ class Guard:
             over_limit: ``tools_over_limit`` of its message; none of them is run, since any may be unintended.
             invalid: Why its form makes it impossible to run, if it does.
         """
-        tool = declared().get(call["name"]) if call["name"] in agent.tools else None
+        tool = served_tools().get(call["name"]) if call["name"] in agent.tools else None
         args: BaseModel | None = None
         price: Money | None = None
         try:
@@ -130,7 +131,7 @@ class Guard:
 
     def _journal_verdict(self, verdict: Verdict, step_no: int | None = None) -> None:
         """Write a verdict to the journal that is not part of a step's entry."""
-        known = {*declared(), *BUILTINS, *(f"{TRANSFER}{agent.name}" for agent in self.team.agents)}
+        known = {*served_tools(), *BUILTINS, *(f"{TRANSFER}{agent.name}" for agent in self.team.agents)}
         tool = verdict.tool if verdict.tool in known else ""
         decided = verdict.verdict
         self.saga.journal.record_verdict(tool, verdict.args, rule=verdict.rule, verdict=decided, step_no=step_no)
@@ -199,7 +200,7 @@ class Guard:
         return workflow.patched("guard: ownership and payment")
 
     def _check_ownership(self, tool: AnyTool, args: JsonObject) -> None:
-        if (foreign := foreign_id(tool, args, self.owned, declared().values())) is not None:
+        if (foreign := foreign_id(tool, args, self.owned, served_tools().values())) is not None:
             raise _Refused(
                 "ownership",
                 f"not run: {foreign} was not returned by a tool in this conversation: "

@@ -15,7 +15,8 @@ from typing import Annotated
 from langchain_core.messages import AnyMessage, ToolMessage
 from pydantic import BaseModel, Field, JsonValue, TypeAdapter
 
-from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.serving import served_tools
+from countermand.saga.model.tool import AnyTool
 
 MAX_OWNED = 1_000
 MAX_ID = 100
@@ -51,7 +52,7 @@ def ids_in_conversation(messages: Iterable[AnyMessage]) -> OwnedIds:
     for message in messages:
         if not isinstance(message, ToolMessage) or message.status == "error":
             continue
-        if tool := declared().get(message.name or ""):
+        if tool := served_tools().get(message.name or ""):
             # A long result was truncated, and may not be JSON.
             with suppress(ValueError):
                 found += owned_ids(tool, json.loads(message.text))

@@ -6,11 +6,12 @@ it: by naming the model in a command, which leaves a grant in the state folder, 
 
 import hashlib
 import os
-from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from pathlib import Path
 
 from countermand.agents.models.failures import ModelUnavailable
+from countermand.saga.model.scope import bound
 
 MODEL_FOLDER = "COUNTERMAND_MODEL_FOLDER"
 """The variable for a folder whose scripts and cassettes every workflow may use, without recording."""
@@ -18,13 +19,18 @@ MODEL_FOLDER = "COUNTERMAND_MODEL_FOLDER"
 _EXTENSIONS = {"script": frozenset({".yaml", ".yml"}), "cassette": frozenset({".jsonl"})}
 _GRANTS = "models"
 
-_grant_folders: list[Path] = []
-"""The state folders with grants. Process-wide, because activities run in separate tasks."""
+_grant_folder: ContextVar[Path | None] = ContextVar("grant_folder", default=None)
 
 
 def uses_file(name: str) -> bool:
     """Whether a model's name contains a path."""
     return name.partition(":")[0] in _EXTENSIONS
+
+
+def script_version(name: str) -> int:
+    """When a model's script was last edited, so that a running worker reads it again; 0 for other models."""
+    kind, _, path = name.partition(":")
+    return Path(path).stat().st_mtime_ns if kind == "script" and Path(path).is_file() else 0
 
 
 def grant_model(name: str, state_folder: Path) -> None:
@@ -35,14 +41,9 @@ def grant_model(name: str, state_folder: Path) -> None:
         grant.touch(mode=0o600)
 
 
-@contextmanager
-def model_grants_in(state_folder: Path) -> Generator[None]:
+def model_grants_in(state_folder: Path) -> AbstractContextManager[None]:
     """Respect the grants of a state folder; run the worker inside."""
-    _grant_folders.append(state_folder)
-    try:
-        yield
-    finally:
-        _grant_folders.remove(state_folder)
+    return bound(_grant_folder, state_folder)
 
 
 def check_model_files(name: str) -> None:
@@ -51,7 +52,8 @@ def check_model_files(name: str) -> None:
     Raises:
         ModelUnavailable: It may not. The message is the same whether or not the file exists.
     """
-    if not uses_file(name) or any(_grant(name, folder).is_file() for folder in _grant_folders):
+    grants = _grant_folder.get()
+    if not uses_file(name) or (grants is not None and _grant(name, grants).is_file()):
         return
     kind, _, rest = name.partition(":")
     path, _, recording = rest.partition("?")

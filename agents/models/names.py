@@ -8,7 +8,7 @@ from typing import NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.agents.team.packs import model_factories
+from countermand.agents.team.packs import Models
 
 ALLOW_REQUESTS = "COUNTERMAND_ALLOW_MODEL_REQUESTS"
 """The variable that forbids requests to real models if it is 0, as in tests."""
@@ -30,23 +30,23 @@ _PROVIDERS = {
 }
 
 
-def check_model_name(name: str) -> None:
+def check_model_name(name: str, models: Models) -> None:
     """Check the form of a model's name, and its script or cassette, before anything is started.
 
     Raises:
         ModelUnavailable: The name is invalid; the message lists the valid forms.
     """
     kind, _, rest = name.partition(":")
-    if kind in model_factories():
+    if kind in models:
         if rest:
-            model_factories()[kind](rest)
+            models[kind](rest)
     elif kind in _OFFLINE:
         # Only for these: the base class of all models takes a second to load.
         from countermand.agents.models.resolve import check_file  # noqa: PLC0415
 
         check_file(name)
     elif not re.fullmatch(r"[a-z0-9_]+:\S+", name):
-        forms = ", ".join([*model_factories(), "script:PATH", "cassette:PATH", "provider:model (openai:gpt-5)"])
+        forms = ", ".join([*models, "script:PATH", "cassette:PATH", "provider:model (openai:gpt-5)"])
         raise ModelUnavailable(f"{name[:80]!r} is not a model's name: use one of {forms}")
 
 
@@ -64,14 +64,14 @@ def with_absolute_paths(name: str) -> str:
     return name
 
 
-def check_provider(name: str) -> None:
+def check_provider(name: str, models: Models) -> None:
     """Check that a model's provider exists, and that this process has its package and its key.
 
     Raises:
         ModelUnavailable: The message says what to install, set or correct.
     """
     kind = name.partition(":")[0]
-    if kind in _OFFLINE or kind in model_factories():
+    if kind in _OFFLINE or kind in models:
         return
     if os.environ.get(ALLOW_REQUESTS) == "0":
         raise ModelUnavailable(

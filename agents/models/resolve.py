@@ -13,7 +13,7 @@ from countermand.agents.models.cassette import Cassette, CassetteInvalid, Casset
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import check_model_name, check_provider
 from countermand.agents.models.scripted import ScriptedModel, ScriptInvalid, load_script
-from countermand.agents.team.packs import model_factories
+from countermand.agents.team.packs import Models
 from countermand.saga.model.wording import as_one_line
 
 TIMEOUT = "COUNTERMAND_MODEL_TIMEOUT"
@@ -54,21 +54,21 @@ def check_file(name: str) -> None:
         _check_cassette(_parse_cassette_name(rest))
 
 
-def resolve_model(name: str) -> BaseChatModel:
+def resolve_model(name: str, models: Models) -> BaseChatModel:
     """Create the chat model with this name.
 
     Raises:
         ModelUnavailable: See ``check_model_name`` and ``check_provider``.
     """
-    check_model_name(name)
-    check_provider(name)
+    check_model_name(name, models)
+    check_provider(name, models)
     kind, _, rest = name.partition(":")
-    if kind in model_factories():
-        return model_factories()[kind](rest)
+    if kind in models:
+        return models[kind](rest)
     if kind == "script":
         return _scripted_model(name, Path(rest))
     if kind == "cassette":
-        return _cassette_model(_parse_cassette_name(rest))
+        return _cassette_model(_parse_cassette_name(rest), models)
     return create_client(name)
 
 
@@ -121,7 +121,7 @@ def _check_cassette(name: CassetteName) -> None:
         raise ModelUnavailable(str(error)) from error
 
 
-def _cassette_model(name: CassetteName) -> CassetteModel:
+def _cassette_model(name: CassetteName, models: Models) -> CassetteModel:
     try:
         cassette = cassette_at(name.path.absolute())
     except CassetteInvalid as error:
@@ -129,4 +129,6 @@ def _cassette_model(name: CassetteName) -> CassetteModel:
     if name.mode is Mode.ALL:
         cassette.erase()
     records = name.mode is Mode.ALL or (name.mode is Mode.ONCE and not name.path.is_file())
-    return CassetteModel(cassette=cassette, live_model=resolve_model(name.model) if name.model and records else None)
+    return CassetteModel(
+        cassette=cassette, live_model=resolve_model(name.model, models) if name.model and records else None
+    )

@@ -6,7 +6,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import PurePath
 from typing import Annotated, BinaryIO, Literal, cast
 
@@ -19,7 +19,7 @@ from countermand.agents.models.files import uses_file
 from countermand.agents.models.names import check_model_name
 from countermand.agents.swarm.batch_json import InvalidJsonLine, Record, find_invalid_character, parse_object
 from countermand.agents.swarm.line import Line
-from countermand.agents.team.packs import BatchRecord, batch_record
+from countermand.agents.team.packs import BatchRecord, Models, Pack
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import ID_PATTERN, Frozen
@@ -74,25 +74,12 @@ class _RecordLine(_LineFields, BatchRecord):
     """A line that gives its order in the fields of the pack's record."""
 
 
-@lru_cache(maxsize=8)
 def _record_line(record: type[BatchRecord]) -> type[_RecordLine]:
     # pydantic types the result as its last base.
     return cast("type[_RecordLine]", create_model(f"{record.__name__}Line", __base__=(_RecordLine, record)))
 
 
-def _line_types() -> list[type[_TextLine] | type[_RecordLine]]:
-    """The forms of a line: text, or the fields of the record that a loaded pack declares."""
-    record = batch_record()
-    return [_TextLine] if record is None else [_TextLine, _record_line(record)]
-
-
-def field_names() -> tuple[str, ...]:
-    """The fields of a line: ``text`` or the fields of an order, and for both ``id``, ``model`` and ``max_attempts``."""
-    names = (name for line_type in reversed(_line_types()) for name in line_type.model_fields)
-    return tuple(dict.fromkeys(("id", "text", *names)))
-
-
-def read_batch(source: BinaryIO, *, name: str) -> Batch:
+def read_batch(source: BinaryIO, pack: Pack, *, name: str) -> Batch:
     """Read and check a whole file: JSONL or CSV, by its name's extension, or else by its first character.
 
     Raises:
@@ -106,7 +93,7 @@ def read_batch(source: BinaryIO, *, name: str) -> Batch:
         raise BatchInvalid(f"{name}:{number}: there is a NUL byte, so it is binary or UTF-16: save it as UTF-8 text")
     # Bytes that are not UTF-8 become surrogates, so that one broken line does not hide the others.
     text = raw.decode("utf-8-sig", "surrogateescape")
-    parser = _Parser()
+    parser = _Parser(pack)
     lines = ((number, line) for number, line in enumerate(_LINE_END.split(text), start=1) if line.strip())
     if _detect_format(name, text) == "csv":
         parser.parse_csv(lines, name)
@@ -128,7 +115,10 @@ def _detect_format(name: str, text: str) -> Format:
 class _Parser:
     """Collects the valid and the invalid lines of a file."""
 
-    def __init__(self) -> None:
+    def __init__(self, pack: Pack) -> None:
+        self._record_line = _record_line(pack.batch_record) if pack.batch_record else _TextLine
+        self._fields = tuple(dict.fromkeys(("id", "text", *self._record_line.model_fields)))
+        self._check_model = lru_cache(maxsize=256)(partial(_check_model, models=pack.models))
         self._lines: list[Line] = []
         self._without_id: set[int] = set()
         self._occurrences: Counter[str] = Counter()
@@ -164,7 +154,7 @@ class _Parser:
                 self._refuse(number, "line", f"not CSV: {_CSV_ERRORS.get(str(error), error)}")
                 continue
             if header is None:
-                header = _header(row, name)
+                header = _header(row, name, self._fields)
             elif len(row) != len(header):
                 self._refuse(number, "line", f"it has {len(row)} cells, but the header has {len(header)}")
             elif any(cell.strip() for cell in row):
@@ -192,14 +182,14 @@ class _Parser:
     def _parse_line(self, number: int, record: Record, *, strict: bool) -> None:
         if not self._has_valid_text(number, record):
             return
-        line_type = _TextLine if "text" in record else _line_types()[-1]
+        line_type = _TextLine if "text" in record else self._record_line
         try:
             fields = line_type.model_validate(record, strict=strict)
             if fields.model:
-                _check_model(fields.model)
+                self._check_model(fields.model)
         except ValidationError as error:
             for one in error.errors():
-                self._refuse(number, ".".join(map(str, one["loc"])), _explain(one, record))
+                self._refuse(number, ".".join(map(str, one["loc"])), _explain(one, record, self._fields))
             return
         except ModelUnavailable as error:
             self._refuse(number, "model", str(error))
@@ -257,24 +247,20 @@ def _id_of(text: str, occurrence: int) -> str:
     return text_id if occurrence == 1 else f"{text_id}.{occurrence}"
 
 
-def _header(row: list[str], name: str) -> list[str]:
+def _header(row: list[str], name: str, fields: tuple[str, ...]) -> list[str]:
     header = [cell.strip().lower() for cell in row]
     for cell in header:
-        if cell not in field_names():
+        if cell not in fields:
             hint = ", separated by commas" if re.search(r"[;\t]", cell) else ""
-            raise BatchInvalid(
-                f"{name}: unknown field {cell[:80]!r} in the header: use {', '.join(field_names())}{hint}"
-            )
+            raise BatchInvalid(f"{name}: unknown field {cell[:80]!r} in the header: use {', '.join(fields)}{hint}")
         if header.count(cell) > 1:
             raise BatchInvalid(f"{name}: the header has the field {cell!r} twice")
     return header
 
 
-def _explain(error: ErrorDetails, record: Record) -> str:
+def _explain(error: ErrorDetails, record: Record, fields: tuple[str, ...]) -> str:
     if error["type"] == "extra_forbidden":
-        return (
-            "not allowed together with text" if "text" in record else f"unknown field: use {', '.join(field_names())}"
-        )
+        return "not allowed together with text" if "text" in record else f"unknown field: use {', '.join(fields)}"
     if error["type"] == "missing":
         return "missing: give this field, or the whole order as text"
     value = f", not {json.dumps(error['input'])}"
@@ -283,8 +269,7 @@ def _explain(error: ErrorDetails, record: Record) -> str:
     return error["msg"].rstrip(".") + (value if len(value) <= MAX_QUOTED else "")
 
 
-@lru_cache(maxsize=256)
-def _check_model(name: str) -> None:
+def _check_model(name: str, models: Models) -> None:
     if uses_file(name):
         raise ModelUnavailable(f"{name.partition(':')[0]} models use files: name them with --model, not in a batch")
-    check_model_name(name)
+    check_model_name(name, models)

@@ -13,7 +13,9 @@ from temporalio.exceptions import ApplicationError
 
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.saga.model.tool import declared
+from countermand.saga.model.serving import tools_of
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Frozen, Money, Outcome
 
 Amounts = dict[str, int]
@@ -32,20 +34,20 @@ TERMINATED = LineEnd(state=Ending.NEEDS_ATTENTION)
 """The end of a line whose workflow was terminated: recovery undoes it, and the batch's report reads its outcome."""
 
 
-def end_of(result: TurnResult) -> LineEnd:
+def end_of(result: TurnResult, tools: Toolset) -> LineEnd:
     """How a line ended, from its saga's result."""
-    taken, returned = money_moved(result)
+    taken, returned = money_moved(result, tools)
     return LineEnd(state=result.ending, taken=taken, returned=returned)
 
 
-def money_moved(result: TurnResult) -> tuple[Amounts, Amounts]:
+def money_moved(result: TurnResult, tools: Toolset) -> tuple[Amounts, Amounts]:
     """What a saga took, and what it returned of that; tools declare how they move money.
 
     A capture without a known result took the held amount if its undo had something to refund. If the refund of a
     capture failed, the undo of its hold may still have returned the money.
     """
-    moves = {step.tool: tool.money for step in result.saga.steps if (tool := declared().get(step.tool)) and tool.money}
-    amounts = {name: deque(_amounts(result, name)) for name in moves}
+    moves = {step.tool: tool.money for step in result.saga.steps if (tool := tools.get(step.tool)) and tool.money}
+    amounts = {name: deque(_amounts(result, tools[name])) for name in moves}
     held = next((amounts[name][-1] for name in reversed(moves) if moves[name] == "hold" and amounts[name]), None)
     hold_undone = any(
         moves.get(step.tool) == "hold" and step.compensation is Compensation.DONE for step in result.saga.steps
@@ -71,10 +73,10 @@ def money_moved(result: TurnResult) -> tuple[Amounts, Amounts]:
     return dict(taken), dict(returned)
 
 
-def _amounts(result: TurnResult, tool: str) -> list[Money]:
+def _amounts(result: TurnResult, tool: AnyTool) -> list[Money]:
     """The amounts in a tool's results, in the order of its calls."""
-    (field,) = declared()[tool].money_fields
-    results = [one for one in result.messages if isinstance(one, ToolMessage) and one.name == tool]
+    (field,) = tool.money_fields
+    results = [one for one in result.messages if isinstance(one, ToolMessage) and one.name == tool.name]
     return [Money.model_validate(json.loads(one.text)[field]) for one in results if one.status == "success"]
 
 
@@ -88,7 +90,7 @@ async def end_if_closed(client: Client, saga_id: str) -> LineEnd | None:
     if (await handle.describe()).close_time is None:
         return None
     try:
-        return end_of(await handle.result())
+        return end_of(await handle.result(), tools_of(client))
     except WorkflowFailureError:
         return TERMINATED
 

@@ -17,6 +17,7 @@ from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga import SagaReport
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Cause, CauseKind, Frozen, Outcome, Residual
 from countermand.saga.recovery.sagas import read_saga
 
@@ -168,7 +169,7 @@ async def _report_line(
 ) -> ReportLine:
     sagas = [saga_id(batch_id, line, one.attempt) for one in attempts]
     results = [await _read_saga(client, saga, one.state) for saga, one in zip(sagas, attempts, strict=True)]
-    money = [money_moved(result) for _, result in results if result]
+    money = [money_moved(result, tools_of(client)) for _, result in results if result]
     report, result = results[-1]
     execution = executions.get(sagas[-1])
     return ReportLine(

@@ -22,6 +22,7 @@ from countermand.agents.turn.workflow import AgentSaga
 from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import initial_state
+from countermand.saga.model.serving import served_tools
 
 ENDED_PER_QUERY = 5_000
 """How many attempts a query returns at most."""
@@ -206,7 +207,7 @@ class Swarm:
             return await wait_for_end(attempt.saga_id)
         attempt.started = True
         try:
-            return end_of(await child)
+            return end_of(await child, served_tools())
         except ChildWorkflowError:
             return TERMINATED
 

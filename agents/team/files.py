@@ -7,7 +7,7 @@ import yaml
 from pydantic import ValidationError
 
 from countermand.agents.team.definition import Team
-from countermand.agents.team.packs import default_team, teams
+from countermand.agents.team.packs import Pack
 from countermand.saga.model.errors import CountermandError
 
 
@@ -15,17 +15,17 @@ class TeamInvalid(CountermandError):
     """The team is unknown, or its file is invalid; the message names the field and the reason."""
 
 
-def load_team(chosen: str | None, tools: Collection[str]) -> Team:
+def load_team(chosen: str | None, tools: Pack) -> Team:
     """A team by its name, or from a file.
 
     Args:
         chosen: The name of a pack's team, or the path of a YAML file with the fields of ``Team``; None for the default.
-        tools: The tools that are loaded.
+        tools: The tools and teams that are loaded.
 
     Raises:
         TeamInvalid: The team is unknown or invalid, or uses a tool that is not loaded.
     """
-    team = default_team() if chosen is None else teams().get(chosen) or _read(Path(chosen))
+    team = tools.default_team() if chosen is None else tools.teams.get(chosen) or _read(Path(chosen), tools.teams)
     for agent in team.agents:
         if unknown := set(agent.tools) - set(tools):
             raise TeamInvalid(
@@ -35,9 +35,9 @@ def load_team(chosen: str | None, tools: Collection[str]) -> Team:
     return team
 
 
-def _read(path: Path) -> Team:
+def _read(path: Path, known: Collection[str]) -> Team:
     if not path.is_file():
-        raise TeamInvalid(f"unknown team {str(path)!r}: use {' or '.join([*teams(), 'a YAML file'])}")
+        raise TeamInvalid(f"unknown team {str(path)!r}: use {' or '.join([*known, 'a YAML file'])}")
     try:
         return Team.model_validate(yaml.safe_load(path.read_text("utf-8")))
     except UnicodeDecodeError as error:

@@ -53,18 +53,21 @@ class TurnInput(Frozen):
 
 _MAX_KEPT = 64
 
-_kept: OrderedDict[str | None, TurnInput] = OrderedDict()
-"""The start inputs of the latest turns by run id: a turn calls its model many times."""
 
+class TurnInputs:
+    """The start inputs of a worker's latest turns, by run id: a turn calls its model many times."""
 
-async def read_turn_input() -> TurnInput:
-    """The start input of the turn that the current activity belongs to."""
-    info = activity.info()
-    run = info.workflow_run_id
-    found = _kept.get(run)
-    if found is None:
-        found = await read_start_input(activity.client(), info.workflow_id or "", TurnInput, run_id=run)
-        _kept[run] = found
-        if len(_kept) > _MAX_KEPT:
-            _kept.popitem(last=False)
-    return found
+    def __init__(self) -> None:
+        self._kept: OrderedDict[str | None, TurnInput] = OrderedDict()
+
+    async def read(self) -> TurnInput:
+        """The start input of the turn that the current activity belongs to."""
+        info = activity.info()
+        run = info.workflow_run_id
+        turn = self._kept.get(run)
+        if turn is None:
+            turn = await read_start_input(activity.client(), info.workflow_id or "", TurnInput, run_id=run)
+            self._kept[run] = turn
+            if len(self._kept) > _MAX_KEPT:
+                self._kept.popitem(last=False)
+        return turn

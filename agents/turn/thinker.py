@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from collections.abc import Collection
 from datetime import timedelta
 from functools import cache, lru_cache
 
@@ -18,7 +17,7 @@ from countermand.agents.context.messages import as_json, call_ids, provider_mess
 from countermand.agents.context.reader import ContextReader
 from countermand.agents.context.step_feed import TEXT
 from countermand.agents.models.failures import as_failure
-from countermand.agents.models.files import check_model_files
+from countermand.agents.models.files import check_model_files, script_version
 from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS
 from countermand.agents.models.names import reports_finish_reason
 from countermand.agents.models.normalize import Thought, normalize_answer
@@ -27,7 +26,8 @@ from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.usage import PRICES, Prices, measure_usage
 from countermand.agents.team.builtin_tools import BUILTINS, Transfer, transfers
 from countermand.agents.team.definition import CONFIRMED, Agent
-from countermand.agents.turn.request import read_turn_input
+from countermand.agents.team.packs import Pack
+from countermand.agents.turn.request import TurnInputs
 from countermand.agents.turn.think import THINK, TOOL_MISSING, ThinkRequest
 from countermand.cache.feed import Feed
 from countermand.cache.values import ContextRef
@@ -35,7 +35,7 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ijson import well_formed
-from countermand.saga.model.tool import declared
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
 
 _EMPTY_ANSWER_DELAY = timedelta(milliseconds=100)
@@ -49,22 +49,25 @@ class Thinker:
         contexts: Reads conversations.
         feed: Receives the words of an answer as they arrive; None if no one watches.
         prices: The prices of models.
-        served: The tools that the worker serves.
+        served: The tools and kinds of models that the worker serves.
     """
 
     def __init__(
-        self, contexts: ContextReader, feed: Feed | None = None, prices: Prices = PRICES, *, served: Collection[str]
+        self, contexts: ContextReader, feed: Feed | None = None, prices: Prices = PRICES, *, served: Pack
     ) -> None:
         self._contexts = contexts
         self._served = served
         self._feed = feed
         self._prices = prices
+        # Providers' clients are slow to create.
+        self._model_named = lru_cache(maxsize=8)(self._create_model)
+        self._inputs = TurnInputs()
 
     @activity.defn(name=THINK)
     async def think(self, request: ThinkRequest) -> Thought:
         """Call the model once; Temporal retries."""
         async with heartbeats():
-            turn = await read_turn_input()
+            turn = await self._inputs.read()
             # Only before the turn's first effect: a turn that has started continues without the tool.
             if not request.delta and (missing := turn.team.tools.difference(self._served)):
                 raise ApplicationError(str(ToolMissing(*missing)), type=TOOL_MISSING, non_retryable=True)
@@ -77,10 +80,10 @@ class Thinker:
             try:
                 check_model_files(request.model)
                 # Loading a provider's client takes seconds, and heartbeats must continue meanwhile.
-                model = await asyncio.to_thread(cached_model, request.model)
+                model = await asyncio.to_thread(self._model_named, request.model, script_version(request.model))
                 if isinstance(model, OfflineModel):
                     model = model.model_copy(update={"agent": agent.name})
-                bound = model.bind_tools(tool_schemas(agent, transfers(agent, turn.team)))
+                bound = model.bind_tools(tool_schemas(agent, transfers(agent, turn.team), self._served))
                 answer = await self._call_model(bound, prompt, ref)
             except ApplicationError:
                 # Countermand's own models decide themselves whether Temporal retries.
@@ -102,6 +105,9 @@ class Thinker:
             if ref is not None and not thought.message.tool_calls:
                 await self._contexts.cache_next(ref, drop_oldest_turns([*base, *said, thought.message]))
             return thought
+
+    def _create_model(self, name: str, _version: int) -> BaseChatModel:
+        return resolve_model(name, self._served.models)
 
     async def _call_model(
         self, model: Runnable[LanguageModelInput, AIMessage], messages: list[AnyMessage], ref: ContextRef | None
@@ -133,21 +139,15 @@ def _saga_id() -> str:
     return activity.info().workflow_id or ""
 
 
-@lru_cache(maxsize=8)
-def cached_model(name: str) -> BaseChatModel:
-    """As ``resolve_model``, but cached, because providers' clients are slow to create."""
-    return resolve_model(name)
-
-
 @cache
 def _schema(args: type[BaseModel]) -> str:
     """Cached, because creating a schema takes a millisecond; as text, because clients may modify their input."""
     return json.dumps(args.model_json_schema())
 
 
-def tool_schemas(agent: Agent, transfers: dict[str, str]) -> list[JsonObject]:
+def tool_schemas(agent: Agent, transfers: dict[str, str], served: Toolset) -> list[JsonObject]:
     """The schemas of an agent's tools, in the form that all of langchain's providers accept."""
-    tools = {name: (tool.description, tool.args) for name, tool in declared().items() if name in agent.tools}
+    tools = {name: (tool.description, tool.args) for name, tool in served.items() if name in agent.tools}
     tools |= {name: (args.__doc__ or name, args) for name, args in BUILTINS.items()}
     tools |= {name: (description, Transfer) for name, description in transfers.items()}
     return [

@@ -8,10 +8,11 @@ from rich.table import Table
 
 from countermand.agents.guard.ownership import unchecked_ids
 from countermand.agents.team.definition import Agent, Team, TeamLimits
+from countermand.agents.team.loading import load_tools
 from countermand.agents.turn.graph import draw_handoffs
 from countermand.cli.console import COMMITTED, print_json, stderr, stdout
 from countermand.cli.teams import TeamChoice, resolve_team
-from countermand.saga.model.tool import declared, tool_named
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, Limit
 from countermand.saga.policy.model_budgets import Budget
 from countermand.settings import Settings
@@ -27,8 +28,9 @@ def show(
 
     Example: countermand agents show --team four
     """
-    chosen = resolve_team(team, Settings())
-    warnings = [*_missing_limits(chosen), *_unchecked_ids(chosen)]
+    settings = Settings()
+    chosen, tools = resolve_team(team, settings), load_tools(settings.tools)
+    warnings = [*_missing_limits(chosen, tools), *_unchecked_ids(chosen, tools)]
     if json_output:
         fields = {"name", "tools", "handoffs", "model", "limits"}
         shown: list[JsonValue] = [agent.model_dump(mode="json", include=fields) for agent in chosen.agents]
@@ -54,7 +56,7 @@ def show(
     return COMMITTED
 
 
-def _missing_limits(team: Team) -> list[str]:
+def _missing_limits(team: Team, tools: Toolset) -> list[str]:
     """Warnings about tools that cost money and have neither a limit of the agent nor of the team.
 
     A tool that another one pays for can only run within that one's limit.
@@ -66,19 +68,17 @@ def _missing_limits(team: Team) -> list[str]:
         "for the team"
         for agent in team.agents
         for tool in agent.tools
-        if tool_named(tool).price is not None
-        and tool_named(tool).paid_by is None
-        and agent.limits.get(tool, Limit()) == Limit()
+        if tools[tool].price is not None and tools[tool].paid_by is None and agent.limits.get(tool, Limit()) == Limit()
     ]
 
 
-def _unchecked_ids(team: Team) -> list[str]:
+def _unchecked_ids(team: Team, tools: Toolset) -> list[str]:
     """Warnings about arguments in which agents may pass ids that no tool returned to them."""
     return [
         f"agents can pass any {field} to {tool}, because no tool returns ids of that name: declare result_ids, or "
         f"argument_ids={{{field!r}: None}} if {tool} itself checks whose it is"
         for tool in sorted(team.tools)
-        for field in unchecked_ids(tool_named(tool), declared().values())
+        for field in unchecked_ids(tools[tool], tools.values())
     ]
 
 

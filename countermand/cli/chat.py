@@ -25,7 +25,8 @@ from countermand.agents.conversation.client import (
 from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
 from countermand.agents.guard.guard import Verdict
 from countermand.agents.team.definition import Team
-from countermand.agents.team.packs import examples
+from countermand.agents.team.loading import load_tools
+from countermand.agents.team.packs import pack_of
 from countermand.agents.turn.think import queue_of_models
 from countermand.agents.turn.workflow import TurnResult
 from countermand.cache.connection import Connection
@@ -124,7 +125,7 @@ async def _connect(
     cipher = load_cipher(settings.state_folder)
     endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
     redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
-    client = await connect(endpoints)
+    client = await connect(endpoints, tools=load_tools(settings.tools))
     began = await read_session(client, session)
     if began is not None:
         _check_same(session, "--model", model, began.model, f"model {began.model}")
@@ -177,7 +178,7 @@ class Terminal:
         """Send each line of input until it ends. Ctrl-C stops a turn, not the conversation."""
         if not sys.stdin.isatty():
             return self.say_all(_input_lines())
-        for example in examples()[:1]:
+        for example in pack_of(self._talk.client).examples[:1]:
             self._console.print(f"Say what you need, for example:\n  {example}", style="dim", soft_wrap=True)
         self._console.print(_KEYS, style="dim")
         for text in _input_lines():

@@ -8,6 +8,7 @@ from cyclopts import Parameter
 from pydantic import ValidationError
 from temporalio.client import WorkflowHistory
 
+from countermand.agents.team.loading import load_tools
 from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, print_json, stderr, stdout
 from countermand.cli.saga import Json, SagaId, temporal_client
 from countermand.runtime.client import configured_converter
@@ -16,7 +17,6 @@ from countermand.settings import Settings
 from countermand.testing.proofs.history import Checked
 from countermand.testing.proofs.history import check_history as check
 from countermand.testing.replay.bundle import load, record
-from countermand.tools.registry import load_tools
 
 
 async def check_history(
@@ -31,14 +31,14 @@ async def check_history(
     if not sagas and not file:
         raise CommandError("nothing to check: name a saga, or --file with an exported history", USAGE)
     settings = Settings()
-    load_tools(settings.tools)
+    tools = load_tools(settings.tools)
     histories = [history for path in file or [] for history in await asyncio.to_thread(_read, path)]
     if sagas:
         async with temporal_client() as client:
             histories += [run.as_history() for saga in sagas for run in (await record(client, saga)).runs]
 
     converter = configured_converter(settings)
-    found = [(history.workflow_id, await check(history.events, converter)) for history in histories]
+    found = [(history.workflow_id, await check(history.events, converter, tools)) for history in histories]
     if json_output:
         print_json([{"workflow": workflow, **checked.model_dump(mode="json")} for workflow, checked in found])
     else:

@@ -4,6 +4,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from countermand.agents.team.loading import load_tools
 from countermand.cli.console import COMMITTED, ERROR, print_json, print_progress, stdout
 from countermand.payloads.encryption import EncryptionError, load_cipher
 from countermand.runtime.doctor.checks import Finding, Status, diagnose, from_message
@@ -11,7 +12,6 @@ from countermand.runtime.doctor.collect import collect
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.settings import Settings, SettingsInvalid
-from countermand.tools.registry import load_tools
 
 _STYLES = {Status.OK: "green", Status.WARNING: "yellow", Status.ERROR: "red"}
 

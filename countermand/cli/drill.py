@@ -7,6 +7,7 @@ from typing import Annotated
 from cyclopts import Parameter
 from rich.table import Table
 
+from countermand.agents.team.loading import load_tools
 from countermand.cli.console import COMMITTED, NEEDS_ATTENTION, USAGE, CommandError, print_json, print_progress, stdout
 from countermand.runtime.approver import options_of
 from countermand.runtime.client import connect
@@ -16,7 +17,6 @@ from countermand.saga.drills.workflows import Drilled
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
 from countermand.settings import Settings
-from countermand.tools.registry import load_tools
 
 
 async def drill(
@@ -34,7 +34,7 @@ async def drill(
     tools = load_tools(settings.tools)
     chosen = _chosen(tools, names)
     async with use_servers(settings, notify=print_progress) as endpoints:
-        client = await connect(endpoints)
+        client = await connect(endpoints, tools=tools)
         drilled: Sequence[Drilled] = ()
         if every is not None:
             await schedule_drills(client, chosen, options_of(settings), task_queue=endpoints.task_queue, every=every)

@@ -7,18 +7,16 @@ from countermand.agents.models.files import grant_model
 from countermand.agents.models.names import check_model_name, check_provider, with_absolute_paths
 from countermand.agents.swarm.line import Line
 from countermand.agents.team.definition import Team
-from countermand.agents.team.packs import model_factories
+from countermand.agents.team.loading import load_tools
 from countermand.cli.console import USAGE, CommandError
 from countermand.settings import Settings
-from countermand.tools.registry import load_tools
 
 
 def choose_model(given: str | None, settings: Settings) -> str:
     """The model of ``--model``, or else of the settings; checked by ``check_model``."""
-    load_tools(settings.tools)  # packs declare models, too
     if given is not None:
         return check_model(given, settings)
-    if "model" not in settings.model_fields_set and settings.model not in model_factories():
+    if "model" not in settings.model_fields_set and settings.model not in load_tools(settings.tools).models:
         raise CommandError(
             f"no model is set, and the loaded packs do not have the default one, {settings.model!r}: use --model or "
             "COUNTERMAND_MODEL, for example with openai:gpt-5 or script:PATH",
@@ -38,10 +36,11 @@ def check_model(name: str, settings: Settings, *, source: str = "--model") -> st
     Raises:
         CommandError: The model is unknown or unavailable.
     """
+    models = load_tools(settings.tools).models
     try:
-        check_model_name(name)
+        check_model_name(name, models)
         if settings.embedded:
-            check_provider(name)
+            check_provider(name, models)
     except ModelUnavailable as error:
         raise CommandError(f"{source}: {error}", USAGE) from error
     absolute = with_absolute_paths(name)
@@ -70,9 +69,8 @@ def check_lines(lines: Sequence[Line], settings: Settings) -> tuple[Line, ...]:
     Raises:
         CommandError: A model is unknown or unavailable.
     """
-    return tuple(
-        line.model_copy(
-            update={"model": line.model and check_model(line.model, settings, source=f"line {line.number}")}
-        )
-        for line in lines
-    )
+    checked: dict[str | None, str] = {}
+    for line in lines:
+        if line.model and line.model not in checked:
+            checked[line.model] = check_model(line.model, settings, source=f"line {line.number}")
+    return tuple(line.model_copy(update={"model": checked.get(line.model)}) for line in lines)

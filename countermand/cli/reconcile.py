@@ -5,8 +5,8 @@ from typing import Annotated
 from cyclopts import App, Parameter
 from rich.table import Table
 
+from countermand.agents.team.loading import load_tools
 from countermand.cli.console import COMMITTED, NEEDS_ATTENTION, print_json, print_progress, stdout
-from countermand.demo.client import providers_at
 from countermand.runtime.approver import options_of
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
@@ -16,7 +16,6 @@ from countermand.saga.recovery.reconcile import Reconciliation
 from countermand.saga.recovery.reconcile import reconcile as compare
 from countermand.saga.recovery.repair import Repairs, repair
 from countermand.settings import Settings
-from countermand.tools.registry import load_tools
 
 reconcile = App(name="reconcile")
 
@@ -28,11 +27,10 @@ async def _reconcile(
     json_output: Annotated[bool, Parameter(name="--json", negative="", help="Print JSON.")] = False,
 ) -> int:
     settings = Settings()
-    load_tools(settings.tools)
+    tools = load_tools(settings.tools)
     async with use_servers(settings, notify=print_progress) as endpoints:
-        client = await connect(endpoints)
-        async with providers_at(endpoints.world_url):
-            found = await compare(client)
+        client = await connect(endpoints, tools=tools)
+        found = await compare(client)
         repairs = None
         if with_repair:
             repairs = await repair(client, found, task_queue=endpoints.task_queue, options=options_of(settings))

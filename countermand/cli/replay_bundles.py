@@ -7,6 +7,7 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from countermand.agents.team.loading import load_tools
 from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, print_json, stderr, stdout
 from countermand.cli.saga import Json, SagaId, temporal_client
 from countermand.saga.model.wording import counted
@@ -14,7 +15,6 @@ from countermand.settings import Settings
 from countermand.testing.replay import bundle as bundles
 from countermand.testing.replay.check import ADVICE
 from countermand.testing.replay.check import check as check_bundle
-from countermand.tools.registry import load_tools
 
 Workflows = Annotated[
     list[str] | None, Parameter(negative="", help="Your own workflow, as package.module:Class; can be repeated.")
@@ -55,9 +55,9 @@ async def check(
     json_output: Json = False,
 ) -> int:
     """Check bundles; returns the exit code."""
-    load_tools(Settings().tools)
+    tools = load_tools(Settings().tools)
     workflows = [workflow_named(name) for name in workflow or []]
-    found = {str(path): await check_bundle(bundles.load(path), workflows) for path in paths}
+    found = {str(path): await check_bundle(bundles.load(path), tools, workflows) for path in paths}
     if json_output:
         print_json({path: [divergence.model_dump(mode="json") for divergence in found[path]] for path in found})
     else:

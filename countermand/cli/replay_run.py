@@ -7,6 +7,7 @@ from typing import Annotated
 from cyclopts import Parameter
 from pydantic import ValidationError
 
+from countermand.agents.team.loading import load_tools
 from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, exit_code_of, print_json, stdout
 from countermand.cli.escaping import one_line
 from countermand.cli.replay_bundles import Workflows, workflow_named
@@ -17,7 +18,6 @@ from countermand.saga.model.types import Money
 from countermand.settings import Settings
 from countermand.testing.replay.bundle import load
 from countermand.testing.replay.run import RerunResult, run
-from countermand.tools.registry import load_tools
 
 
 async def rerun(
@@ -35,10 +35,10 @@ async def rerun(
     json_output: Json = False,
 ) -> int:
     """Run a bundle's saga again; returns the exit code."""
-    load_tools(Settings().tools)
+    tools = load_tools(Settings().tools)
     workflows = [workflow_named(name) for name in workflow or []]
     faults = [_fault(one) for one in fault or []]
-    ran = await run(load(path), faults=faults, workflows=workflows, own_tools=own_tools)
+    ran = await run(load(path), tools, faults=faults, workflows=workflows, own_tools=own_tools)
     if json_output:
         print_json(ran.model_dump(mode="json"))
     else:

@@ -22,7 +22,7 @@ from countermand.cli.saga import Json, SagaId, saga, temporal_client
 from countermand.runtime.approver import load_approver
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.ledgers import all_steps
-from countermand.saga.model.tool import tool_named
+from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import ID_PATTERN
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke as revoke_saga
@@ -64,7 +64,7 @@ async def resolve(
     async with temporal_client() as client:
         for known in await all_steps(client, saga_id):
             # Fail here if a pack is missing: a worker without it would never respond.
-            tool_named(known.tool)
+            tools_of(client).named(known.tool)
         decided = await decide(client, saga_id, decision, load_approver(Settings()))
     if json_output:
         print_json(decided.model_dump(mode="json"))

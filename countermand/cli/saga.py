@@ -9,6 +9,7 @@ from cyclopts import App, Parameter
 from rich.table import Table
 from temporalio.client import Client
 
+from countermand.agents.team.loading import load_tools
 from countermand.agents.turn.saga_usage import usage_in
 from countermand.cli.console import COMMITTED, exit_code_of, print_json, print_progress, stderr, stdout
 from countermand.cli.escaping import one_line
@@ -19,7 +20,6 @@ from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, SagaS
 from countermand.saga.recovery.janitor_schedule import janitor_health
 from countermand.saga.recovery.sagas import list_sagas, read_saga
 from countermand.settings import Settings
-from countermand.tools.registry import load_tools
 
 saga = App(name="saga")
 SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflow id.")]
@@ -30,9 +30,9 @@ Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
 async def temporal_client() -> AsyncGenerator[Client]:
     """A client for the configured or embedded servers. All packs are loaded, since histories refer to their tools."""
     settings = Settings()
-    load_tools(settings.tools)
+    tools = load_tools(settings.tools)
     async with use_servers(settings, notify=print_progress) as endpoints:
-        yield await connect(endpoints)
+        yield await connect(endpoints, tools=tools)
 
 
 @saga.command(name="list")

@@ -20,6 +20,8 @@ from countermand.agents.swarm.ended_attempts import EndedAttempt
 from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.report import LineReport, read_line, read_report
 from countermand.agents.swarm.state import MAX_CONCURRENCY, StopAfter, SwarmState, SwarmStatus
+from countermand.agents.team.loading import load_tools
+from countermand.agents.team.packs import Pack
 from countermand.agents.turn.think import queue_of_models
 from countermand.cli.approval_prompt import customer
 from countermand.cli.console import (
@@ -87,7 +89,7 @@ async def run(
     agents = check_team(resolve_team(team, settings), settings)
     # A large batch takes half a minute to check, and as long to store; in a pipe, rich prints nothing.
     with stderr().status(Text(one_line(f"checking {file}"))):
-        read = _read(file)
+        read = _read(file, load_tools(settings.tools))
     chosen = choose_model(model, settings)
     read = read.model_copy(update={"lines": check_lines(read.lines, settings)})
     _report_invalid(file, read.bad, as_json=json_output)
@@ -294,10 +296,10 @@ def _report_invalid(file: str, bad: Sequence[BadLine], *, as_json: bool) -> None
             stderr().print(one_line(f"{file}:{one.number}: {one.field}: {one.reason}"), style="red", soft_wrap=True)
 
 
-def _read(file: str) -> Batch:
+def _read(file: str, pack: Pack) -> Batch:
     try:
         with nullcontext(sys.stdin.buffer) if file == "-" else Path(file).open("rb") as source:
-            return read_batch(source, name=file)
+            return read_batch(source, pack, name=file)
     except BatchInvalid as error:
         raise CommandError(str(error), USAGE) from error
     except OSError as error:

@@ -6,9 +6,9 @@ from cyclopts import Parameter
 
 from countermand.agents.team.definition import Team
 from countermand.agents.team.files import TeamInvalid, load_team
+from countermand.agents.team.loading import load_tools
 from countermand.cli.console import USAGE, CommandError
 from countermand.settings import Settings
-from countermand.tools.registry import load_tools
 
 TeamChoice = Annotated[str | None, Parameter(name="--team", help="A team of a pack (order, four), or a YAML file.")]
 

@@ -8,8 +8,8 @@ from typing import Annotated, cast
 from cyclopts import App, Parameter
 from pydantic import BaseModel, ValidationError
 
+from countermand.agents.team.loading import load_tools
 from countermand.cli.console import ERROR, USAGE, CommandError, print_json, print_progress, stdout
-from countermand.demo.client import providers_at
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.errors import ToolError
 from countermand.saga.model.tool import AnyTool
@@ -17,7 +17,6 @@ from countermand.saga.model.wording import as_one_line
 from countermand.settings import Settings
 from countermand.testing.contract import check_tool
 from countermand.testing.listed import ListedEffects
-from countermand.tools.registry import load_tools
 
 tool = App(name="tool")
 
@@ -46,7 +45,7 @@ async def check(
         raise CommandError(f"unknown tool {name!r}: choose one of {', '.join(sorted(tools))}", USAGE)
     prepare = _function(sample) if sample else _constant(tools[name], args)
     account = ListedEffects(tools[name], settle)
-    async with use_servers(settings, notify=print_progress) as endpoints, providers_at(endpoints.world_url):
+    async with use_servers(settings, notify=print_progress), tools.connected():
         try:
             await account.effects()
             findings = await check_tool(tools[name], account.remembering(prepare), account)

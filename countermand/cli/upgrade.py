@@ -4,13 +4,13 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
+from countermand.agents.team.loading import load_tools
 from countermand.cli.console import COMMITTED, NEEDS_ATTENTION, CommandError, print_json, print_progress, stdout
 from countermand.runtime.client import connect
 from countermand.runtime.deployment import activate as activate_build
 from countermand.runtime.embedded import use_servers
 from countermand.saga.recovery.stranded import StrandedStep, stranded_steps
 from countermand.settings import Settings
-from countermand.tools.registry import load_tools
 
 upgrade = App(name="upgrade")
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
@@ -25,9 +25,9 @@ async def check(*, json_output: Json = False) -> int:
     Example: countermand upgrade check
     """
     settings = Settings()
-    load_tools(settings.tools)
+    tools = load_tools(settings.tools)
     async with use_servers(settings, notify=print_progress) as endpoints:
-        found = await stranded_steps(await connect(endpoints))
+        found = await stranded_steps(await connect(endpoints, tools=tools))
     if json_output:
         print_json([step.model_dump(mode="json") for step in found])
     else:
@@ -52,9 +52,9 @@ async def activate(
     Example: countermand upgrade activate 2026-03-01
     """
     settings = Settings()
-    load_tools(settings.tools)
+    tools = load_tools(settings.tools)
     async with use_servers(settings, notify=print_progress) as endpoints:
-        client = await connect(endpoints)
+        client = await connect(endpoints, tools=tools)
         found = [] if force else await stranded_steps(client)
         if found:
             raise CommandError(

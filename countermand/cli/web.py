@@ -11,6 +11,7 @@ from cyclopts import Parameter
 from sse_starlette.sse import AppStatus
 
 from countermand.agents.conversation.client import Chat
+from countermand.agents.team.loading import load_tools
 from countermand.agents.turn.think import queue_of_models
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
@@ -66,7 +67,7 @@ async def web(
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
         feed = Feed(redis)
         desk = Chat(
-            client=await connect(endpoints),
+            client=await connect(endpoints, tools=load_tools(settings.tools)),
             task_queue=endpoints.task_queue,
             session="",
             model=chosen,

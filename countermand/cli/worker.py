@@ -10,12 +10,12 @@ from temporalio.runtime import Runtime
 
 from countermand.agents.models.files import model_grants_in
 from countermand.agents.models.usage import load_prices
+from countermand.agents.team.loading import load_tools
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cli.console import USAGE, CommandError, print_json, stdout
 from countermand.cli.logs import log_to_stderr
-from countermand.demo.client import providers_at
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.audit_log import open_audit_log
 from countermand.runtime.client import connect
@@ -29,7 +29,6 @@ from countermand.settings import Settings, rates_in
 from countermand.telemetry.runtimes import create_runtime
 from countermand.tools.builtin.facts import publish_facts_to
 from countermand.tools.builtin.run_script import run_scripts_in
-from countermand.tools.registry import load_tools
 from countermand.tools.sandbox.backends import BACKENDS
 
 _CONNECT_TIMEOUT = 30.0
@@ -89,7 +88,9 @@ async def _serve(
         stack.enter_context(model_grants_in(settings.state_folder))
         stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
         prices = load_prices(settings.model_prices)
-        plugin = CountermandPlugin(cache=cache, feed=Feed(redis), audit=audit, prices=prices, cipher=cipher)
+        plugin = CountermandPlugin(
+            load_tools(settings.tools), cache=cache, feed=Feed(redis), audit=audit, prices=prices, cipher=cipher
+        )
         client = await connect(endpoints, plugin, patience=_CONNECT_TIMEOUT, runtime=runtime)
         workers = run_workers(
             client,
@@ -99,7 +100,7 @@ async def _serve(
             provider_rates=rates_in(settings.provider_rates),
             build_id=build_id,
         )
-        async with providers_at(endpoints.world_url), workers:
+        async with workers:
             if as_json:
                 print_json({"serving": queue, "temporal_host": endpoints.temporal_host})
             else:

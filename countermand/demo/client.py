@@ -11,6 +11,7 @@
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
+from contextvars import ContextVar
 from datetime import timedelta
 from http import HTTPStatus
 from typing import TypeVar
@@ -20,8 +21,12 @@ from pydantic import BaseModel, ValidationError
 
 from countermand.demo.world.errors import ErrorBody, ErrorDetail
 from countermand.demo.world.models import common
+from countermand.runtime.embedded import use_servers
+from countermand.runtime.embedded.state_folder import supervisor_pid
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.scope import bound
 from countermand.saga.model.types import ProbeAnswer, Probed, StepContext, Undone
+from countermand.settings import Settings
 
 ResponseT = TypeVar("ResponseT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -39,8 +44,7 @@ _IN_USE_DELAY = timedelta(seconds=3)
 With it, the five attempts of an undo last longer than any forward call that may still be running.
 """
 
-_providers: list[httpx2.AsyncClient] = []
-"""The open HTTP clients; the last one is used. Process-wide, because activities run in separate tasks."""
+_providers: ContextVar[httpx2.AsyncClient | None] = ContextVar("providers", default=None)
 
 
 class Refused(ToolRefused):
@@ -53,24 +57,36 @@ class Refused(ToolRefused):
 
 @asynccontextmanager
 async def providers_at(url: str) -> AsyncGenerator[None]:
-    """Connect this process's tools to the providers at a base URL; run the worker inside."""
+    """Connect the demo's tools to the providers at a base URL; run the worker inside."""
     async with httpx2.AsyncClient(base_url=url, timeout=RESPONSE_TIMEOUT.total_seconds()) as http:
-        _providers.append(http)
-        try:
+        with bound(_providers, http):
             yield
-        finally:
-            _providers.remove(http)
+
+
+@asynccontextmanager
+async def configured_providers() -> AsyncGenerator[None]:
+    """The pack's lifespan: the providers of ``providers_at`` around it, of the embedded servers, or of the settings."""
+    if _providers.get() is not None:
+        yield
+        return
+    settings = Settings()
+    url = settings.world_url
+    if settings.embedded and supervisor_pid(settings.state_folder) is not None:
+        async with use_servers(settings) as endpoints:
+            url = endpoints.world_url
+    async with providers_at(url):
+        yield
 
 
 def providers_url() -> httpx2.URL:
-    """The base URL of the providers that this process's tools are connected to; its password is their token.
+    """The base URL of the providers that the demo's tools are connected to; its password is their token.
 
     Raises:
         ToolRefused: They are not connected.
     """
-    if not _providers:
+    if (http := _providers.get()) is None:
         raise ToolRefused("no providers: run the worker inside countermand.demo.client.providers_at(url)")
-    return _providers[-1].base_url
+    return http.base_url
 
 
 def account_of(call: StepContext) -> str | None:
@@ -163,7 +179,7 @@ async def _send(
     key: str | None = None,
     account: str | None = None,
 ) -> httpx2.Response:
-    if not _providers:
+    if (http := _providers.get()) is None:
         raise ToolRefused(f"{operation}: no providers: run the worker inside countermand.demo.client.providers_at(url)")
     headers = {"Content-Type": "application/json"}
     if key is not None:
@@ -173,7 +189,7 @@ async def _send(
     content = None if body is None else body.model_dump_json()
     path = f"/{operation.replace('.', '/')}"
     try:
-        return await _providers[-1].request(method, path, params=params, content=content, headers=headers)
+        return await http.request(method, path, params=params, content=content, headers=headers)
     except httpx2.TransportError as error:
         raise ToolUnavailable(f"{operation}: no response ({type(error).__name__}: {error})") from error
 

@@ -1,4 +1,4 @@
-"""The demo's order on real providers: Stripe, AWS and SMTP. Importing this module declares its tools and its team.
+"""The demo's order on real providers: Stripe, AWS and SMTP.
 
 Prices and amounts come from the quote, as in the demo: these tools take its id, and pass the rest to the packs.
 """
@@ -10,23 +10,26 @@ from pydantic import Field, StringConstraints
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.agents.team.definition import SAGA_RULES, Agent, Team
-from countermand.agents.team.packs import Pack, declare_pack
+from countermand.agents.team.packs import Pack
 from countermand.demo.fields import Identifier
 from countermand.demo.inventory import Plan, find_quote, quote_total
 from countermand.demo.mail import confirmation_of
-from countermand.demo.pack import OrderLine
+from countermand.demo.pack import DEMO
 from countermand.saga.model.types import Frozen, Limit, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
 from countermand.tools.providers.aws import instances
 from countermand.tools.providers.aws.instances import Instances, Launch
 from countermand.tools.providers.aws.tools import LATEST
+from countermand.tools.providers.aws.tools import TOOLS as AWS
 from countermand.tools.providers.mail import smtp
 from countermand.tools.providers.mail.smtp import SentMail
 from countermand.tools.providers.mail.tools import SENT_WITHIN
+from countermand.tools.providers.mail.tools import TOOLS as MAIL
 from countermand.tools.providers.stripe import payments
 from countermand.tools.providers.stripe.effects import list_holds
 from countermand.tools.providers.stripe.payments import CardPayment, Charge
 from countermand.tools.providers.stripe.tools import SLOWEST, PaymentMethod
+from countermand.tools.providers.stripe.tools import TOOLS as STRIPE
 
 INSTANCE_TYPES: dict[Plan, str] = {"small": "t3.small", "medium": "t3.medium", "large": "t3.large"}
 
@@ -164,4 +167,6 @@ When the customer cancels an order that was placed, call revoke_order, then comm
 )
 """One agent with all tools."""
 
-declare_pack(Pack(name="order desk on real providers", teams={"order-real": ORDER_REAL}, batch_record=OrderLine))
+PACK = Pack(
+    DEMO, AWS, MAIL, STRIPE, hold_order_payment, launch_environment, mail_confirmation, teams={"order-real": ORDER_REAL}
+)

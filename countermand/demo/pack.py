@@ -1,18 +1,16 @@
-"""The demo pack: importing this module declares its tools, teams, stub model and batch record."""
+"""The demo pack: its tools, teams, stub model and batch record."""
 
 from typing import TYPE_CHECKING
 
 from typing_extensions import override
 
-from countermand.agents.team.packs import BatchRecord, Pack, declare_pack
+from countermand.agents.team.packs import BatchRecord, Pack
 from countermand.demo import cloud, dns, inventory, mail, payments
+from countermand.demo.client import configured_providers
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
 
 if TYPE_CHECKING:
     from langchain_core.language_models import BaseChatModel
-
-TOOLS = (inventory, payments, cloud, dns, mail)
-"""The modules that declare the tools."""
 
 
 class OrderLine(BatchRecord, inventory.QuoteOrder):
@@ -34,15 +32,23 @@ def make_stub(persona: str) -> "BaseChatModel":
     return model.make_stub(persona)
 
 
-declare_pack(
-    Pack(
-        name="order desk",
-        teams={"order": ORDER_TEAM, "four": FOUR_AGENTS},
-        batch_record=OrderLine,
-        models={"stub": make_stub},
-        examples=(
-            "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers",
-            "a small environment in us-east for grace@example.com at grace.example.dev",
-        ),
-    )
+DEMO = Pack(
+    cloud.provision_cluster,
+    cloud.create_load_balancer,
+    dns.look_up_domain,
+    dns.register_domain_route,
+    inventory.quote_order,
+    inventory.reserve_stock,
+    mail.read_mail,
+    mail.send_confirmation,
+    payments.authorize_payment,
+    payments.capture_payment,
+    lifespan=configured_providers,
+    teams={"order": ORDER_TEAM, "four": FOUR_AGENTS},
+    batch_record=OrderLine,
+    models={"stub": make_stub},
+    examples=(
+        "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers",
+        "a small environment in us-east for grace@example.com at grace.example.dev",
+    ),
 )

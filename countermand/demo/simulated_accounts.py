@@ -1,17 +1,20 @@
-"""Connects the packs of real providers to the simulated ones. Importing this module is enough.
+"""Connects the packs of real providers to the simulated ones.
 
-It is meant for ``COUNTERMAND_TOOLS``, in addition to the packs; without it they use the accounts in the environment.
+Name ``ACCOUNTS`` in ``COUNTERMAND_TOOLS``, with the packs; without it they use the accounts in the environment.
 """
 
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from datetime import timedelta
 
 import httpx2
 from pydantic import SecretStr
 
-from countermand.demo.client import providers_url
+from countermand.demo.client import configured_providers, providers_url
 from countermand.demo.world.wires.routes import AWS, SMTP_PORT, STRIPE
 from countermand.demo.world.wires.smtp import PASSWORD
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.toolset import Toolset
 from countermand.tools.providers.aws.connection import AwsAccount
 from countermand.tools.providers.aws.connection import use_account as use_aws
 from countermand.tools.providers.mail.smtp import MailAccount
@@ -59,6 +62,11 @@ async def mail_account() -> MailAccount:
     )
 
 
-use_mail(mail_account)
-use_stripe(stripe_account)
-use_aws(aws_account)
+@asynccontextmanager
+async def _simulated() -> AsyncGenerator[None]:
+    async with configured_providers():
+        with use_mail(mail_account), use_stripe(stripe_account), use_aws(aws_account):
+            yield
+
+
+ACCOUNTS = Toolset(lifespan=_simulated)

@@ -19,7 +19,7 @@ def data_converter(cipher: Cipher | None, given: DataConverter | None = None) ->
     With a cipher, failures are encrypted like payloads.
     """
     converter = given or DataConverter()
-    if not carries_models(converter):
+    if not _carries_models(converter):
         converter = dataclasses.replace(converter, payload_converter_class=UnencryptedPayloadConverter)
     if converter.failure_converter_class is DefaultFailureConverter:
         converter = dataclasses.replace(converter, failure_converter_class=MaskingFailureConverter)
@@ -30,7 +30,7 @@ def data_converter(cipher: Cipher | None, given: DataConverter | None = None) ->
     )
 
 
-def carries_models(converter: DataConverter) -> bool:
+def _carries_models(converter: DataConverter) -> bool:
     """Whether payloads can be pydantic models, also with the converter of another SDK's plugin."""
     made = converter.payload_converter_class()
     converters = made.converters.values() if isinstance(made, CompositePayloadConverter) else ()

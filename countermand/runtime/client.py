@@ -6,6 +6,7 @@ from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest
 from temporalio.client import Client, Plugin
 from temporalio.converter import DataConverter
 from temporalio.envconfig import ClientConfig, ClientConnectConfig
+from temporalio.plugin import SimplePlugin
 from temporalio.runtime import Runtime
 from temporalio.service import RPCError, RPCStatusCode
 
@@ -15,6 +16,8 @@ from countermand.payloads.folder import storage_in
 from countermand.runtime.connection_problems import describe_problem
 from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.serving import ToolsetInterceptor
+from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
 from countermand.telemetry.configured import tracing_plugins
 from countermand.telemetry.runtimes import silent_runtime
@@ -28,7 +31,12 @@ class TemporalUnreachable(CountermandError):
 
 
 async def connect(
-    endpoints: Endpoints, plugin: Plugin | None = None, *, patience: float = 0.0, runtime: Runtime | None = None
+    endpoints: Endpoints,
+    plugin: Plugin | None = None,
+    *,
+    tools: Toolset | None = None,
+    patience: float = 0.0,
+    runtime: Runtime | None = None,
 ) -> Client:
     """Connect a client for sagas.
 
@@ -38,6 +46,7 @@ async def connect(
     Args:
         endpoints: The address of Temporal.
         plugin: A worker's ``CountermandPlugin``. Other clients need only its data converter, and start much faster.
+        tools: For a client without the plugin that reads the steps of sagas.
         patience: Seconds to keep trying, for a process that may start before its server.
         runtime: For a worker that serves metrics, or has a log; by default the client has neither.
 
@@ -49,6 +58,8 @@ async def connect(
     # A plugin adds the rest itself.
     converter = _with_storage(settings) if plugin else configured_converter(settings)
     plugins = [*([plugin] if plugin else []), *tracing_plugins()]
+    if tools is not None:
+        plugins.append(SimplePlugin("countermand.Toolset", interceptors=[ToolsetInterceptor(tools)]))
     until = asyncio.get_running_loop().time() + patience
     while True:
         try:

@@ -1,12 +1,12 @@
 """``CountermandPlugin``: adds sagas, agents and their tools to any Temporal client and worker in one line."""
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from importlib import import_module
 
 from temporalio.plugin import SimplePlugin
-from temporalio.worker import WorkerConfig, WorkflowRunner
+from temporalio.worker import Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
@@ -17,12 +17,13 @@ from countermand.agents.models.usage import PRICES, Prices
 from countermand.agents.swarm.batch_pages import BatchPage, read_page
 from countermand.agents.swarm.line_results import read_end
 from countermand.agents.swarm.workflow import Swarm
+from countermand.agents.team.packs import Pack
 from countermand.agents.turn.thinker import Thinker
 from countermand.agents.turn.workflow import AgentSaga, result_of_turn
 from countermand.cache.context import ContextCache
 from countermand.cache.encoding import Cipher
 from countermand.cache.feed import Feed
-from countermand.payloads.converter import carries_models, data_converter
+from countermand.payloads.converter import data_converter
 from countermand.runtime.deployment import upgrading_runner
 from countermand.runtime.initial_state import InitialState
 from countermand.saga import PlannedSaga
@@ -33,7 +34,8 @@ from countermand.saga.drills.workflows import UndoDrill, UndoDrills
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
-from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.serving import ToolsetInterceptor
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.policy.daily_limits import LimitsWorkflow
 from countermand.saga.recovery.sweep import sweep_activity
 from countermand.saga.recovery.workflows.janitor import Janitor
@@ -42,6 +44,7 @@ from countermand.saga.recovery.workflows.revocation import RevokeSaga
 from countermand.servers.gateway.transaction import GatewaySaga
 from countermand.tools.builtin.model_budget import count_in_day
 from countermand.tools.builtin.plan_script import continue_script
+from countermand.tools.builtin.toolset import BUILTIN
 
 
 class CountermandPlugin(SimplePlugin):
@@ -50,17 +53,22 @@ class CountermandPlugin(SimplePlugin):
     Pass it to ``Client.connect``; a worker takes over the plugins of its client.
 
     Args:
-        tools: The tools to serve; by default all that are declared in this process.
+        tools: The tools to serve, in addition to the built-in ones. Operations such as ``revoke`` need them too.
         cache: Shares conversations between workers; without it, workers query the session's workflow.
         audit: Records every saga that this worker closes. Give all workers of a task queue the same log.
         feed: Publishes a session's steps and text while they are produced.
         prices: The prices of models, to calculate costs.
         cipher: Encrypts everything that Temporal stores; see ``load_cipher``.
+
+    Example::
+
+        client = await Client.connect("localhost:7233", plugins=[CountermandPlugin(Toolset(charge, ship))])
+        await Worker(client, task_queue="orders", workflows=[Order]).run()
     """
 
     def __init__(
         self,
-        tools: Iterable[AnyTool] | None = None,
+        tools: Toolset,
         *,
         cache: ContextCache | None = None,
         feed: Feed | None = None,
@@ -68,10 +76,11 @@ class CountermandPlugin(SimplePlugin):
         prices: Prices = PRICES,
         cipher: Cipher | None = None,
     ) -> None:
-        served = list(declared().values() if tools is None else tools)
+        served = Pack(BUILTIN, tools)
+        self._serving = ToolsetInterceptor(served)
         # Now, and not in the first turn: importing LangGraph takes longer than a workflow task may.
         import_module("countermand.agents.turn.graph")
-        thinker = Thinker(ContextReader(cache), feed, prices, served={tool.name for tool in served})
+        thinker = Thinker(ContextReader(cache), feed, prices, served=served)
         audit_writers = [AuditWriter(audit)] if audit else []
         super().__init__(
             "countermand.CountermandPlugin",
@@ -93,7 +102,7 @@ class CountermandPlugin(SimplePlugin):
                 UndoDrills,
             ],
             activities=[
-                *activities_of(served, step_watcher(feed) if feed else None),
+                *activities_of(served.values(), step_watcher(feed) if feed else None),
                 thinker.think,
                 continue_script,
                 count_in_day,
@@ -105,17 +114,20 @@ class CountermandPlugin(SimplePlugin):
                 newest_run,
                 *(writer.append for writer in audit_writers),
             ],
-            interceptors=[InitialState(), *audit_writers],
-            workflow_runner=_pass_through,
+            interceptors=[self._serving, InitialState(), *audit_writers],
+            workflow_runner=partial(_pass_through, served),
         )
 
     @override
     def configure_worker(self, config: WorkerConfig) -> WorkerConfig:
         client = config.get("client")
-        if client and not carries_models(client.data_converter):
+        on_client = client.config()["plugins"] if client else ()
+        if [plugin for plugin in on_client if isinstance(plugin, CountermandPlugin)] != [self] or self in config.get(
+            "plugins", ()
+        ):
             raise ValueError(
-                "the worker's client can't serialize sagas: pass CountermandPlugin() to Client.connect(plugins=[...]), "
-                "from which the worker takes it over, or connect with temporalio's pydantic_data_converter"
+                "pass one CountermandPlugin to Client.connect(plugins=[...]), and none to Worker(...): "
+                "a worker takes the plugin from its client"
             )
         config = super().configure_worker(config)
         deployment = config.get("deployment_config")
@@ -123,14 +135,25 @@ class CountermandPlugin(SimplePlugin):
             config["workflow_runner"] = upgrading_runner(config.get("workflow_runner"))
         return config
 
+    @override
+    async def run_worker(self, worker: Worker, next: Callable[[Worker], Awaitable[None]]) -> None:
+        # Not as ``run_context``, which would also connect a replayer.
+        async with self._serving.tools.connected():
+            await super().run_worker(worker, next)
 
-def _pass_through(runner: WorkflowRunner | None) -> WorkflowRunner:
-    """Pass our modules and LangGraph's through the sandbox.
 
-    A second copy of a module breaks ``except``, context variables and counters.
+def _pass_through(tools: Toolset, runner: WorkflowRunner | None) -> WorkflowRunner:
+    """Pass our modules, LangGraph's and those that create the tools through the sandbox.
+
+    A second copy of a module breaks ``except``, context variables and counters, and has other tools than the worker.
     """
     if isinstance(runner, SandboxedWorkflowRunner):
+        modules = {
+            name for tool in tools.values() for name in (tool.module, tool.args.__module__, tool.result.__module__)
+        }
         restrictions = runner.restrictions.with_passthrough_modules(
+            # The sandbox imports the main program under another name.
+            *("__temporal_main__" if name == "__main__" else name for name in modules),
             "countermand",
             "email_validator",
             "pydantic",

@@ -14,7 +14,7 @@ from countermand.runtime.deployment import deployment_of
 from countermand.runtime.provider_queues import CHAT, SWARM, ProviderQueues, providers_of, queue_of_provider
 from countermand.runtime.queues import Queues
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
-from countermand.saga.model.tool import declared
+from countermand.saga.model.serving import tools_of
 
 SWARM_ACTIVITIES, SWARM_WORKFLOW_TASKS = 16, 4
 """How many activities and workflow tasks a worker runs concurrently for swarms. The rest waits in the swarms' queue,
@@ -50,7 +50,7 @@ async def run_workers(
     """
     deployment = deployment_of(task_queue, build_id) if build_id else None
     swarms = queue_of_swarms(task_queue)
-    tools = declared().values()
+    tools = tools_of(client).values()
     workers = [
         build_worker(
             client,
@@ -81,7 +81,7 @@ async def run_workers(
             interceptors=[ProviderQueues(task_queue, tools, SWARM)],
         )
         workers += [swarm_worker, _model_worker(client, swarms, model_rate, deployment)]
-    async with AsyncExitStack() as stack:
+    async with tools_of(client).connected(), AsyncExitStack() as stack:
         for worker in workers:
             await stack.enter_async_context(worker)
         yield

@@ -10,6 +10,7 @@ from countermand._lazy import exports
 if TYPE_CHECKING:
     from countermand.agents.models.scripted import Expect, ScriptCall, ScriptStep
     from countermand.agents.team.files import load_team
+    from countermand.agents.team.loading import load_tools
     from countermand.agents.turn.workflow import TurnResult
     from countermand.demo.client import providers_at
     from countermand.demo.world.server import serve_world
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
     from countermand.testing.servers import temporal_local, temporal_skipping
     from countermand.testing.waiting import until
     from countermand.testing.worlds import WorldUnderTest
-    from countermand.tools.registry import load_tools
 
 __all__ = [
     "DatabaseUnderTest",
@@ -54,7 +54,7 @@ __getattr__ = exports(
         "countermand.agents.turn.workflow": ("TurnResult",),
         "countermand.demo.client": ("providers_at",),
         "countermand.demo.world.server": ("serve_world",),
-        "countermand.tools.registry": ("load_tools",),
+        "countermand.agents.team.loading": ("load_tools",),
         "countermand.testing.contract": ("Downstream", "Finding", "Happened", "Rule", "check_tool"),
         "countermand.testing.databases": ("DatabaseUnderTest",),
         "countermand.testing.env": ("SagaEnv",),

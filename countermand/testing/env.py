@@ -8,17 +8,17 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 
 from temporalio.client import Client, WorkflowHandle, WorkflowHistory
-from temporalio.converter import DataConverter
 from temporalio.worker import Replayer
 
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.team.definition import Team
-from countermand.agents.team.packs import default_team
+from countermand.agents.team.packs import pack_of
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport
+from countermand.saga.model.serving import tools_of
 from countermand.testing.proofs.history import check_history
 from countermand.testing.worlds import WorldUnderTest
 
@@ -73,7 +73,12 @@ class SagaEnv:
     ) -> WorkflowHandle[AgentSaga, TurnResult]:
         """Start one turn without a session, confirmed in advance."""
         turn = TurnInput(
-            text=text, model=model, team=team or default_team(), tenant=tenant, confirmed=True, options=self.options
+            text=text,
+            model=model,
+            team=team or pack_of(self.client).default_team(),
+            tenant=tenant,
+            confirmed=True,
+            options=self.options,
         )
         return await self.client.start_workflow(AgentSaga.run, turn, id=self.new_id(), task_queue=self.task_queue)
 
@@ -86,7 +91,7 @@ class SagaEnv:
                 task_queue=self.task_queue,
                 session=session,
                 model=model,
-                team=team or default_team(),
+                team=team or pack_of(self.client).default_team(),
                 tenant=tenant,
                 options=self.options,
             )
@@ -116,9 +121,9 @@ MAX_REPLAYED = 30
 """The number of a task queue's histories of one workflow type that ``replay_all`` replays."""
 
 
-async def check_protocol(history: WorkflowHistory, converter: DataConverter) -> None:
+async def check_protocol(history: WorkflowHistory, client: Client) -> None:
     """Check that a saga did only what the model of its protocol allows. Raises ``AssertionError``."""
-    checked = await check_history(history.events, converter)
+    checked = await check_history(history.events, client.data_converter, tools_of(client))
     if checked.event is not None:
         raise AssertionError(f"{history.workflow_id}, event {checked.event}: {checked.message}")
 
@@ -136,7 +141,7 @@ async def replay_all(client: Client, task_queue: str) -> None:
             if replayed[execution.workflow_type] <= MAX_REPLAYED:
                 yield await client.get_workflow_handle(execution.id, run_id=execution.run_id).fetch_history()
 
-    await _replay(histories(), client.data_converter)
+    await _replay(histories(), client)
 
 
 async def replay_workflows(client: Client, workflow_ids: Iterable[str], workflows: Sequence[type] = ()) -> None:
@@ -152,19 +157,17 @@ async def replay_workflows(client: Client, workflow_ids: Iterable[str], workflow
         for workflow_id in workflow_ids:
             yield await client.get_workflow_handle(workflow_id).fetch_history()
 
-    await _replay(histories(), client.data_converter, workflows)
+    await _replay(histories(), client, workflows)
 
 
-async def _replay(
-    histories: AsyncIterator[WorkflowHistory], converter: DataConverter, workflows: Sequence[type] = ()
-) -> None:
+async def _replay(histories: AsyncIterator[WorkflowHistory], client: Client, workflows: Sequence[type] = ()) -> None:
     async def checked() -> AsyncIterator[WorkflowHistory]:
         async for history in histories:
-            await check_protocol(history, converter)
+            await check_protocol(history, client)
             yield history
 
     # One replayer for all: it starts a worker, which loads every workflow.
-    replayer = Replayer(workflows=workflows, plugins=[CountermandPlugin()])
+    replayer = Replayer(workflows=workflows, plugins=[CountermandPlugin(tools_of(client))])
     # A stopped worker leaves its running workflows to the garbage collector. If that ran within a replayed workflow,
     # LangGraph's cleanup would start tasks there, and the replay would wait for them forever.
     gc.disable()

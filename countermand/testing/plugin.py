@@ -21,14 +21,16 @@ from countermand.agents.models.cassette import cassette_at
 from countermand.agents.models.files import MODEL_FOLDER
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.models.scripted import ScriptStep
+from countermand.agents.team.loading import load_tools
 from countermand.demo.client import providers_at
 from countermand.demo.world.server import serve_world
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
+from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv, replay_all
 from countermand.testing.worlds import WorldUnderTest
-from countermand.tools.registry import load_tools
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -46,18 +48,22 @@ def _no_model_requests() -> Generator[None]:
 
 
 @pytest.fixture(scope="session")
-async def temporal_local() -> AsyncGenerator[Client]:
+def toolset() -> Toolset:
+    """The tools to serve: those of ``COUNTERMAND_TOOLS`` and entry points, unless your ``conftest.py`` overrides it."""
+    return load_tools(Settings().tools)
+
+
+@pytest.fixture(scope="session")
+async def temporal_local(toolset: Toolset) -> AsyncGenerator[Client]:
     """A client of Temporal's real dev server, in memory."""
-    load_tools(Settings().tools)
-    async with servers.temporal_local() as client:
+    async with servers.temporal_local(CountermandPlugin(toolset)) as client:
         yield client
 
 
 @pytest.fixture(scope="session")
-async def temporal_skipping() -> AsyncGenerator[WorkflowEnvironment]:
+async def temporal_skipping(toolset: Toolset) -> AsyncGenerator[WorkflowEnvironment]:
     """The time-skipping server: timers fire at once. It has no search attributes and can't list workflows."""
-    load_tools(Settings().tools)
-    async with servers.temporal_skipping() as env:
+    async with servers.temporal_skipping(CountermandPlugin(toolset)) as env:
         yield env
 
 

@@ -15,13 +15,14 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from typing_extensions import override
 
 from countermand.agents.team.definition import Team
-from countermand.agents.team.packs import default_team
+from countermand.agents.team.packs import pack_of
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.saga import Plan, PlannedSaga, SagaReport, SagaState
 from countermand.saga.history.unrecorded import STEP
 from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput, probe_name
-from countermand.saga.model.tool import declared
+from countermand.saga.model.serving import served_tools, tools_of
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, Outcome
 from countermand.testing.env import SagaEnv
 
@@ -77,13 +78,13 @@ async def prove_rollback(
     if isinstance(what, Plan):
         given: Plan | TurnInput = what
     else:
-        given = TurnInput(text=what, model=model, team=team or default_team(), confirmed=True)
+        given = TurnInput(text=what, model=model, team=team or pack_of(env.client).default_team(), confirmed=True)
     trial = _Trial(env, given, stage, snapshot or env.world.snapshot)
     whole = (await trial.run(None)).report
     if whole.state is not SagaState.COMMITTED:
         cause = whole.cause.message if whole.cause else ""
         raise AssertionError(f"without a fault, the saga must commit, but it is {whole.state}: {cause}")
-    points = _points(whole)
+    points = _points(whole, tools_of(env.client))
     leaks: list[str] = []
     for point in points:
         run = await trial.run(point)
@@ -98,10 +99,10 @@ async def prove_rollback(
     return points
 
 
-def _points(whole: SagaReport) -> list[FaultPoint]:
+def _points(whole: SagaReport, tools: Toolset) -> list[FaultPoint]:
     found: list[FaultPoint] = []
     for step in whole.steps:
-        effect = declared()[step.tool].effect
+        effect = tools[step.tool].effect
         if step.outcome is not Outcome.DONE or effect is Effect.READ:
             continue
         # After an irreversible step nothing is rolled back, so it can only fail before its effect.
@@ -235,7 +236,7 @@ class _FaultInbound(ActivityInboundInterceptor):
 def _is_probe_of(point: FaultPoint, call: ExecuteActivityInput) -> bool:
     """Whether an activity is the probe of the fault point's step."""
     given: object = call.args[0] if call.args else None
-    probes = activity.info().activity_type == probe_name(declared()[point.tool])
+    probes = activity.info().activity_type == probe_name(served_tools()[point.tool])
     return probes and isinstance(given, StepInput) and given.call.step_no == point.step_no
 
 

@@ -1,6 +1,7 @@
 """Real Temporal servers for tests, examples and benchmarks, connected with ``CountermandPlugin``.
 
-They stop when the process that started them ends, even if it is killed.
+By default the plugin has the tools of the settings and of installed packages.
+The servers stop when the process that started them ends, even if it is killed.
 """
 
 import atexit
@@ -16,6 +17,7 @@ from pathlib import Path
 from temporalio.client import Client
 from temporalio.testing import WorkflowEnvironment
 
+from countermand.agents.team.loading import load_tools
 from countermand.runtime.embedded.errors import EmbeddedError
 from countermand.runtime.embedded.process import START_DEADLINE, watched_group
 from countermand.runtime.embedded.programs import find_temporal
@@ -43,7 +45,7 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
             dev_server_log_level="error",
             dev_server_startup_timeout=_START_TIMEOUT,
             search_attributes=[SAGA_STATE],
-            plugins=[plugin or CountermandPlugin()],
+            plugins=[plugin or CountermandPlugin(load_tools(Settings().tools))],
         )
     async with env:
         yield env.client
@@ -63,7 +65,7 @@ async def temporal_skipping(plugin: CountermandPlugin | None = None) -> AsyncGen
         env = await WorkflowEnvironment.start_time_skipping(
             test_server_existing_path=program,
             test_server_startup_timeout=_START_TIMEOUT,
-            plugins=[plugin or CountermandPlugin()],
+            plugins=[plugin or CountermandPlugin(load_tools(Settings().tools))],
         )
     async with env:
         yield env

@@ -11,12 +11,17 @@ from countermand.saga.model.types import SagaOptions
 
 def drill_of(tool: AnyTool, options: SagaOptions) -> Plan:
     """The calls of a tool's drill, each made once; the last one is the tool's."""
-    steps: dict[str, PlannedStep] = {}
+    return Plan(steps=tuple(step for step, _ in drill_calls(tool)), options=options)
+
+
+def drill_calls(tool: AnyTool) -> list[tuple[PlannedStep, AnyTool]]:
+    """The steps of a tool's drill, each with its tool."""
+    steps: dict[str, tuple[PlannedStep, AnyTool]] = {}
     _add(tool, steps)
-    return Plan(steps=tuple(steps.values()), options=options)
+    return list(steps.values())
 
 
-def _add(tool: AnyTool, steps: dict[str, PlannedStep]) -> int:
+def _add(tool: AnyTool, steps: dict[str, tuple[PlannedStep, AnyTool]]) -> int:
     """Add a tool's call after those that it needs; returns its number."""
     if tool.name not in steps:
         args: dict[str, JsonValue] = {}
@@ -29,5 +34,5 @@ def _add(tool: AnyTool, steps: dict[str, PlannedStep]) -> int:
                 results[name] = [(_add(source, steps), field) for source, field in sources]
             else:
                 args[name] = cast("JsonValue", value)
-        steps[tool.name] = PlannedStep(tool=tool.name, args=args, results=results)
+        steps[tool.name] = PlannedStep(tool=tool.name, args=args, results=results), tool
     return list(steps).index(tool.name) + 1

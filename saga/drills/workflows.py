@@ -10,7 +10,7 @@ from countermand.saga.execution.activity_calls import call_probe
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack
 from countermand.saga.model.plan import Plan, filled_args
-from countermand.saga.model.tool import tool_named
+from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Cause, CauseKind, Compensation, Frozen, ProbeAnswer, SagaReport, Text
 from countermand.saga.model.workflow_ids import DRILL
 from countermand.saga.transaction import transaction
@@ -44,7 +44,7 @@ class UndoDrill:
         try:
             async with transaction(plan.options) as saga:
                 for (planned,) in plan.groups():
-                    tool = tool_named(planned.tool)
+                    tool = served_tools().named(planned.tool)
                     results = {step.no: step.result or {} for step in saga.steps}
                     await saga.run(tool, filled_args(planned, tool, results))
                 last = saga.steps[-1]

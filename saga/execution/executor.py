@@ -16,6 +16,7 @@ from countermand.saga.execution.step_runner import StepRunner
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
+from countermand.saga.model.serving import why_not_served
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import (
     Cause,
@@ -107,6 +108,8 @@ class Saga:
             SagaFailed: The saga takes no further steps: it failed, was cancelled, is closed, or is full.
         """
         self._check_open()
+        if (why := why_not_served(tool)) is not None:
+            raise self._ledger.fail(Cause(kind=CauseKind.INVALID, message=why))
         if (why := limit_reached(len(self.steps))) is not None:
             raise self._ledger.fail(Cause(kind=CauseKind.LIMIT, message=why))
         no = len(self.steps) + 1

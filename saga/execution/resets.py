@@ -13,6 +13,7 @@ from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import all_steps, describe_workflow
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.retries import PROBE_POLICY
+from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Cause, CauseKind, Compensation, Outcome
 from countermand.saga.model.workflow_ids import RECOVER
 
@@ -105,7 +106,7 @@ async def _steps_recorded_by_all_runs(saga_id: str) -> list[Step]:
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
     )
     # This run numbers its undos itself.
-    return [Step.of(step.model_copy(update={"undo_no": None})) for step in recorded]
+    return [Step.of(step.model_copy(update={"undo_no": None}), served_tools()) for step in recorded]
 
 
 def _missing(recorded: list[Step], ledger: Ledger) -> list[Step]:

@@ -14,6 +14,7 @@ from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ijson import canonical
+from countermand.saga.model.serving import served_tools
 from countermand.saga.model.signatures import NOT_SIGNED, Signature, is_signed
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import (
@@ -83,7 +84,7 @@ class ResidualsWorkflow:
     @workflow.init
     def __init__(self, start: ResidualsInput) -> None:
         self._start = start
-        self._steps = [Step.of(step) for step in start.steps]
+        self._steps = [Step.of(step, served_tools()) for step in start.steps]
         self._held = {step.no: step for step in self._steps if step.may_be_in_effect}
         self._given_up: set[int] = set()
         self._decisions: list[Decided] = []
@@ -138,7 +139,8 @@ class ResidualsWorkflow:
     @workflow.signal(name="countermand.reopen")
     def reopen(self, found: tuple[RecordedStep, ...]) -> None:
         """Hold more steps whose effects were found; one that is still undecided is left as it is."""
-        for step in map(Step.of, found):
+        for recorded in found:
+            step = Step.of(recorded, served_tools())
             if step.no not in self._undecided():
                 self._steps = [*(one for one in self._steps if one.no != step.no), step]
                 self._held[step.no] = step

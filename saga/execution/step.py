@@ -9,7 +9,8 @@ from pydantic import BaseModel
 from temporalio import workflow
 
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.tool import AnyTool, tool_named
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import (
     Cause,
     CauseKind,
@@ -61,14 +62,14 @@ class Step:
     task: asyncio.Task[None] | None = field(default=None, repr=False)
 
     @classmethod
-    def of(cls, recorded: RecordedStep) -> Self:
+    def of(cls, recorded: RecordedStep, tools: Toolset) -> Self:
         """A step of another workflow or run, read from its history.
 
         Raises:
-            ToolMissing: This process has not loaded the step's tool.
+            ToolMissing: The step's tool is not in ``tools``.
         """
         return cls(
-            tool=tool_named(recorded.tool),
+            tool=tools.named(recorded.tool),
             call=recorded.call,
             args=recorded.args,
             outcome=recorded.outcome,

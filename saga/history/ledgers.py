@@ -13,6 +13,7 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
 from countermand.saga.model.plan import PLANNED_SAGA
+from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import JsonObject, LeftOut, StepContext
 from countermand.saga.model.workflow_ids import workflow_ids_of
 
@@ -107,7 +108,7 @@ async def _runs(client: Client, saga_id: str) -> list[list[RecordedStep]]:
             continue
         for run_id in {newest.run_id, *await _listed_runs(client, name)}:
             history = await client.get_workflow_handle(name, run_id=run_id).fetch_history()
-            runs.append(await recorded_steps(history.events, client.data_converter))
+            runs.append(await recorded_steps(history.events, client.data_converter, tools_of(client)))
     return runs
 
 

@@ -25,6 +25,7 @@ from countermand.saga.model.activity_inputs import (
     UndoOutput,
 )
 from countermand.saga.model.sizes import truncated
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import (
     Compensation,
     Frozen,
@@ -76,18 +77,21 @@ class RecordedStep(Frozen):
         return self.call.step_no
 
 
-async def recorded_steps(events: Iterable[HistoryEvent], converter: DataConverter) -> list[RecordedStep]:
+async def recorded_steps(
+    events: Iterable[HistoryEvent], converter: DataConverter, tools: Toolset
+) -> list[RecordedStep]:
     """The steps of one run, in order.
 
     Args:
         events: The run's complete history.
         converter: The workers' data converter, including the codec.
+        tools: The workers' tools, which determine the calls that a plan may have made without a record.
     """
     steps: dict[int, RecordedStep] = {}
     calls: dict[int, int] = {}
     undos: dict[int, list[int]] = {}
     probes: dict[int, int] = {}
-    unrecorded = Unrecorded()
+    unrecorded = Unrecorded(tools)
     for event in events:
         when = event.event_time.ToDatetime(UTC)
         await unrecorded.read(event, converter)

@@ -9,6 +9,7 @@ from temporalio.converter import DataConverter
 
 from countermand.saga.history.local_markers import local_marker
 from countermand.saga.model.plan import PLANNED_SAGA, Plan, unrecorded_calls
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
 
 STEP = "step:"
@@ -24,7 +25,8 @@ class Unrecorded:
     did locally is not in the history.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, tools: Toolset) -> None:
+        self._tools = tools
         self._saga_id = ""
         self._plan: Plan | None = None
         self._open_tasks = 0
@@ -62,6 +64,6 @@ class Unrecorded:
         if self._plan is None:
             return
         known = {no: result for no, result in results.items() if result is not None}
-        for no, tool, args in unrecorded_calls(self._plan, results.keys(), known):
+        for no, tool, args in unrecorded_calls(self._plan, self._tools, results.keys(), known):
             if self._open_tasks or no in self._failed:
                 yield self._saga_id, no, tool, args

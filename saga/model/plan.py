@@ -5,7 +5,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pydantic import BaseModel, Field, JsonValue, ValidationError
 
 from countermand.saga.model.errors import SagaFailed
-from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen, JsonObject, SagaOptions
 
 PLANNED_SAGA = "PlannedSaga"
@@ -102,7 +103,7 @@ def invalid_plan(message: str) -> SagaFailed:
 
 
 def unrecorded_calls(
-    plan: Plan, recorded: Collection[int], results: Mapping[int, JsonObject]
+    plan: Plan, tools: Toolset, recorded: Collection[int], results: Mapping[int, JsonObject]
 ) -> Iterator[tuple[int, str, JsonObject]]:
     """The number, tool and arguments of each call that a worker may have made before Temporal recorded anything.
 
@@ -112,6 +113,7 @@ def unrecorded_calls(
 
     Args:
         plan: The saga's plan.
+        tools: The workers' tools.
         recorded: The numbers of the steps that the history has.
         results: The results that the history has, by step number.
     """
@@ -120,7 +122,7 @@ def unrecorded_calls(
         ends_here = False
         for step in group:
             no += 1
-            tool = declared().get(step.tool)
+            tool = tools.get(step.tool)
             if no in recorded:
                 continue
             if tool is None:

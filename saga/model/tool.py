@@ -1,14 +1,14 @@
 """A tool as the executor sees it: a forward function, and how its effect is undone."""
 
+import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
-from types import CodeType, MappingProxyType
 from typing import Any, Generic, Literal, TypeAlias, TypeVar
 
 from pydantic import BaseModel, JsonValue
 
-from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
+from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.retries import FORWARD_POLICY, UNDO_POLICY, CallPolicy
 from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
@@ -20,6 +20,13 @@ ResultT = TypeVar("ResultT", bound=BaseModel)
 Approval = Literal["never", "always", "irreversible"]
 OnFailure = Literal["rollback", "continue"]
 MoneyMove = Literal["hold", "capture", "refund"]
+
+
+def _running_module() -> str:
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code.co_name != "<module>":
+        frame = frame.f_back
+    return frame.f_globals.get("__name__", "") if frame else ""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,6 +67,9 @@ class Tool(Generic[ArgsT, ResultT]):
         max_bytes: The limit for its arguments, and for its result, as JSON: both are kept in history.
         canary: The arguments of a harmless call, with which drills prove the undo.
         provider: The account that it calls, where all calls to that account share a limit per second.
+        dynamic: Whether workflow and worker each build it from the same description, as the gateway does. Any other
+            tool in a workflow must be the very object that the worker serves.
+        module: The module whose top-level code created it. Temporal's sandbox must not run that code again.
     """
 
     name: str
@@ -93,6 +103,27 @@ class Tool(Generic[ArgsT, ResultT]):
     max_bytes: int = MAX_BYTES
     canary: "Canary | None" = field(default=None, repr=False, compare=False)
     provider: str | None = None
+    dynamic: bool = False
+    module: str = field(init=False, default_factory=_running_module, compare=False)
+
+    def __post_init__(self) -> None:
+        """Reject a secret that would be kept in history, and a ``max_bytes`` or ``money`` that can't be used."""
+        if not 0 < self.max_bytes <= STORED_MAX_BYTES:
+            raise ToolDeclarationError(
+                f"tool {self.name!r}: max_bytes is {self.max_bytes:,}, and can be 1 to {STORED_MAX_BYTES:,}: "
+                "keep larger values in your own store, and pass a reference"
+            )
+        for what, model in (("argument", self.args), ("result", self.result)):
+            if field := secret_field(model):
+                raise ToolDeclarationError(
+                    f"tool {self.name!r}: its {what} {field!r} is a secret, and calls are kept in history: "
+                    "pass a reference, and read the secret from your vault or environment in the tool"
+                )
+        if self.money is not None and len(self.money_fields) != 1:
+            raise ToolDeclarationError(
+                f"tool {self.name!r}: money={self.money!r} needs a result with one field of type Money, "
+                f"{self.result.__name__} has {len(self.money_fields)}"
+            )
 
     @property
     def repeatable(self) -> bool:
@@ -137,43 +168,6 @@ AnyTool: TypeAlias = Tool[Any, Any]
 Canary: TypeAlias = Mapping[str, JsonValue | tuple[AnyTool, str] | list[tuple[AnyTool, str]]]
 """Arguments by name: a value, or the field of another tool's result, ``(quote_order, "quote_id")``, or several."""
 
-_declared: dict[str, AnyTool] = {}
-
-
-def declare(tool: AnyTool) -> None:
-    """Register a tool in this process, so that workflows find it by its name.
-
-    Raises:
-        ToolDeclarationError: Another tool or compensation has the same name, a secret would be kept in history, or
-            ``max_bytes`` or ``money`` can't be used.
-    """
-    if not 0 < tool.max_bytes <= STORED_MAX_BYTES:
-        raise ToolDeclarationError(
-            f"tool {tool.name!r}: max_bytes is {tool.max_bytes:,}, and can be 1 to {STORED_MAX_BYTES:,}: "
-            "keep larger values in your own store, and pass a reference"
-        )
-    for what, model in (("argument", tool.args), ("result", tool.result)):
-        if field := secret_field(model):
-            raise ToolDeclarationError(
-                f"tool {tool.name!r}: its {what} {field!r} is a secret, and calls are kept in history: "
-                "pass a reference, and read the secret from your vault or environment in the tool"
-            )
-    if tool.money is not None and len(tool.money_fields) != 1:
-        raise ToolDeclarationError(
-            f"tool {tool.name!r}: money={tool.money!r} needs a result with one field of type Money, "
-            f"{tool.result.__name__} has {len(tool.money_fields)}"
-        )
-    for other in _declared.values():
-        if other.name == tool.name and _origin(other.forward) != _origin(tool.forward):
-            raise ToolDeclarationError(f"tool {tool.name!r} is declared twice: give one of them another name")
-        if tool.undo and other.undo_name == tool.undo_name and _origin(other.undo) != _origin(tool.undo):
-            raise ToolDeclarationError(
-                f"tool {tool.name!r}: its compensation {tool.undo_name!r} is also the name of another "
-                f"compensation, that of {other.name!r}: rename one"
-            )
-    # Temporal's sandbox imports a workflow's module again; the worker's declaration came first and is kept.
-    _declared.setdefault(tool.name, tool)
-
 
 def check_costs(name: str, effect: Effect, *, priced: bool, free: bool) -> None:
     """Check that limits know what a tool costs.
@@ -186,29 +180,3 @@ def check_costs(name: str, effect: Effect, *, priced: bool, free: bool) -> None:
             f"tool {name!r} has an effect, and limits must know what it costs: "
             "pass either price=<async function (args) -> Money>, or free=True"
         )
-
-
-def _origin(function: object) -> tuple[str, str]:
-    """The file and name of a function; equal for the copies that the sandbox makes.
-
-    Not its module: the sandbox gives a program's ``__main__`` another name.
-    """
-    code: CodeType | None = getattr(function, "__code__", None)
-    return code.co_filename if code else "", getattr(function, "__qualname__", "")
-
-
-def tool_named(name: str) -> AnyTool:
-    """The tool with that name.
-
-    Raises:
-        ToolMissing: This process has not loaded it.
-    """
-    try:
-        return _declared[name]
-    except KeyError:
-        raise ToolMissing(name) from None
-
-
-def declared() -> Mapping[str, AnyTool]:
-    """All tools declared in this process, by name."""
-    return MappingProxyType(_declared)

@@ -10,7 +10,8 @@ from temporalio.client import Client
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.tool import declared
+from countermand.saga.model.serving import tools_of
+from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import (
     UNFINISHED,
     Compensation,
@@ -72,17 +73,19 @@ async def reconcile(client: Client) -> Reconciliation:
         ToolMissing: A saga's history names a tool that this process does not have.
     """
     began = datetime.now(UTC)
-    listing = {tool.name: await tool.list_effects() for tool in declared().values() if tool.list_effects is not None}
+    tools = tools_of(client)
+    async with tools.connected():
+        listing = {tool.name: await tool.list_effects() for tool in tools.values() if tool.list_effects is not None}
     effects = {(tool, effect.key): effect for tool, listed in listing.items() for effect in listed}
     named = {saga_id for _, key in effects if (saga_id := _parse_key(key)[0]) is not None}
     sagas = await read_recorded_sagas(client, named | await list_saga_ids(client))
-    if unknown := {step.tool for saga in sagas.values() for step in saga.steps} - declared().keys():
+    if unknown := {step.tool for saga in sagas.values() for step in saga.steps} - tools.keys():
         # Without these tools their effects can't be listed, and the comparison would be incomplete.
         raise ToolMissing(*unknown)
     findings = [
         finding
         for (tool, key), effect in effects.items()
-        if (finding := _check_effect(tool, effect, sagas.get(_parse_key(key)[0] or ""), began)) is not None
+        if (finding := _check_effect(tools[tool], effect, sagas.get(_parse_key(key)[0] or ""), began)) is not None
     ]
     for saga in sagas.values():
         findings += _missing_effects(saga, listing.keys(), effects.keys(), began)
@@ -101,18 +104,18 @@ def _parse_key(key: str) -> tuple[str | None, int | None]:
     return (saga_id, int(no)) if saga_id and no.isdecimal() and int(no) > 0 else (None, None)
 
 
-def _check_effect(tool: str, effect: ListedEffect, saga: RecordedSaga | None, began: datetime) -> Finding | None:
+def _check_effect(tool: AnyTool, effect: ListedEffect, saga: RecordedSaga | None, began: datetime) -> Finding | None:
     """What is wrong with an effect that a provider lists, if anything is."""
     if effect.status is EffectStatus.PASSED_ON or (saga is not None and saga.running):
         return None
     no = _parse_key(effect.key)[1]
-    step = next((step for step in saga.steps if (step.no, step.tool) == (no, tool)), None) if saga else None
+    step = next((step for step in saga.steps if (step.no, step.tool) == (no, tool.name)), None) if saga else None
     if saga is None or step is None:
         detail = f"saga {saga.id} has no such step" if saga else "no saga with this key has a history (any more)"
         return _finding(FindingKind.ORPHAN, tool, effect, detail)
     if _keeps(saga, step):
         return _check_amount(tool, effect, step)
-    if _is_residual(saga, step) or (step.undo_ended is not None and step.undo_ended > began):
+    if _is_residual(saga, step, tool) or (step.undo_ended is not None and step.undo_ended > began):
         return None
     if step.compensation is Compensation.DONE:
         return _finding(FindingKind.LATE_FAILURE, tool, effect, "its undo was reported done, but it is still in effect")
@@ -125,14 +128,14 @@ def _keeps(saga: RecordedSaga, step: RecordedStep) -> bool:
     return saga.state is SagaState.COMMITTED and step.outcome is Outcome.DONE and not undone
 
 
-def _is_residual(saga: RecordedSaga, step: RecordedStep) -> bool:
+def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: AnyTool) -> bool:
     """Whether the saga itself reports the step as a residual."""
     if saga.state in UNFINISHED or step.compensation is Compensation.DONE:
         return False
-    return saga.residuals is SagaState.NEEDS_ATTENTION or declared()[step.tool].effect is Effect.IRREVERSIBLE
+    return saga.residuals is SagaState.NEEDS_ATTENTION or tool.effect is Effect.IRREVERSIBLE
 
 
-def _check_amount(tool: str, effect: ListedEffect, step: RecordedStep) -> Finding | None:
+def _check_amount(tool: AnyTool, effect: ListedEffect, step: RecordedStep) -> Finding | None:
     total = (step.result or {}).get("total")
     expected = (total.get("amount"), total.get("currency")) if isinstance(total, dict) else None
     if effect.amount is None or expected is None or expected == (effect.amount, effect.currency):
@@ -165,11 +168,11 @@ def _missing_effects(
     ]
 
 
-def _finding(kind: FindingKind, tool: str, effect: ListedEffect, detail: str) -> Finding:
+def _finding(kind: FindingKind, tool: AnyTool, effect: ListedEffect, detail: str) -> Finding:
     saga_id, step_no = _parse_key(effect.key)
     return Finding(
         kind=kind,
-        tool=tool,
+        tool=tool.name,
         key=effect.key,
         saga_id=saga_id,
         step_no=step_no,

@@ -13,7 +13,7 @@ from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import all_steps, approver_of, describe_workflow
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.tool import declared
+from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, SagaOptions, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals
@@ -107,7 +107,7 @@ async def _with_approver(client: Client, saga_id: str, options: SagaOptions) -> 
 async def _roll_back(client: Client, saga_id: str, found: SagaSnapshot, options: SagaOptions) -> bool:
     """Start the recovery workflow; returns False if no step had been scheduled, or another caller started it."""
     steps = await all_steps(client, saga_id)
-    if missing := sorted({step.tool for step in steps} - set(declared())):
+    if missing := sorted({step.tool for step in steps} - set(tools_of(client))):
         raise ToolMissing(*missing)
     if not steps:
         return False
@@ -138,7 +138,9 @@ async def _hold_residuals(client: Client, saga_id: str, found: SagaSnapshot, opt
     residuals = ResidualsInput(
         saga_id=saga_id,
         cause=Cause(kind=CauseKind.TERMINATED, message="the saga's workflow was cut off when it needed attention"),
-        steps=tuple(step for step in await all_steps(client, saga_id) if Step.of(step).may_be_in_effect),
+        steps=tuple(
+            step for step in await all_steps(client, saga_id) if Step.of(step, tools_of(client)).may_be_in_effect
+        ),
         options=options,
     )
     await hold(client, residuals, task_queue=found.task_queue)

@@ -5,10 +5,10 @@ from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.execution.slim_steps import slim
-from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import all_steps, approver_of, describe_workflow
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Effect, Frozen, SagaOptions, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, REVOKE
 from countermand.saga.recovery.sagas import final_state
@@ -106,7 +106,8 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
     state = final_state(saga, recovery)
     if state != SagaState.COMMITTED:
         raise NotRevocable(f"saga {saga_id!r} is {state}: only a committed saga can be revoked")
-    steps = [step for step in await all_steps(client, saga_id) if Step.of(step).tool.effect is not Effect.READ]
-    if not any(Step.of(step).tool.effect is Effect.COMPENSABLE for step in steps):
+    tools = tools_of(client)
+    steps = [step for step in await all_steps(client, saga_id) if tools.named(step.tool).effect is not Effect.READ]
+    if not any(tools.named(step.tool).effect is Effect.COMPENSABLE for step in steps):
         raise NotRevocable(f"saga {saga_id!r} did nothing that can be undone")
     return steps

@@ -5,7 +5,8 @@ from temporalio.client import Client
 
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.tool import declared
+from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Effect, Frozen, Outcome, Text
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import list_saga_ids, read_recorded_saga
@@ -36,13 +37,13 @@ async def _stranded_steps(client: Client, saga_id: str) -> list[StrandedStep]:
         for step in (saga.steps if saga else ())
         if step.outcome is not Outcome.REFUSED
         and step.compensation not in {Compensation.DONE, Compensation.NOOP}
-        and (problem := _problem(step))
+        and (problem := _problem(step, tools_of(client)))
     ]
 
 
-def _problem(step: RecordedStep) -> str:
+def _problem(step: RecordedStep, tools: Toolset) -> str:
     """Why a step could not be undone; empty if it could, or never could."""
-    tool = declared().get(step.tool)
+    tool = tools.get(step.tool)
     if tool is None:
         return "unknown tool"
     if tool.effect is not Effect.COMPENSABLE or step.left_out is not None:

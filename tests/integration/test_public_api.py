@@ -13,8 +13,8 @@ PUBLIC = {
     "countermand": """
         Agent BatchRecord Cause CauseKind Chat Compensation CountermandError CountermandPlugin Frozen JsonObject Limit
         ListedEffect Money Outcome Pack Plan PlannedSaga PlannedStep ProbeAnswer Probed Saga SagaOptions SagaReport
-        SagaRolledBack SagaState Team Tool StepContext ToolRefused ToolUnavailable Undone declare_pack from_langchain
-        from_mcp tool tool_for transaction
+        SagaRolledBack SagaState Team Tool StepContext ToolRefused ToolUnavailable Undone Toolset from_langchain
+        from_mcp served_tools tool tool_for transaction
     """,
     "countermand.operations": "Choice Decision NotRevocable decide revocable revoke",
     "countermand.telemetry": "TracingPlugin",

@@ -7,6 +7,7 @@ from pydantic import Field
 
 from countermand.agents.team.definition import Agent, Team
 from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject, Money
 from countermand.tools.decorator import tool
 
@@ -65,3 +66,6 @@ def _paid(args: Pay) -> Paid:
     for _ in range(250 if args.note == "deep" else 0):
         details = {"more": details}
     return Paid(id=2**60 + 1, amount=args.amount, rate=rate, note=NOTES.get(args.note, args.note), details=details)
+
+
+TOOLS = Toolset(pay_out)

@@ -14,6 +14,7 @@ from countermand.saga.audit.entries import Entry
 from countermand.saga.audit.leaf_checks import read_leaf
 from countermand.saga.audit.log import LOG_FILE, AuditLog
 from countermand.saga.audit.reader import read_log
+from countermand.saga.model.serving import tools_of
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
@@ -24,7 +25,7 @@ async def audited_sagas(client: Client, world: WorldUnderTest, folder: Path) -> 
     """A worker with an audit log in a folder, which contains the log's keys."""
     log = AuditLog.in_folder(folder)
     config = client.config()
-    config["plugins"] = [CountermandPlugin(audit=log)]
+    config["plugins"] = [CountermandPlugin(tools_of(client), audit=log)]
     env = SagaEnv(client=Client(**config), task_queue=f"audited-{folder.name}", world=world)
     async with providers_at(world.url), build_worker(env.client, task_queue=env.task_queue):
         yield env

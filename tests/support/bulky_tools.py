@@ -18,6 +18,7 @@ from countermand.saga import (
     transaction,
 )
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.tools.decorator import tool
 
@@ -125,7 +126,7 @@ async def store_huge(call: StepContext, args: StoreBulk) -> Stored:
     return await _store(call, args)
 
 
-TOOLS = {one.name: one for one in (store_bulk, store_modest, store_huge)}
+TOOLS = Toolset(store_bulk, store_modest, store_huge)
 
 
 class BulkPlan(Frozen):

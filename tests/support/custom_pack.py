@@ -3,6 +3,7 @@
 from pydantic import Field
 
 from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.tools.decorator import tool
 
@@ -46,3 +47,6 @@ async def spend(call: StepContext, args: PayOut) -> PaidOut:
     """Pay out money."""
     paid_keys.add(call.key)
     return PaidOut(account=args.account)
+
+
+TOOLS = Toolset(spend)

@@ -14,7 +14,8 @@ from countermand.demo.world.models import cloud, dns, inventory, mail, payments
 from countermand.demo.world.models.common import UndoResult
 from countermand.saga import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.saga.model.retries import CallPolicy
-from countermand.saga.model.tool import OnFailure, Tool, declare
+from countermand.saga.model.tool import OnFailure, Tool
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
 from tests.support.moments import moments_of
 
@@ -190,7 +191,7 @@ def faulty_tool(
         return await _with_fault(args.probe, call, "probe", lambda: operation.landed(call))
 
     can_undo = effect is Effect.COMPENSABLE
-    tool = Tool(
+    return Tool(
         name=name,
         description=name,
         effect=effect,
@@ -205,8 +206,6 @@ def faulty_tool(
         on_failure=on_failure,
         parallel=True,
     )
-    declare(tool)
-    return tool
 
 
 async def _look(call: StepContext, args: CallFaults) -> Made:
@@ -238,4 +237,15 @@ look_up = Tool(
     on_failure="continue",
     parallel=True,
 )
-declare(look_up)
+
+TOOLS = Toolset(
+    hold_stock,
+    hold_money,
+    hold_money_patiently,
+    make_cluster,
+    write_route,
+    try_stock,
+    send_note,
+    send_note_patiently,
+    look_up,
+)

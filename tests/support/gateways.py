@@ -99,7 +99,7 @@ async def open_gateway(temporal: Client, folder: Path, config: dict[str, object]
         following = asyncio.create_task(server.follow_changes(changed))
         stack.callback(following.cancel)
         yield Gateway(server, client, hub, queue, settings)
-    await replay_all(temporal, queue)
+    await replay_all(client, queue)
 
 
 async def call(client: Mcp, tool: str, **arguments: object) -> mcp_types.CallToolResult:

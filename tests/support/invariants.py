@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from countermand.demo.world.control import State
 from countermand.demo.world.ledger import LedgerEntry
 from countermand.saga import SagaReport, SagaState
-from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Effect, Outcome, StepReport
 from countermand.testing.waiting import DEADLINE
 from tests.support.scripted_saga import Script, UndoTo
@@ -20,6 +21,7 @@ class Judge:
 
     report: SagaReport
     world: State
+    tools: Toolset
 
     def _no(self, key: str) -> int | None:
         """The step number of an idempotency key, or None for another saga's key."""
@@ -40,7 +42,7 @@ class Judge:
 
     def tool(self, no: int) -> AnyTool:
         """The tool of a step."""
-        return declared()[self._step(no).tool]
+        return self.tools[self._step(no).tool]
 
     def _step(self, no: int) -> StepReport:
         """A step by its number. The report may lack reads, which nobody derives from a plan."""
@@ -82,7 +84,7 @@ class Judge:
             case SagaState.COMMITTED:
                 assert not residuals
                 assert self.active_steps == done
-                assert script.careless or report.cancelled or _expected(script) <= self.active_steps
+                assert script.careless or report.cancelled or _expected(script, self.tools) <= self.active_steps
             case SagaState.COMPENSATED:
                 assert not residuals
                 assert not self.active_steps
@@ -94,7 +96,7 @@ class Judge:
                 raise AssertionError(f"the saga ended as {report.state}")
 
 
-def _expected(script: Script) -> set[int]:
+def _expected(script: Script, tools: Toolset) -> set[int]:
     """The steps whose effects the script expects to remain."""
     steps: list[str] = []
     kept: set[int] = set()
@@ -104,7 +106,7 @@ def _expected(script: Script) -> set[int]:
             continue
         for name, _ in action.steps:
             steps.append(name)
-            tool = declared()[name]
+            tool = tools[name]
             if tool.effect is not Effect.READ and tool.on_failure == "rollback":
                 kept.add(len(steps))
     return kept

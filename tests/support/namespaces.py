@@ -10,6 +10,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError
 
 from countermand.runtime.plugin import CountermandPlugin
+from countermand.saga.model.serving import tools_of
 from countermand.testing.waiting import until
 
 
@@ -22,7 +23,7 @@ async def new_namespace(client: Client, *, retention: timedelta) -> Client:
         RegisterNamespaceRequest(namespace=name, workflow_execution_retention_period=kept)
     )
     theirs = await Client.connect(
-        client.service_client.config.target_host, namespace=name, plugins=[CountermandPlugin()]
+        client.service_client.config.target_host, namespace=name, plugins=[CountermandPlugin(tools_of(client))]
     )
 
     async def known() -> bool:

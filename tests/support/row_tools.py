@@ -4,6 +4,7 @@ import asyncio
 from typing import Literal
 
 from countermand.saga import ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.tools.decorator import tool
 
@@ -60,3 +61,6 @@ async def keep_rows(call: StepContext, args: Keep) -> Kept:  # noqa: ARG001 - th
     if args.refused:
         raise ToolRefused("no room")
     return Kept(rows=tuple(Row(id=no, name=f"row {no}", price=no * 1.25) for no in range(args.rows)))
+
+
+TOOLS = Toolset(keep_rows)

@@ -13,6 +13,7 @@ from temporalio.worker import Worker
 
 from countermand.demo.client import providers_at
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport
+from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Frozen
 from countermand.testing.env import replay_workflows
 from countermand.testing.worlds import WorldUnderTest
@@ -124,7 +125,9 @@ class SagaRunner:
             await self.client.start_workflow(workflow.__name__, args=args, id=saga_id, task_queue=self.task_queue)
             report = await asyncio.wait_for(handle.result(), ENDS_WITHIN)
             await moments.end()
-        finished = FinishedSaga(report=report, world=await self.world.state(), reached=moments.reached)
+        finished = FinishedSaga(
+            report=report, world=await self.world.state(), tools=tools_of(self.client), reached=moments.reached
+        )
         try:
             finished.check(judged_as)
         except AssertionError as error:

@@ -5,7 +5,7 @@ import asyncio
 from temporalio import workflow
 
 from countermand.saga import SagaReport, SagaRolledBack, transaction
-from countermand.saga.model.tool import declared
+from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Frozen, JsonObject
 
 
@@ -41,7 +41,7 @@ class ScriptedSaga:
                         if isinstance(action, UndoTo):
                             await saga.undo_to(action.step_no)
                             continue
-                        tools = declared()
+                        tools = served_tools()
                         steps = [saga.register(tools[name], tools[name].args(**args)) for name, args in action.steps]
                         for step in steps:
                             saga.launch(step)

@@ -12,6 +12,7 @@ from countermand.cache.feed import Feed
 from countermand.demo.client import providers_at
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
+from countermand.saga.model.serving import tools_of
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.builtin.facts import publish_facts_to
@@ -37,7 +38,7 @@ async def worker(
         cache, feed = ContextCache(redis), Feed(redis)
         stack.enter_context(publish_facts_to(cache))
         config = client.config()
-        config["plugins"] = [CountermandPlugin(cache=cache, feed=feed)]
+        config["plugins"] = [CountermandPlugin(tools_of(client), cache=cache, feed=feed)]
         env = SagaEnv(client=Client(**config), task_queue=queue, world=world)
         await stack.enter_async_context(providers_at(world.url))
         await stack.enter_async_context(build_worker(env.client, task_queue=queue))

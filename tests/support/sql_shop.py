@@ -24,6 +24,7 @@ from sqlalchemy import (
 )
 
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.tools.sql import Database, Rows, sql_tool
 
@@ -141,3 +142,6 @@ def rework(rows: Rows, args: Rework) -> Item:
 def list_stock(rows: Rows, _args: Nothing) -> Stock:
     """List all items."""
     return Stock(stock={item["name"]: item["stock"] for item in rows.find("items")})
+
+
+TOOLS = Toolset(sell, rework, list_stock)

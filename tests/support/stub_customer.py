@@ -10,6 +10,7 @@ from pydantic import BaseModel, JsonValue, ValidationError
 from countermand.agents.context.messages import Notice, as_notice, describe_invalid_arguments, refusal_message
 from countermand.agents.team.builtin_tools import BUILTINS
 from countermand.agents.team.definition import CONFIRMED
+from countermand.agents.team.loading import load_tools
 from countermand.demo.cloud import Cluster, LoadBalancer, ProvisionCluster
 from countermand.demo.dns import DomainRoute, RegisterDomainRoute
 from countermand.demo.inventory import Quote, QuoteLine, QuoteOrder, Reservation, ReserveStock
@@ -19,7 +20,6 @@ from countermand.demo.stub.model import StubModel
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga.model.types import JsonObject, Money, SagaReport, SagaState
 from countermand.tools.builtin.revoke_order import RevokedOrder, RevokeOrder
-from countermand.tools.registry import load_tools
 
 Call = tuple[str, dict[str, JsonValue]]
 

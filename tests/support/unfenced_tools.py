@@ -7,7 +7,8 @@ from countermand.demo.world.models import inventory
 from countermand.demo.world.models.common import Page, Undo, UndoResult
 from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.retries import CallPolicy
-from countermand.saga.model.tool import Tool, declare
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect
 from tests.support.faulty_tools import STOCK, CallFaults, Made
 from tests.support.moments import moments_of
@@ -51,4 +52,5 @@ hold_unfenced = Tool(
     policy=CallPolicy(start_to_close=START_TO_CLOSE, max_attempts=1),
     rejects_late_calls=False,
 )
-declare(hold_unfenced)
+
+TOOLS = Toolset(hold_unfenced)

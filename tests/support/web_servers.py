@@ -13,11 +13,11 @@ from temporalio.client import Client
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.team.definition import Team
-from countermand.agents.team.packs import default_team
 from countermand.agents.turn.think import queue_of_models
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.demo.client import providers_at
+from countermand.demo.pack import DEMO
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
@@ -28,6 +28,7 @@ from countermand.servers.web.access import Account, Role
 from countermand.servers.web.app import Site
 from countermand.testing.worlds import WorldUnderTest
 from tests.support.redis_servers import RedisServer, valkey_program
+from tests.support.toolset import SHARED
 
 TOKEN = "page" * 8
 HEADERS = {"authorization": f"Bearer {TOKEN}"}
@@ -94,7 +95,7 @@ async def site(
         log = AuditLog.in_folder(tmp_path)
         stack.callback(log.close)
         config = temporal_local.config()
-        config["plugins"] = [CountermandPlugin(feed=feed, audit=log)]
+        config["plugins"] = [CountermandPlugin(SHARED, feed=feed, audit=log)]
         client = Client(**config)
         await stack.enter_async_context(providers_at(world.url))
         await stack.enter_async_context(run_workers(client, task_queue=queue))
@@ -103,7 +104,7 @@ async def site(
             task_queue=queue,
             session="",
             model="stub",
-            team=default_team(),
+            team=DEMO.default_team(),
             model_queue=queue_of_models(queue),
             options=SagaOptions(),
             feed=feed,

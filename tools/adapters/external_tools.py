@@ -19,7 +19,7 @@ from typing_extensions import override
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolError, ToolRefused, ToolUnavailable
 from countermand.saga.model.retries import CallPolicy
-from countermand.saga.model.tool import Tool, check_costs, declare
+from countermand.saga.model.tool import Tool, check_costs
 from countermand.saga.model.types import Effect, JsonObject, Money, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.decorator import Ids
@@ -45,7 +45,7 @@ class ExternalTool:
     """A tool defined outside Countermand.
 
     Attributes:
-        origin: Where it comes from. Tools with the same name and different origins are different tools.
+        origin: Where it comes from, for errors.
         name: Its name.
         description: The description shown to the model.
         schema: JSON schema of its arguments.
@@ -147,7 +147,7 @@ def adapt(
     by_key = compensation is not None and _undoes_by_key(forward, compensation)
     # A thread may send its request at any time after the attempt was given up. Only a fence protects against that.
     bounded = not forward.in_thread or (by_key and rejects_late_calls)
-    adapted = Tool(
+    return Tool(
         name=forward.name,
         description=forward.description,
         effect=Effect(effect),
@@ -170,8 +170,6 @@ def adapt(
         # The result of an external read can contain text written by third parties.
         untrusted_output=effect == "read",
     )
-    declare(adapted)
-    return adapted
 
 
 def _check(
@@ -255,7 +253,6 @@ def _forward(
                 raise ToolRefused(str(error)) from error
             raise ToolUnavailable(f"{error}; it is unknown whether the call had an effect") from error
 
-    forward.__qualname__ = f"{tool.origin}#{tool.name}"
     return forward
 
 
@@ -275,7 +272,6 @@ def _undo(
             raise ToolUnavailable(f"{compensation.name}: {error}") from error
         return Undone(effective=undone.get("effective") is not False)
 
-    undo.__qualname__ = f"{tool.origin}#{tool.name}.{compensation.name}"
     return undo
 
 

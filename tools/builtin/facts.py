@@ -1,7 +1,7 @@
 """Facts: typed values that a tool stores for the rest of the conversation, versioned in its session."""
 
-from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from typing import TypeVar
 
 from pydantic import BaseModel, TypeAdapter
@@ -11,27 +11,22 @@ from temporalio.client import WorkflowUpdateFailedError
 from countermand.cache.context import ContextCache
 from countermand.cache.values import Fact, FactConflict, Facts, PutFact
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.scope import bound
 from countermand.saga.model.types import StepContext
 
 ValueT = TypeVar("ValueT", bound=BaseModel)
 
 _PutResult: TypeAdapter[Fact | FactConflict] = TypeAdapter(Fact | FactConflict)
 
-_caches: list[ContextCache] = []
-"""The caches facts are published to; the last one is used. Process-wide, because activities run in separate tasks."""
+_cache: ContextVar[ContextCache | None] = ContextVar("cache", default=None)
 
 
-@contextmanager
-def publish_facts_to(cache: ContextCache) -> Generator[None]:
-    """Publish the facts stored by this process's tools to a cache; run the worker inside.
+def publish_facts_to(cache: ContextCache) -> AbstractContextManager[None]:
+    """Publish the facts stored by a worker's tools to a cache; run the worker inside.
 
     Without it, readers query the session each time.
     """
-    _caches.append(cache)
-    try:
-        yield
-    finally:
-        _caches.remove(cache)
+    return bound(_cache, cache)
 
 
 async def get_fact(call: StepContext, name: str, model: type[ValueT]) -> ValueT | None:
@@ -65,8 +60,8 @@ async def put_fact(call: StepContext, name: str, value: BaseModel) -> None:
             raise ToolRefused(str(error.cause)) from error
         if isinstance(_PutResult.validate_python(stored), Fact):
             break
-    if _caches and _caches[-1].tenant == facts.tenant:
-        await _caches[-1].put_facts(await _facts(call))
+    if (cache := _cache.get()) is not None and cache.tenant == facts.tenant:
+        await cache.put_facts(await _facts(call))
 
 
 async def _facts(call: StepContext) -> Facts:

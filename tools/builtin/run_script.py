@@ -3,14 +3,15 @@
 It can change nothing, so it is a read: what it finds out becomes an effect only through other tools.
 """
 
-from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from datetime import timedelta
 from typing import Literal
 
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.scope import bound
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import tool
 from countermand.tools.sandbox.job import FilePath, IsolationLevel, Limits, Sandbox, SandboxFailed
@@ -20,18 +21,12 @@ LIMITS = Limits()
 _PROGRAMS = {"python": "python3", "shell": "sh"}
 _SCRIPT = ".script"
 
-_sandboxes: list[Sandbox] = []
-"""The last one runs the scripts. Process-wide, because activities run in separate tasks."""
+_sandbox: ContextVar[Sandbox | None] = ContextVar("sandbox", default=None)
 
 
-@contextmanager
-def run_scripts_in(sandbox: Sandbox) -> Generator[None]:
-    """Run the scripts of this process's tools in a sandbox; run the worker inside. Without it, they are refused."""
-    _sandboxes.append(sandbox)
-    try:
-        yield
-    finally:
-        _sandboxes.remove(sandbox)
+def run_scripts_in(sandbox: Sandbox) -> AbstractContextManager[None]:
+    """Run the scripts of a worker's tools in a sandbox; run the worker inside. Without it, they are refused."""
+    return bound(_sandbox, sandbox)
 
 
 class TextFile(Frozen):
@@ -67,12 +62,12 @@ async def run_script(_call: StepContext, args: Script) -> ScriptOutcome:
 
     It has no network, can't call your tools, and is stopped after 10 seconds. Nothing of it remains but its output.
     """
-    if not _sandboxes:
+    if (sandbox := _sandbox.get()) is None:
         raise ToolRefused("this worker has no sandbox for scripts: start it with 'countermand worker'")
     # As a file, so that Python's tracebacks quote its lines.
     files = {file.path: file.text.encode() for file in args.files} | {_SCRIPT: args.source.encode()}
     try:
-        result = await _sandboxes[-1](files, [_PROGRAMS[args.language], _SCRIPT], LIMITS)
+        result = await sandbox(files, [_PROGRAMS[args.language], _SCRIPT], LIMITS)
     except SandboxFailed as error:
         raise ToolRefused(str(error)) from error
     texts = {path: text for path, content in result.files.items() if (text := _as_text(content)) is not None}

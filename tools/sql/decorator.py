@@ -95,9 +95,7 @@ def sql_tool(
         async def find(call: StepContext, _args: BaseModel) -> Probed[ResultT]:
             return await database.run(lambda rows: find_by_key(rows, call, result_model))
 
-        forward.__name__, forward.__qualname__, forward.__doc__ = (
-            function.__name__, function.__qualname__, function.__doc__
-        )  # fmt: skip
+        forward.__name__, forward.__doc__ = function.__name__, function.__doc__
         forward.__annotations__ = {"call": StepContext, "args": args_model, "return": result_model}
         if effect == "read":
             return tool(effect="read", **options)(forward)

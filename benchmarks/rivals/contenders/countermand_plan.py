@@ -12,6 +12,7 @@ from temporalio.client import Client, WorkflowFailureError
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, StepContext, ToolRefused, ToolUnavailable
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
@@ -82,6 +83,6 @@ class CountermandDesk:
 @asynccontextmanager
 async def open_desk(_folder: Path) -> AsyncGenerator[CountermandDesk]:
     """Run a worker."""
-    client = await Client.connect(os.environ["TEMPORAL_HOST"], plugins=[CountermandPlugin([call_step])])
+    client = await Client.connect(os.environ["TEMPORAL_HOST"], plugins=[CountermandPlugin(Toolset(call_step))])
     async with build_worker(client, task_queue=QUEUE):
         yield CountermandDesk(client)

@@ -15,6 +15,7 @@ from temporalio.client import Client, ScheduleActionStartWorkflow
 from temporalio.envconfig import ClientConfigProfile
 
 from countermand.agents.swarm.client import queue_of_swarms
+from countermand.agents.team.loading import load_tools
 from countermand.agents.turn.think import queue_of_models
 from countermand.cache.redis_urls import make_client
 from countermand.payloads.encryption import KEY_FILE, key_id_of, load_cipher
@@ -32,7 +33,7 @@ from countermand.saga.audit.keys import load_signer
 from countermand.saga.drills.proofs import last_proofs
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import SAGA_STATE
-from countermand.saga.model.tool import declared
+from countermand.saga.model.serving import tools_of
 from countermand.saga.recovery.janitor_schedule import JANITOR, clock_ahead, janitor_health
 from countermand.saga.recovery.namespace import retention
 from countermand.saga.recovery.stuck import stuck_workflows
@@ -68,7 +69,7 @@ def _programs(settings: Settings) -> tuple[Program, ...]:
 
 async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts | str:
     try:
-        client = await connect(endpoints)
+        client = await connect(endpoints, tools=load_tools(settings.tools))
     except TemporalUnreachable as error:
         return str(error)
     system = await client.workflow_service.get_system_info(GetSystemInfoRequest())
@@ -95,7 +96,7 @@ async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts |
 
 
 async def _unproven_undos(client: Client) -> tuple[str, ...]:
-    return tuple(proof.tool for proof in await last_proofs(client, declared().values()) if proof.outdated)
+    return tuple(proof.tool for proof in await last_proofs(client, tools_of(client).values()) if proof.outdated)
 
 
 async def _janitor_key(client: Client) -> str:
@@ -113,7 +114,7 @@ async def _unserved_queues(client: Client, task_queue: str) -> tuple[str, ...]:
         queue_of_models(task_queue): activities,
         swarms: workflows,
         queue_of_models(swarms): activities,
-        **{queue_of_provider(task_queue, provider): activities for provider in providers_of(declared().values())},
+        **{queue_of_provider(task_queue, provider): activities for provider in providers_of(tools_of(client).values())},
     }
     unserved: list[str] = []
     for name, kind in queues.items():

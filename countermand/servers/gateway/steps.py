@@ -122,6 +122,7 @@ def as_step(rule: ToolRule, report: Report = _ignore) -> ForeignTool:
         late_calls_within=timedelta(seconds=rule.seconds),
         untrusted_output=True,
         max_bytes=LARGEST_MAX_BYTES,
+        dynamic=True,
     )
 
 

@@ -26,7 +26,9 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.execution.activities import Activity, activities_of
 from countermand.saga.model.activity_inputs import probe_name
-from countermand.saga.model.tool import AnyTool, declare
+from countermand.saga.model.serving import ToolsetInterceptor
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import StepContext
 from countermand.servers.gateway.abandoned import roll_back_abandoned
 from countermand.servers.gateway.catalogue import join, unprotected
@@ -60,14 +62,17 @@ class Steps:
 
     def __init__(self, hub: Hub) -> None:
         self._hub = hub
+        self.serving = ToolsetInterceptor(Toolset())
         self._activities: dict[str, Activity] = {}
 
     def serve(self, catalogue: Catalogue) -> None:
         """Serve the tools of a catalogue, and send it to the gateways. Earlier tools remain, for their undos."""
+        tools = dict(self.serving.tools)
         for served in catalogue.tools:
             tool = as_step(served.rule, self._report)
-            declare(tool)
+            tools[tool.name] = tool
             self._activities.update(zip(_names(tool), activities_of([tool]), strict=True))
+        self.serving.tools = Toolset(*tools.values())
         self._hub.publish(catalogue)
 
     @activity.defn(dynamic=True)
@@ -94,8 +99,9 @@ class GatewayPlugin(CountermandPlugin):
     """Adds the gateway's workflow, and the steps of tools that are not known when the worker starts."""
 
     def __init__(self, steps: Steps, audit: AuditLog, cipher: Cipher | None) -> None:
-        super().__init__([], audit=audit, cipher=cipher)
+        super().__init__(Toolset(), audit=audit, cipher=cipher)
         self._steps = steps
+        steps.serving = self._serving
 
     @override
     def configure_worker(self, config: WorkerConfig) -> WorkerConfig:

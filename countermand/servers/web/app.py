@@ -17,7 +17,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 
 from countermand.agents.conversation.client import Chat
-from countermand.agents.team.packs import examples, teams
+from countermand.agents.team.packs import pack_of
 from countermand.cache.feed import Feed
 from countermand.saga.audit.chain import Signer
 from countermand.saga.model.types import SagaState
@@ -130,13 +130,14 @@ class Site:
 
     async def _me(self, request: Request) -> Response:
         user = user_of(request)
+        pack = pack_of(self.desk.client)
         fields: dict[str, JsonValue] = {
             "name": user.name if user else "",
             "role": user.role if user else "",
             "temporal": self.temporal_ui,
             "model": self.desk.model,
-            "teams": [*teams()],
-            "examples": [*examples()],
+            "teams": [*pack.teams],
+            "examples": [*pack.examples],
         }
         return JSONResponse(fields)
 

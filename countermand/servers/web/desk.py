@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from countermand.agents.conversation.client import Chat, read_session
-from countermand.agents.team.packs import teams
+from countermand.agents.team.packs import pack_of
 from countermand.saga.model.errors import CountermandError
 
 
@@ -24,6 +24,7 @@ async def join(desk: Chat, session: str, team: str | None = None) -> Chat:
         return replace(chat, model=began.model, team=began.team)
     if team is None:
         return chat
-    if team not in teams():
-        raise CountermandError(f"team {team!r} is unknown: choose one of {', '.join(teams())}")
-    return replace(chat, team=teams()[team])
+    teams = pack_of(desk.client).teams
+    if team not in teams:
+        raise CountermandError(f"team {team!r} is unknown: choose one of {', '.join(teams)}")
+    return replace(chat, team=teams[team])

@@ -13,6 +13,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga.history.steps import recorded_steps
 from countermand.saga.history.unrecorded import STEP
+from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import SagaState
 from countermand.saga.recovery.sagas import read_report, read_saga
 from countermand.servers.web.live import Table, repeated
@@ -79,7 +80,7 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
     own = await _view(client, saga_id, history.events)
     detail = await read_saga(client, saga_id)
     # Other workflows may have undone steps since, but only the saga's own report has the reason of a refusal.
-    undos = {step.no: step.undo for step in step_views(detail.steps, None, {})}
+    undos = {step.no: step.undo for step in step_views(tools_of(client), detail.steps, None, {})}
     steps = tuple(step.model_copy(update={"undo": undos.get(step.no, step.undo)}) for step in own.steps)
     return own.model_copy(
         update={
@@ -100,7 +101,7 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
     running = last.event_type != EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED
     result = None if running else await _result(client, start, last)
     converter = client.data_converter
-    steps = await recorded_steps(events, converter)
+    steps = await recorded_steps(events, converter, tools_of(client))
     report = result.saga if result else None
     # Pages must not slow down the workers: a saga is asked only for what its history does not have.
     if report is None and (not running or _waits(events) or any(step.undo_no for step in steps)):
@@ -114,7 +115,7 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
         running=running,
         cause=report.cause if report else None,
         cancelled=report.cancelled if report else False,
-        steps=step_views(steps, report, _attempts(events)),
+        steps=step_views(tools_of(client), steps, report, _attempts(events)),
         residuals=report.residuals if report else (),
         started=start.event_time.ToDatetime(UTC),
         ended=None if running else last.event_time.ToDatetime(UTC),

@@ -8,7 +8,8 @@ from pydantic import BaseModel, JsonValue, ValidationError
 from countermand.agents.models.usage import Usage
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.masking import masked
-from countermand.saga.model.tool import AnyTool, declared
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import (
     UNFINISHED,
     ApprovalRequest,
@@ -79,28 +80,30 @@ class SagaView(Frozen):
 
 
 def step_views(
-    recorded: Iterable[RecordedStep], report: SagaReport | None, attempts: Mapping[int, int]
+    tools: Toolset, recorded: Iterable[RecordedStep], report: SagaReport | None, attempts: Mapping[int, int]
 ) -> tuple[StepView, ...]:
     """The steps of a saga: from its histories, and from its own report, which also knows what is about to happen."""
     by_no = {step.no: step for step in recorded}
     reported = {step.no: step for step in report.steps} if report else {}
     waiting = {request.id: request for request in report.approvals} if report else {}
     return tuple(
-        _step_view(no, by_no.get(no), reported.get(no), waiting, attempts.get(no, 1))
+        _step_view(tools, no, by_no.get(no), reported.get(no), waiting, attempts=attempts.get(no, 1))
         for no in sorted(by_no.keys() | reported.keys())
     )
 
 
 def _step_view(
+    tools: Toolset,
     no: int,
     recorded: RecordedStep | None,
     report: StepReport | None,
     waiting: Mapping[str, ApprovalRequest],
+    *,
     attempts: int,
 ) -> StepView:
     approval = waiting.get(report.key) if report else None
     name = recorded.tool if recorded else report.tool if report else ""
-    tool = declared().get(name)
+    tool = tools.get(name)
     result = recorded.result if recorded else None
     return StepView(
         no=no,

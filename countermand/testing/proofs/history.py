@@ -17,7 +17,8 @@ from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.history.unrecorded import STEP_ID
 from countermand.saga.model.activity_inputs import REFUSED, ProbeOutput, StepInput, UndoInput, UndoOutput
-from countermand.saga.model.tool import AnyTool, tool_named
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Effect, Frozen, Outcome, ProbeAnswer, SagaState
 from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
 from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSaga
@@ -58,12 +59,13 @@ class Checked(Frozen):
     message: str = ""
 
 
-async def check_history(events: Iterable[HistoryEvent], converter: DataConverter) -> Checked:
+async def check_history(events: Iterable[HistoryEvent], converter: DataConverter, tools: Toolset) -> Checked:
     """Check one run of a saga's workflow, of its recovery or of its revocation.
 
     Args:
         events: The run's history. It may end early.
         converter: The workers' data converter, including the codec.
+        tools: The workers' tools.
 
     Raises:
         ToolMissing: This process has not loaded the tool of a step.
@@ -72,7 +74,7 @@ async def check_history(events: Iterable[HistoryEvent], converter: DataConverter
     if events[0].workflow_execution_started_event_attributes.workflow_type.name == ResidualsWorkflow.__name__:
         # An operator decides about its steps, in any order.
         return Checked(steps=0)
-    reader = await _Reader.of(events, converter)
+    reader = await _Reader.of(events, converter, tools)
     for event in events:
         try:
             await reader.read(event)
@@ -102,7 +104,7 @@ class _Reader:
         self._repeated: set[int] = set()
 
     @classmethod
-    async def of(cls, events: Sequence[HistoryEvent], converter: DataConverter) -> Self:
+    async def of(cls, events: Sequence[HistoryEvent], converter: DataConverter, tools: Toolset) -> Self:
         """The reader of a history, which knows its steps in advance."""
         started = events[0].workflow_execution_started_event_attributes
         taken_over: Sequence[RecordedStep] = ()
@@ -111,12 +113,12 @@ class _Reader:
         elif started.workflow_type.name == RevokeSaga.__name__:
             taken_over = (await _decode(converter, started.input, RevokeInput)).steps
         earlier = await _steps_of_earlier_runs(events, converter)
-        recorded = [*taken_over, *earlier, *await recorded_steps(events, converter)]
+        recorded = [*taken_over, *earlier, *await recorded_steps(events, converter, tools)]
         optional = started.workflow_type.name == _GATEWAY
         effects: dict[int, Tool] = {
             step.no - 1: "optional" if optional else _kind(tool)
             for step in recorded
-            if (tool := tool_named(step.tool)).effect is not Effect.READ
+            if (tool := tools.named(step.tool)).effect is not Effect.READ
         }
         size = max((step.no for step in recorded), default=0)
         begun = Run("open", _ledger(taken_over, effects, size))

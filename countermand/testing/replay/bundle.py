@@ -15,7 +15,7 @@ from countermand.payloads.converter import decode_payloads
 from countermand.saga.history.ledgers import describe_workflow, quoted
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.tool import tool_named
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JSON_OBJECT, Frozen, JsonObject
 from countermand.saga.model.workflow_ids import workflow_ids_of
 from countermand.saga.recovery.sagas import SagaNotFound
@@ -41,15 +41,15 @@ class Run(Frozen):
         """The history as Temporal's ``Replayer`` expects it."""
         return WorkflowHistory.from_json(self.workflow_id, {**self.history})
 
-    async def steps(self) -> list[RecordedStep]:
+    async def steps(self, tools: Toolset) -> list[RecordedStep]:
         """The saga's steps, read from this run.
 
         Raises:
             ToolMissing: A step calls a tool that is not loaded.
         """
-        steps = await recorded_steps(self.as_history().events, pydantic_data_converter)
+        steps = await recorded_steps(self.as_history().events, pydantic_data_converter, tools)
         for step in steps:
-            tool_named(step.tool)
+            tools.named(step.tool)
         return steps
 
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from pydantic import Field
 
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.testing.replay.bundle import Bundle, Run
 from countermand.testing.replay.commands import Command, recorded_commands, rerun_commands
@@ -30,26 +31,27 @@ class Divergence(Frozen):
     message: str = Field(description="One line that names the command, the field and both values.")
 
 
-async def check(bundle: Bundle, workflows: Sequence[type] = ()) -> list[Divergence]:
+async def check(bundle: Bundle, tools: Toolset, workflows: Sequence[type] = ()) -> list[Divergence]:
     """Replay every run of a bundle; returns the first difference of each run that no longer matches.
 
     Args:
         bundle: The recorded saga.
+        tools: The workers' tools.
         workflows: Custom workflows, in addition to those of ``CountermandPlugin``.
 
     Raises:
         ToolMissing: The saga calls a tool that is not loaded.
     """
     for run in bundle.runs:
-        await run.steps()
-    divergences = [await _check_run(run, workflows) for run in bundle.runs]
+        await run.steps(tools)
+    divergences = [await _check_run(run, tools, workflows) for run in bundle.runs]
     return [divergence for divergence in divergences if divergence is not None]
 
 
-async def _check_run(run: Run, workflows: Sequence[type]) -> Divergence | None:
+async def _check_run(run: Run, tools: Toolset, workflows: Sequence[type]) -> Divergence | None:
     history = run.as_history()
     recorded = await recorded_commands(history)
-    current, replay_error = await rerun_commands(history, workflows)
+    current, replay_error = await rerun_commands(history, tools, workflows)
     for number, (old, new) in enumerate(zip(recorded, current, strict=False), start=1):
         if old.identity != new.identity:
             return _divergence(run, old, _replaced(new, recorded[number:]))

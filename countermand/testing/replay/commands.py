@@ -26,6 +26,7 @@ from typing_extensions import override
 
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.entries import digest
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 
 Kind = Literal["activity", "child workflow", "result"]
@@ -80,17 +81,18 @@ async def recorded_commands(history: WorkflowHistory) -> list[Command]:
 
 
 async def rerun_commands(
-    history: WorkflowHistory, workflows: Sequence[type] = ()
+    history: WorkflowHistory, tools: Toolset, workflows: Sequence[type] = ()
 ) -> tuple[list[Command], Exception | None]:
     """The commands that the current code issues when it replays a history, and Temporal's replay error, if any.
 
     Args:
         history: What to replay; no activity runs.
+        tools: The workers' tools.
         workflows: Custom workflows, in addition to those of ``CountermandPlugin``.
     """
     capture = _Capture()
     replayer = Replayer(
-        workflows=workflows, plugins=[CountermandPlugin()], interceptors=[capture], runtime=_quiet_runtime()
+        workflows=workflows, plugins=[CountermandPlugin(tools)], interceptors=[capture], runtime=_quiet_runtime()
     )
     replayed = await replayer.replay_workflow(history, raise_on_replay_failure=False)
     return capture.commands, replayed.replay_failure

@@ -23,6 +23,7 @@ from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.local_markers import LocalMarker, local_marker
 from countermand.saga.history.steps import failure_message, recorded_steps
 from countermand.saga.model.activity_inputs import REFUSED, StepInput, UndoInput
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Frozen
 from countermand.testing.replay.differences import differences
 
@@ -61,11 +62,11 @@ class Recording:
         return undo.model_copy(update={"followed_by": tuple(included)})
 
 
-async def read_recording(history: WorkflowHistory) -> Recording:
+async def read_recording(history: WorkflowHistory, tools: Toolset) -> Recording:
     """Read the recording from a history."""
     scheduled: dict[int, HistoryEvent] = {}
     recording = Recording()
-    for step in await recorded_steps(history.events, pydantic_data_converter):
+    for step in await recorded_steps(history.events, pydantic_data_converter, tools):
         if step.compensation is Compensation.DONE:
             recording.landed.add(step.call.step_key)
     last: tuple[str, str] | None = None

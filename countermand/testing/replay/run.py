@@ -13,8 +13,9 @@ from countermand.demo.client import providers_at
 from countermand.demo.world.faults import FaultRequest
 from countermand.demo.world.ledger import LedgerEntry
 from countermand.demo.world.server import serve_world
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.history.steps import RecordedStep, recorded_steps
-from countermand.saga.model.tool import declared
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, JsonObject, SagaReport
 from countermand.testing.replay.bundle import Bundle, BundleInvalid
 from countermand.testing.replay.differences import differences
@@ -45,7 +46,12 @@ class RerunResult(Frozen):
 
 
 async def run(
-    bundle: Bundle, *, faults: Sequence[FaultRequest] = (), workflows: Sequence[type] = (), own_tools: bool = False
+    bundle: Bundle,
+    tools: Toolset,
+    *,
+    faults: Sequence[FaultRequest] = (),
+    workflows: Sequence[type] = (),
+    own_tools: bool = False,
 ) -> RerunResult:
     """Run a bundle's saga again on separate servers, and compare its steps with the recorded ones.
 
@@ -54,6 +60,7 @@ async def run(
 
     Args:
         bundle: The recorded saga.
+        tools: The workers' tools.
         faults: Injected into the new providers, in addition to the recorded failures.
         workflows: Custom workflows, in addition to those of ``CountermandPlugin``.
         own_tools: Whether custom tools may run again, on the system they are configured for.
@@ -70,16 +77,16 @@ async def run(
             f"saga {bundle.saga_id} was terminated or timed out, so it can't run again: use 'countermand replay check'"
         )
     history = first.as_history()
-    recorded = await first.steps()
-    _check_tools(recorded, own_tools=own_tools)
+    recorded = await first.steps(tools)
+    _check_tools(recorded, tools, own_tools=own_tools)
     given = history.events[0].workflow_execution_started_event_attributes.input.payloads
     args: list[JsonValue] = await pydantic_data_converter.decode(given)
     queue, others = _queues(history)
-    async with temporal_local() as client, serve_world() as served, providers_at(served.url):
+    async with temporal_local(CountermandPlugin(tools)) as client, serve_world() as served, providers_at(served.url):
         world = WorldUnderTest(served.url)
         for fault in faults:
             await world.fault(**fault.model_dump(mode="json"))
-        playback = Playback(await read_recording(history))
+        playback = Playback(await read_recording(history, tools))
         async with AsyncExitStack() as stack:
             for name in (queue, *others):
                 worker = Worker(client, task_queue=name, workflows=workflows, interceptors=[playback])
@@ -89,15 +96,15 @@ async def run(
                 # A workflow may fail after its rollback; the report is available either way.
                 await saga.result()
             report: SagaReport = await saga.query("countermand.status", result_type=SagaReport)
-        current = await recorded_steps((await saga.fetch_history()).events, pydantic_data_converter)
+        current = await recorded_steps((await saga.fetch_history()).events, pydantic_data_converter, tools)
         ledger = [_line(entry, bundle.saga_id) for entry in await world.ledger()]
     return RerunResult(saga=report, ledger=tuple(ledger), differences=tuple(_compare(recorded, current)))
 
 
-def _check_tools(steps: Sequence[RecordedStep], *, own_tools: bool) -> None:
+def _check_tools(steps: Sequence[RecordedStep], tools: Toolset, *, own_tools: bool) -> None:
     """Reject custom tools, which act on a real system, unless ``own_tools`` allows them."""
     for step in steps:
-        tool = declared()[step.tool]
+        tool = tools[step.tool]
         built_in = tool.forward.__module__.startswith(("countermand.demo.", "countermand.tools.builtin."))
         if not (built_in or own_tools or tool.effect is Effect.READ):
             raise BundleInvalid(

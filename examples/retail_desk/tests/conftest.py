@@ -73,7 +73,7 @@ def small_shop(shop: Shop) -> Shop:
 @pytest.fixture(scope="session")
 def team() -> Team:
     """The team in team.yaml."""
-    return load_team(str(Path(retail_desk.__file__).with_name("team.yaml")), load_tools("retail_desk.tools"))
+    return load_team(str(Path(retail_desk.__file__).with_name("team.yaml")), load_tools("retail_desk.tools:TOOLS"))
 
 
 @pytest.fixture(scope="session")

@@ -12,7 +12,9 @@ from retail_desk.seed import fill
 from .cases import SMALL_SET
 from .conftest import Shop
 
-TOOLS = {name: tool for name, tool in load_tools("retail_desk.tools").items() if "retail_desk" in tool.args.__module__}
+TOOLS = {
+    name: tool for name, tool in load_tools("retail_desk.tools:TOOLS").items() if "retail_desk" in tool.args.__module__
+}
 
 ADDRESS: JsonObject = {
     "address1": "9 Quay",

@@ -8,6 +8,7 @@ from countermand.saga.execution.executor import Saga
 from countermand.saga.execution.resets import reset_since
 from countermand.saga.execution.step import Step
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Cause, CauseKind, Frozen, SagaOptions, SagaReport, SagaState
 
 
@@ -33,7 +34,7 @@ class RecoverySaga:
 
     @workflow.init
     def __init__(self, start: RecoveryInput) -> None:
-        steps = [Step.of(step) for step in start.steps]
+        steps = [Step.of(step, served_tools()) for step in start.steps]
         self._saga = Saga(start.options, recovered=(start.saga_id, steps))
         self._saga.journal.record_recovery(start.closed_as, start.found)
         self._saga.journal.record_recovered_steps(steps)

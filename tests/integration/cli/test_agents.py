@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from countermand.cli import main
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import tool
 
@@ -63,7 +64,13 @@ async def feed_animal(_call: StepContext, args: FeedAnimal) -> Animal:
     return Animal(id=args.animal_id)
 
 
-def test_an_argument_that_takes_any_id_causes_a_warning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+TOOLS = Toolset(feed_animal)
+
+
+def test_an_argument_that_takes_any_id_causes_a_warning(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COUNTERMAND_TOOLS", f"{__name__}:TOOLS")
     path = tmp_path / "team.yaml"
     path.write_text("agents: [{name: keeper, instructions: Feed., tools: [feed_animal]}]\n")
 

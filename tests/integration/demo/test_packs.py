@@ -3,12 +3,11 @@
 import pytest
 
 from countermand.demo.inventory import quote_order
-from countermand.demo.pack import TOOLS
+from countermand.demo.pack import DEMO
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, ProbeAnswer, Probed
 from countermand.testing.worlds import WorldUnderTest
-from countermand.tools.registry import load_tools
 from tests.support.demo_packs import COMPENSABLE, IRREVERSIBLE, Arguments, forward, probe, reservation_args, step, undo
 
 pytestmark = pytest.mark.usefixtures("providers")
@@ -29,8 +28,7 @@ async def keys_of(world: WorldUnderTest, operation: str) -> list[str | None]:
 
 def test_every_tool_with_an_effect_is_tested() -> None:
     # Other tests load more packs into this process.
-    modules = {module.__name__ for module in TOOLS}
-    ours = [tool for tool in load_tools().values() if tool.forward.__module__ in modules]
+    ours = list(DEMO.values())
 
     effects = {tool.name for tool in ours if tool.effect is not Effect.READ}
     assert effects == {tool.name for tool, _, _ in COMPENSABLE + IRREVERSIBLE}

@@ -33,6 +33,7 @@ from countermand.testing.replay.check import check
 from countermand.testing.worlds import WorldUnderTest
 from tests.support.namespaces import new_namespace
 from tests.support.planned_orders import ORDER_PLAN
+from tests.support.toolset import SHARED
 
 OLD, NEW = os.urandom(32), os.urandom(32)
 
@@ -101,7 +102,7 @@ async def without_key(temporal_local: Client) -> Client:
 @pytest.fixture
 async def encrypted(without_key: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
     """A worker and a client with a payload key."""
-    plugin = CountermandPlugin(cipher=AesGcm([OLD]))
+    plugin = CountermandPlugin(SHARED, cipher=AesGcm([OLD]))
     client = await Client.connect(
         without_key.service_client.config.target_host, namespace=without_key.namespace, plugins=[plugin]
     )
@@ -130,8 +131,8 @@ async def test_a_failed_saga_can_be_read_and_replayed_only_with_the_key(
         await without_key.get_workflow_handle(report.id).result()
 
     bundle = await record(encrypted.client, report.id)
-    assert [step.message for step in await bundle.runs[0].steps()] == [step.message for step in steps]
-    assert await check(bundle) == []
+    assert [step.message for step in await bundle.runs[0].steps(SHARED)] == [step.message for step in steps]
+    assert await check(bundle, SHARED) == []
 
 
 async def test_unencrypted_payloads_are_read_unchanged(temporal_local: Client) -> None:

@@ -23,6 +23,7 @@ from countermand.testing.replay.bundle import record
 from countermand.testing.waiting import until
 from tests.support.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
 from tests.support.namespaces import new_namespace
+from tests.support.toolset import SHARED
 
 SIZE = 5_000_000
 PLAN = BulkPlan(groups=((("store_huge", Bulk(result=SIZE)),), (("store_huge", Bulk(result=SIZE)),)), end="commit")
@@ -37,7 +38,7 @@ async def client(temporal_local: Client, tmp_path: Path) -> AsyncGenerator[Clien
         own.service_client.config.target_host,
         namespace=own.namespace,
         data_converter=DataConverter(external_storage=storage_in(tmp_path)),
-        plugins=[CountermandPlugin(cipher=AesGcm([os.urandom(32)]))],
+        plugins=[CountermandPlugin(SHARED, cipher=AesGcm([os.urandom(32)]))],
     )
     async with Worker(client, task_queue="huge", workflows=[BulkSaga]):
         yield client

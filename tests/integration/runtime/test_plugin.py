@@ -22,6 +22,7 @@ from countermand.saga.model.types import Compensation
 from countermand.saga.recovery.namespace import register_saga_state
 from countermand.testing.worlds import WorldUnderTest
 from tests.support.namespaces import new_namespace
+from tests.support.toolset import SHARED
 
 
 @activity.defn
@@ -69,7 +70,7 @@ async def greeting(temporal_local: Client, world: WorldUnderTest) -> AsyncGenera
         own.service_client.config.target_host,
         namespace=own.namespace,
         data_converter=DataConverter(payload_codec=Reversing()),
-        plugins=[CountermandPlugin()],
+        plugins=[CountermandPlugin(SHARED)],
     )
     queue = f"own-{uuid.uuid4().hex[:12]}"
 
@@ -106,11 +107,3 @@ async def test_the_clients_codec_is_kept(greeting: StartGreeting) -> None:
 
     begun = (await handle.fetch_history()).events[0].workflow_execution_started_event_attributes
     assert begun.input.payloads[0].metadata["encoding"] == b"reversed"
-
-
-async def test_a_worker_whose_client_lacks_the_converter_is_rejected_with_the_fix(temporal_local: Client) -> None:
-    host = temporal_local.service_client.config.target_host
-    plain = await Client.connect(host, namespace=temporal_local.namespace)
-
-    with pytest.raises(ValueError, match=r"pass CountermandPlugin\(\) to Client.connect"):
-        Worker(plain, task_queue="own", plugins=[CountermandPlugin()])

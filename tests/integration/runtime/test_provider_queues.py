@@ -15,7 +15,8 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.provider_queues import queue_of_provider
 from countermand.runtime.worker import run_workers
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaReport
-from countermand.saga.model.tool import declare
+from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaState, StepContext
 from countermand.saga.recovery.revoke import revoke
 from countermand.testing.env import SagaEnv, replay_all
@@ -38,7 +39,7 @@ async def _reserve(call: StepContext, args: ReserveStock) -> Reservation:
     return await reserve_stock.forward(call, args)
 
 
-declare(
+SERVED = Toolset(
     dataclasses.replace(
         reserve_stock,
         name="rated_reserve",
@@ -85,7 +86,9 @@ async def test_all_workers_share_a_providers_rate_and_an_undo_does_not_wait_for_
     chats, swarms = env.task_queue, queue_of_swarms(env.task_queue)
     rates = {"warehouse": RATE}
     host = env.client.service_client.config.target_host
-    other = await Client.connect(host, namespace=env.client.namespace, plugins=[CountermandPlugin()])
+    other = await Client.connect(
+        host, namespace=env.client.namespace, plugins=[CountermandPlugin(tools_of(env.client))]
+    )
 
     async def start(task_queue: str) -> WorkflowHandle[PlannedSaga, SagaReport]:
         plan = Plan(steps=PLAN, options=env.options)

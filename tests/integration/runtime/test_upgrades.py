@@ -13,10 +13,10 @@ from temporalio.worker import Worker
 from countermand.demo.client import providers_at
 from countermand.demo.payments import CapturePayment
 from countermand.runtime.deployment import NotActivated, activate, deployment_of
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
 from countermand.saga import SagaReport, SagaState
-from countermand.saga.model import tool as tool_module
-from countermand.saga.model.tool import declared
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.namespace import register_saga_state
 from countermand.saga.recovery.stranded import stranded_steps
 from countermand.testing.env import SagaEnv
@@ -24,6 +24,7 @@ from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
 from tests.support.namespaces import new_namespace
 from tests.support.planned_orders import ORDER_PLAN
+from tests.support.toolset import SHARED
 from tests.support.versioned_order import PayFirst, ReserveFirst
 
 
@@ -101,7 +102,7 @@ async def test_a_conversation_continues_on_the_new_version(temporal_local: Clien
 
 
 async def test_a_build_without_a_tool_or_with_other_arguments_would_strand_earlier_sagas(
-    temporal_local: Client, world: WorldUnderTest, monkeypatch: pytest.MonkeyPatch
+    temporal_local: Client, world: WorldUnderTest
 ) -> None:
     client = await new_namespace(temporal_local, retention=timedelta(days=1))
     await register_saga_state(client)
@@ -114,12 +115,13 @@ async def test_a_build_without_a_tool_or_with_other_arguments_would_strand_earli
     assert (committed.state, rolled_back.state) == (SagaState.COMMITTED, SagaState.COMPENSATED)
     assert await stranded_steps(client) == []
 
-    tools = dict(declared())
+    tools = dict(SHARED)
     del tools["provision_cluster"]
     tools["authorize_payment"] = dataclasses.replace(tools["authorize_payment"], args=CapturePayment)
-    monkeypatch.setattr(tool_module, "_declared", tools)
+    config = client.config()
+    config["plugins"] = [CountermandPlugin(Toolset(*tools.values()))]
 
-    found = await stranded_steps(client)
+    found = await stranded_steps(Client(**config))
     assert [(step.saga_id, step.tool, step.problem.partition(":")[0]) for step in found] == [
         (committed.id, "authorize_payment", "its arguments are no longer valid"),
         (committed.id, "provision_cluster", "unknown tool"),

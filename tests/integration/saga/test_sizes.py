@@ -25,6 +25,7 @@ from countermand.testing.waiting import until
 from tests.support.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
 from tests.support.namespaces import new_namespace
 from tests.support.resetting import reset, reset_points
+from tests.support.toolset import SHARED
 
 KB = 1_000
 SIZES = (KB, 100 * KB, 300 * KB, 900 * KB, 1_200 * KB, 2_200 * KB, 5_000 * KB)
@@ -84,7 +85,7 @@ async def worker(request: pytest.FixtureRequest, temporal_local: Client) -> Asyn
         client = await Client.connect(
             temporal_local.service_client.config.target_host,
             namespace=plain.namespace,
-            plugins=[CountermandPlugin(cipher=AesGcm([os.urandom(32)]))],
+            plugins=[CountermandPlugin(SHARED, cipher=AesGcm([os.urandom(32)]))],
         )
     queue = f"sizes-{request.param}-{os.urandom(4).hex()}"
     async with Worker(client, task_queue=queue, workflows=[BulkSaga]):

@@ -22,7 +22,7 @@ from tests.integration.simulation.faults import Faults
 from tests.integration.simulation.plans import random_plan
 from tests.integration.simulation.providers import Providers, providers
 from tests.integration.simulation.server import Server
-from tests.integration.simulation.tools import NOTIFY, REVERSIBLE
+from tests.integration.simulation.tools import TOOLS
 from tests.integration.simulation.worker import Workers
 from tests.support.invariants import Judge
 from tests.support.scripted_saga import Do, Script
@@ -31,7 +31,7 @@ ENDS_WITHIN = 3600.0
 """Simulated seconds within which every saga must end, and after which nothing is on its way any more."""
 
 _SAGA = "saga"
-_ACTIVITIES = by_name(activities_of((*REVERSIBLE, NOTIFY)))
+_ACTIVITIES = by_name(activities_of(TOOLS.values()))
 
 
 def simulate(seed: int) -> None:
@@ -58,7 +58,7 @@ async def _run_and_check(plan: Plan, faults: Faults, cancelled_after: float | No
     script = Script(actions=tuple(Do(steps=tuple((step.tool, {}) for step in group)) for group in plan.groups()))
     try:
         judge.check(script)
-        checked = await check_history(history, CONVERTER)
+        checked = await check_history(history, CONVERTER, TOOLS)
         assert not checked.message, f"event {checked.event}: {checked.message}"
     except AssertionError as error:
         error.add_note(f"{plan.model_dump_json(indent=1)}\n{judge.report.model_dump_json(indent=1)}")
@@ -73,7 +73,7 @@ async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tup
     @activity.defn(name="steps_of_all_runs")
     async def steps_of_all_runs(_saga_id: str) -> tuple[RecordedStep, ...]:
         # The executor's own activity reads the history through the client.
-        return slim(await recorded_steps(server.history.events, CONVERTER))
+        return slim(await recorded_steps(server.history.events, CONVERTER, TOOLS))
 
     activities = {**_ACTIVITIES, **by_name([steps_of_all_runs])}
 
@@ -95,4 +95,4 @@ async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tup
     await asyncio.sleep(ENDS_WITHIN)
     assert not far_side.harmed, f"undos hit other parties' effects: {far_side.harmed}"
     (report,) = CONVERTER.payload_converter.from_payloads([result], [SagaReport])
-    return Judge(report, far_side.state()), server.history.events
+    return Judge(report, far_side.state(), TOOLS), server.history.events

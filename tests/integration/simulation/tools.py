@@ -5,7 +5,8 @@ from datetime import timedelta
 
 from countermand.saga import ProbeAnswer, Probed, StepContext, ToolUnavailable, Undone
 from countermand.saga.model.retries import FORWARD_POLICY
-from countermand.saga.model.tool import Tool, declare
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
 from tests.integration.simulation.providers import providers
 
@@ -66,7 +67,7 @@ def _tool(
         return Made(id=await providers.get().request("", lambda: "found", latest=latest))
 
     reads, undoable = effect is Effect.READ, effect is Effect.COMPENSABLE
-    tool = Tool(
+    return Tool(
         name=name,
         description=name,
         effect=effect,
@@ -81,8 +82,6 @@ def _tool(
         undoes_by_key=keyed,
         rejects_late_calls=fenced,
     )
-    declare(tool)
-    return tool
 
 
 REVERSIBLE = (
@@ -97,3 +96,4 @@ REVERSIBLE = (
     _tool("sim_search", Effect.READ, slow=True),
 )
 NOTIFY = _tool("sim_notify", Effect.IRREVERSIBLE)
+TOOLS = Toolset(*REVERSIBLE, NOTIFY)

@@ -25,6 +25,7 @@ from countermand.saga import PlannedSaga
 from tests.integration.simulation.attempts import CONVERTER
 from tests.integration.simulation.clock import now
 from tests.integration.simulation.tasks import Turn
+from tests.integration.simulation.tools import TOOLS
 
 RUN_ID = "run"
 
@@ -70,6 +71,7 @@ class CachedWorkflow:
                 extern_functions={
                     "__temporal_get_metric_meter": lambda: MetricMeter.noop,
                     "__temporal_assert_local_activity_valid": _any_activity,
+                    "__countermand_tools": lambda: TOOLS,
                 },
                 disable_eager_activity_execution=True,
                 worker_level_failure_exception_types=(),

@@ -19,6 +19,7 @@ from countermand.saga.recovery.workflows.janitor import Janitor
 from countermand.telemetry.runtimes import MetricsUnavailable, create_runtime
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
+from tests.support.toolset import SHARED
 
 DOCS = Path(__file__).parents[3] / "docs"
 ORDER = "a small environment in eu-west for ada@example.com at ada.example.dev"
@@ -32,7 +33,7 @@ async def test_a_worker_reports_every_metric_of_the_documentation(
     client = await Client.connect(
         temporal_local.service_client.config.target_host,
         namespace=temporal_local.namespace,
-        plugins=[CountermandPlugin()],
+        plugins=[CountermandPlugin(SHARED)],
         runtime=create_runtime(metrics=address),
     )
     env = SagaEnv(client=client, task_queue=f"metrics-{uuid.uuid4().hex[:8]}", world=world)

@@ -19,6 +19,7 @@ from countermand.saga import SagaState
 from countermand.telemetry.tracing import TracingPlugin
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
+from tests.support.toolset import SHARED
 
 ORDER = "a small environment in eu-west for ada@example.com at ada.example.dev"
 
@@ -40,7 +41,7 @@ async def traced(
     client = await Client.connect(
         temporal_local.service_client.config.target_host,
         namespace=temporal_local.namespace,
-        plugins=[CountermandPlugin(), TracingPlugin()],
+        plugins=[CountermandPlugin(SHARED), TracingPlugin()],
     )
     env = SagaEnv(client=client, task_queue=f"traced-{uuid.uuid4().hex[:8]}", world=world)
     async with providers_at(world.url), build_worker(client, task_queue=env.task_queue):

@@ -8,7 +8,7 @@ import pytest
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
 from countermand.saga import Plan, PlannedStep
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.tool import declare
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.testing.env import SagaEnv
 from countermand.testing.prove import Moment, prove_rollback
@@ -37,7 +37,6 @@ LEAKY = dataclasses.replace(
     undo_name="leaky_release",
     list_effects=None,
 )
-declare(LEAKY)
 
 
 async def test_a_plan_that_rolls_back_passes_at_every_step(saga_env: SagaEnv) -> None:
@@ -98,6 +97,9 @@ async def take_seat(call: StepContext, _args: TakeSeat) -> Seat:
         raise ToolRefused("the seat is taken")
     SEATS.add(call.key)
     return Seat()
+
+
+SERVED = Toolset(LEAKY, take_seat)
 
 
 async def test_a_fault_that_no_run_reaches_is_an_error(saga_env: SagaEnv) -> None:

@@ -11,18 +11,16 @@ from countermand.demo.cloud import CreateLoadBalancer, ProvisionCluster, create_
 from countermand.demo.dns import LookUpDomain, RegisterDomainRoute
 from countermand.demo.inventory import QuoteOrder, ReserveStock, quote_order
 from countermand.demo.mail import ReadMail, SendConfirmation
-from countermand.demo.pack import TOOLS
+from countermand.demo.pack import DEMO
 from countermand.demo.payments import AuthorizePayment, CapturePayment, authorize_payment
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import StepContext
 from countermand.testing.contract import check_tool
 from countermand.testing.worlds import WorldUnderTest
-from countermand.tools.registry import load_tools
 
 HOST = "shop.example.com"
 
-MODULES = {module.__name__ for module in TOOLS}
-OURS = [tool for tool in load_tools().values() if tool.forward.__module__ in MODULES]
+OURS = list(DEMO.values())
 """The tools of the demo pack; other tests declare more tools in this process."""
 
 

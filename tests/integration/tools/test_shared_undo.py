@@ -4,6 +4,7 @@ import pytest
 from pydantic import BaseModel
 
 from countermand.saga import PlannedStep, SagaState, ToolDeclarationError, ToolRefused
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.testing.env import SagaEnv
 from countermand.tools.decorator import tool
@@ -46,6 +47,9 @@ async def paint_wall(_call: StepContext, args: Paint) -> Done:
 @tool(effect="read")
 async def look_around(_call: StepContext, _args: Paint) -> Done:
     raise ToolRefused("it is dark")
+
+
+SERVED = Toolset(hang_picture, paint_wall, look_around)
 
 
 async def test_each_step_is_undone_with_its_own_arguments_and_result(saga_env: SagaEnv) -> None:

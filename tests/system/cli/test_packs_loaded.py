@@ -25,9 +25,9 @@ from tests.support import custom_pack
 from tests.support.commands import CommandResult
 from tests.support.namespaces import new_namespace
 
-PACK = "tests.support.custom_pack"
+PACK = "tests.support.custom_pack:TOOLS"
 MISSING = (
-    "unknown tool 'spend': load the pack that declares it, by COUNTERMAND_TOOLS=<its module> or by "
+    "unknown tool 'spend': load the pack that declares it, by COUNTERMAND_TOOLS=<module:attribute> or by "
     "installing it, for the worker and for this command"
 )
 NO_SUCH = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
@@ -120,7 +120,7 @@ async def test_with_the_pack_in_countermand_tools_each_command_works(sagas: Saga
     bundle = str(tmp_path / "bundle.json")
 
     async def run(*command: str) -> CommandResult:
-        return await sagas.run(*command, COUNTERMAND_TOOLS=f"countermand.demo.pack,{PACK}")
+        return await sagas.run(*command, COUNTERMAND_TOOLS=f"countermand.demo.pack:DEMO,{PACK}")
 
     recorded = await run("replay", "record", sagas.committed, "-o", bundle)
     checked = await run("replay", "check", bundle)

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from countermand.tools.registry import load_tools
 from tests.system.crash.cases import all_cases
 from tests.system.crash.journal import Journal
 from tests.system.crash.report import write_report
@@ -17,7 +16,6 @@ DOCS = Path(__file__).parents[3] / "docs"
 @pytest.fixture(scope="package")
 async def testbed(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[CrashTestbed]:
     """Servers that can be killed."""
-    load_tools()
     async with start_testbed(tmp_path_factory.mktemp("crash") / "state") as testbed:
         yield testbed
 

@@ -16,12 +16,14 @@ from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.process import Server, run_servers
 from countermand.saga.audit.keys import create_development_key
+from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor_schedule import schedule_janitor
 from countermand.settings import Settings
 from countermand.testing.proxy import TcpProxy, tcp_proxy
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
+from tests.support.toolset import SHARED
 
 JANITOR_EVERY = timedelta(seconds=1)
 
@@ -96,7 +98,10 @@ async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
         group = await stack.enter_async_context(run_servers(temporal, world, valkey))
         await servers.prepare_namespace(direct)
         client = await Client.connect(
-            direct.temporal_host, namespace=direct.namespace, data_converter=pydantic_data_converter
+            direct.temporal_host,
+            namespace=direct.namespace,
+            data_converter=pydantic_data_converter,
+            interceptors=[ToolsetInterceptor(SHARED)],
         )
         options = SagaOptions()
         await schedule_janitor(client, options, task_queue=direct.task_queue, every=JANITOR_EVERY)

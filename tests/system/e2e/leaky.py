@@ -2,6 +2,7 @@
 
 import os
 
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import tool
 
@@ -32,3 +33,6 @@ async def check_card(_call: StepContext, args: CardOnFile) -> CardOnFile:
     """Fail with a message and local variables that contain two secrets and an email address."""
     key = os.environ["OPENAI_API_KEY"]
     raise RuntimeError(f"{args.reference} of {CUSTOMER} was refused to {key}")
+
+
+TOOLS = Toolset(look_up_card, check_card)

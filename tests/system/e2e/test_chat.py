@@ -161,7 +161,7 @@ async def test_refused_calls_are_shown_with_their_reason(commands: Commands, scr
 
 async def test_without_a_default_model_the_command_says_how_to_choose_one(tmp_path: Path) -> None:
     commands = Commands(
-        tmp_path / "state", {"COUNTERMAND_TOOLS": "tests.support.custom_pack", "PYTHONPATH": str(Path.cwd())}
+        tmp_path / "state", {"COUNTERMAND_TOOLS": "tests.support.custom_pack:TOOLS", "PYTHONPATH": str(Path.cwd())}
     )
 
     ran = await commands.run("chat", "-m", "hello")

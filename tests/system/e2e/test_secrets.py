@@ -26,6 +26,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.testing.providers import Provider, serve_provider
 from countermand.testing.waiting import until
 from tests.support.commands import CommandResult, Commands, Running
+from tests.support.toolset import SHARED
 from tests.system.e2e.leaky import CARD_TOKEN, CUSTOMER
 
 ORDER = f"a small environment in eu-west for {CUSTOMER} at ada.example.dev, card tok_visa"
@@ -57,7 +58,7 @@ def seeded(tmp_path_factory: pytest.TempPathFactory, provider: Provider) -> Comm
     (folder / KEY_FILE).write_bytes(base64.b64encode(os.urandom(32)))
     environment = {
         "PYTHONPATH": str(Path(__file__).parents[3]),
-        "COUNTERMAND_TOOLS": "countermand.demo.pack,tests.system.e2e.leaky",
+        "COUNTERMAND_TOOLS": "countermand.demo.pack:DEMO,tests.system.e2e.leaky:TOOLS",
         "COUNTERMAND_TOKEN": MCP_TOKEN,
         "COUNTERMAND_ALLOW_MODEL_REQUESTS": "1",
         "TEMPORAL_API_KEY": TEMPORAL_KEY,
@@ -158,7 +159,7 @@ async def test_no_history_cache_or_log_contains_a_secret_and_no_log_contains_the
     await a_provider_that_repeats_the_key(seeded, provider)
     endpoints = servers.endpoints
     cipher = load_cipher(seeded.folder, {})
-    with_key = await connect(endpoints, CountermandPlugin(cipher=cipher))
+    with_key = await connect(endpoints, CountermandPlugin(SHARED, cipher=cipher))
     sessions = [one.id async for one in with_key.list_workflows("WorkflowType = 'ChatSession'")]
     await a_fact_with_a_card_number(seeded, sessions[0])
     exported = CommandResult(None, "", "")

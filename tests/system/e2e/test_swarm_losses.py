@@ -15,6 +15,7 @@ from countermand.saga import SagaState
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
 from tests.support.commands import Commands, Running
+from tests.support.toolset import SHARED
 
 DNS_STEP = 6
 """The step that registers the route of an order with one load balancer."""
@@ -72,7 +73,7 @@ async def test_killing_driver_worker_and_server_does_not_change_the_result(
     assert (ran.code, len(expected.states)) == (3, count)
 
     await fail_every_tenth_line(embedded_world, disturbed, count)
-    client = await connect(running.endpoints)
+    client = await connect(running.endpoints, tools=SHARED)
 
     async def until_ended(share: float) -> None:
         async def ended() -> bool:

@@ -31,6 +31,7 @@ from examples.reference_article import (
     register_domain,
 )
 
+SERVED = reference_article.TOOLS
 ORDER = "ord_9901"
 HOST = "ord-9901.example.com"
 
@@ -60,7 +61,7 @@ async def place_order(temporal_skipping: WorkflowEnvironment, world: WorldUnderT
     ):
         yield place
     for handle in started:
-        replayer = Replayer(workflows=[AgentTransactionSagaWorkflow], plugins=[CountermandPlugin()])
+        replayer = Replayer(workflows=[AgentTransactionSagaWorkflow], plugins=[CountermandPlugin(SERVED)])
         await replayer.replay_workflow(await handle.fetch_history())
 
 

@@ -11,6 +11,8 @@ Throttling has many names; AWS sends no delay with it. Source: ``botocore/retrie
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import lru_cache
@@ -27,6 +29,7 @@ from pydantic import BaseModel, ConfigDict, SecretStr
 from pydantic.alias_generators import to_pascal
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.scope import bound
 
 ResponseT = TypeVar("ResponseT", bound="Response")
 
@@ -71,20 +74,20 @@ class Refused(ToolRefused):
         self.code = code
 
 
-_account: list[Callable[[], AwsAccount]] = [AwsAccount]
+_account: ContextVar[Callable[[], AwsAccount]] = ContextVar("account", default=AwsAccount)
 
 # Its debug messages contain the session token of temporary credentials.
 logging.getLogger("botocore").setLevel(logging.INFO)
 
 
-def use_account(account: Callable[[], AwsAccount]) -> None:
-    """Take the account from a function; it is called for each request."""
-    _account[0] = account
+def use_account(account: Callable[[], AwsAccount]) -> AbstractContextManager[None]:
+    """Inside, take the account from a function; it is called for each request."""
+    return bound(_account, account)
 
 
 def visible_within() -> timedelta:
     """How long a new resource may be missing from lists."""
-    return _account[0]().visible_within
+    return _account.get()().visible_within
 
 
 async def call(service: str, operation: str, model: type[ResponseT], **params: object) -> ResponseT:
@@ -96,7 +99,7 @@ async def call(service: str, operation: str, model: type[ResponseT], **params: o
     """
 
     def send() -> object:
-        return cast("Callable[..., object]", getattr(_client(_account[0](), service), operation))(**params)
+        return cast("Callable[..., object]", getattr(_client(_account.get()(), service), operation))(**params)
 
     return model.model_validate(await _answered(operation, send))
 
@@ -105,7 +108,7 @@ async def call_all(service: str, operation: str, model: type[ResponseT], **param
     """Read all pages of a list."""
 
     def send() -> object:
-        return _client(_account[0](), service).get_paginator(operation).paginate(**params).build_full_result()
+        return _client(_account.get()(), service).get_paginator(operation).paginate(**params).build_full_result()
 
     return model.model_validate(await _answered(operation, send))
 

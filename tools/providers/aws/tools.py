@@ -7,6 +7,7 @@ from typing import Annotated
 from pydantic import Field, StringConstraints
 
 from countermand.saga.model.errors import ToolUnavailable
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
 from countermand.tools.decorator import tool
 from countermand.tools.providers.aws import instances, load_balancers, routes
@@ -141,3 +142,6 @@ async def await_load_balancer(_call: StepContext, args: AwaitLoadBalancer) -> Ac
     if not await poll(lambda: load_balancers.is_active(args.load_balancer_arn), within=READY_WITHIN):
         raise ToolUnavailable(f"{args.load_balancer_arn} is not active yet")
     return Active(load_balancer_arn=args.load_balancer_arn)
+
+
+TOOLS = Toolset(launch_instances, balance_instances, read_host_name, route_host_name, await_load_balancer)

@@ -1,4 +1,4 @@
 """Mail over SMTP.
 
-``pip install 'countermand[mail]'``, then ``COUNTERMAND_TOOLS=countermand.tools.providers.mail.tools``.
+``pip install 'countermand[mail]'``, then ``COUNTERMAND_TOOLS=countermand.tools.providers.mail.tools:TOOLS``.
 """

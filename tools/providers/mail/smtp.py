@@ -6,6 +6,8 @@ sent again. Source: RFC 5321, section 4.2.5 and 4.5.3.2.6.
 """
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from email.message import EmailMessage
 from email.utils import formatdate
 from hashlib import sha256
@@ -16,6 +18,7 @@ from pydantic import EmailStr, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.scope import bound
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext
 
 STEP_HEADER = "X-Countermand-Step"
@@ -53,12 +56,12 @@ async def _from_environment() -> MailAccount:
     return MailAccount()
 
 
-_account: list[Callable[[], Awaitable[MailAccount]]] = [_from_environment]
+_account: ContextVar[Callable[[], Awaitable[MailAccount]]] = ContextVar("account", default=_from_environment)
 
 
-def use_account(account: Callable[[], Awaitable[MailAccount]]) -> None:
-    """Take the account from a function instead of the environment; it is called for each message."""
-    _account[0] = account
+def use_account(account: Callable[[], Awaitable[MailAccount]]) -> AbstractContextManager[None]:
+    """Inside, take the account from a function instead of the environment; it is called for each message."""
+    return bound(_account, account)
 
 
 async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMail:
@@ -70,7 +73,7 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
     """
     if call.attempt > 1:
         raise ToolUnavailable("an earlier attempt may have sent this message, so it is not sent again")
-    account = await _account[0]()
+    account = await _account.get()()
     if not account.host or account.sender is None:
         raise ToolRefused("no mail server: set SMTP_HOST and SMTP_SENDER in the worker's environment")
     message = EmailMessage()

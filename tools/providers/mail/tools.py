@@ -4,6 +4,7 @@ from datetime import timedelta
 
 from pydantic import EmailStr, Field
 
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, Probed, StepContext
 from countermand.tools.decorator import tool
 from countermand.tools.providers.mail import smtp
@@ -28,3 +29,6 @@ async def _cannot_ask(_call: StepContext, _args: SendMail) -> Probed[SentMail]:
 async def send_mail(call: StepContext, args: SendMail) -> SentMail:
     """Send an e-mail. It can't be undone."""
     return await smtp.send(call, to=args.to, subject=args.subject, body=args.body)
+
+
+TOOLS = Toolset(send_mail)

@@ -12,6 +12,8 @@ Source: https://docs.stripe.com/api/errors and https://docs.stripe.com/error-low
 """
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import lru_cache
 from http import HTTPStatus
@@ -22,6 +24,7 @@ from pydantic import SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.scope import bound
 
 ResponseT = TypeVar("ResponseT")
 
@@ -60,12 +63,12 @@ class StoredFailure(ToolUnavailable):
     """The response of the key's first request was a server error, and the key will return nothing else."""
 
 
-_account: list[Callable[[], StripeAccount]] = [StripeAccount]
+_account: ContextVar[Callable[[], StripeAccount]] = ContextVar("account", default=StripeAccount)
 
 
-def use_account(account: Callable[[], StripeAccount]) -> None:
-    """Take the account from a function instead of the environment; it is called for each request."""
-    _account[0] = account
+def use_account(account: Callable[[], StripeAccount]) -> AbstractContextManager[None]:
+    """Inside, take the account from a function instead of the environment; it is called for each request."""
+    return bound(_account, account)
 
 
 def client() -> stripe.StripeClient:
@@ -74,7 +77,7 @@ def client() -> stripe.StripeClient:
     Raises:
         ToolRefused: No account is configured.
     """
-    account = _account[0]()
+    account = _account.get()()
     if not account.api_key:
         raise ToolRefused("no Stripe account: set STRIPE_API_KEY in the worker's environment")
     return _client(account.api_key.get_secret_value(), account.api_base)

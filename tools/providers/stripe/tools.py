@@ -6,6 +6,7 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, Money, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
 from countermand.tools.providers.stripe import payments
@@ -92,3 +93,6 @@ def _charge(args: HoldCardPayment) -> Charge:
         customer=args.customer,
         description=args.description,
     )
+
+
+TOOLS = Toolset(hold_card_payment, capture_card_payment)

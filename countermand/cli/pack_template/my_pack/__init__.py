@@ -1,6 +1,6 @@
 """The pack: its tools, its team, and the record of a line in a batch file."""
 
-from countermand import Agent, BatchRecord, Pack, Team, declare_pack
+from countermand import Agent, BatchRecord, Pack, Team
 
 from . import books, courier
 
@@ -25,13 +25,11 @@ LIBRARIAN = Agent(
     tools=("find_book", "lend_book", "send_courier"),
 )
 
-declare_pack(
-    Pack(
-        name="my_pack",
-        teams={"my_pack": Team(agents=(LIBRARIAN,))},
-        batch_record=LoanRecord,
-        examples=("Lend me Dune",),
-    )
+PACK = Pack(
+    books.find_book,
+    books.lend_book,
+    courier.send_courier,
+    teams={"my_pack": Team(agents=(LIBRARIAN,))},
+    batch_record=LoanRecord,
+    examples=("Lend me Dune",),
 )
-
-__all__ = ["books", "courier"]

@@ -46,7 +46,7 @@ from temporalio.service import RPCError
 from typing_extensions import override
 
 from countermand.agents.conversation.state import TurnTicket
-from countermand.agents.team.packs import teams
+from countermand.agents.team.packs import Pack
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import SagaState
 from countermand.saga.recovery.sagas import SagaNotFound
@@ -61,7 +61,7 @@ _STATES = {
 }
 
 
-def agent_card(url: str) -> AgentCard:
+def agent_card(url: str, pack: Pack) -> AgentCard:
     """The server's card, for a client that reaches it at ``url``."""
     return AgentCard(
         name="Countermand",
@@ -75,7 +75,7 @@ def agent_card(url: str) -> AgentCard:
             AgentSkill(
                 id=name, name=name, description=f"The team {name}: {', '.join(sorted(team.tools))}", tags=["saga"]
             )
-            for name, team in teams().items()
+            for name, team in pack.teams.items()
         ],
     )
 

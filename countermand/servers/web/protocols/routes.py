@@ -11,6 +11,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from countermand.agents.team.packs import pack_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.wording import as_one_line
@@ -101,7 +102,7 @@ def _a2a(turns: Turns) -> list[Route]:
         return await rpc.endpoint(request)
 
     async def card(request: Request) -> Response:
-        (route,) = create_agent_card_routes(agent_card(str(request.base_url).rstrip("/")))
+        (route,) = create_agent_card_routes(agent_card(str(request.base_url).rstrip("/"), pack_of(turns.desk.client)))
         return await route.endpoint(request)
 
     return [

@@ -9,7 +9,6 @@ from temporalio.client import WorkflowHandle
 from countermand.agents.context.messages import as_json
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptStep
-from countermand.agents.turn.thinker import cached_model
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga import CauseKind, SagaState
 from countermand.testing.env import SagaEnv
@@ -44,7 +43,6 @@ async def reset_with_new_decisions(
 def _rewrite(model: str, other: str) -> None:
     path, new_steps = (Path(name.removeprefix("script:")) for name in (model, other))
     path.write_text(new_steps.read_text("utf-8"), "utf-8")
-    cached_model.cache_clear()
 
 
 async def test_the_same_decisions_commit_the_same_order(saga_env: SagaEnv, script: Script) -> None:

@@ -15,6 +15,7 @@ from countermand.agents.conversation.state import SessionInput
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.guard.ownership import foreign_id, kind_of, owned_ids
 from countermand.agents.models.scripted import ScriptStep
+from countermand.agents.team.loading import load_tools
 from countermand.demo.cloud import CreateLoadBalancer, create_load_balancer
 from countermand.demo.payments import CapturePayment, capture_payment
 from countermand.demo.world import catalogue
@@ -23,7 +24,6 @@ from countermand.demo.world.models.inventory import QuoteRequest
 from countermand.saga import SagaState, ToolRefused
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.testing.env import SagaEnv, Talk
-from countermand.tools.registry import load_tools
 from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, ORDER, QUOTE, RESERVE, calls
 
 Script = Callable[..., str]

@@ -16,9 +16,11 @@ from countermand.agents.models.finish_reasons import Finish, finish_of
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
+from countermand.demo.pack import DEMO
 from countermand.saga import SagaState
 from countermand.testing.env import SagaEnv
 from countermand.testing.providers import serve_provider
+from tests.support import served_tools
 from tests.support.chat_orders import TEXT
 from tests.support.openai_server import SECRET, OpenAIServer, openai_server
 
@@ -61,7 +63,7 @@ def recorded(tmp_path: Path, provider: Callable[[OpenAIServer], str]) -> Path:
 def ask(
     name: str, messages: list[BaseMessage] | None = None, tools: tuple[type[BaseModel], ...] = (QuoteOrder,)
 ) -> AIMessage:
-    return resolve_model(name).bind_tools(tools).invoke(messages or ASKED)
+    return resolve_model(name, DEMO.models).bind_tools(tools).invoke(messages or ASKED)
 
 
 def test_a_cassette_recorded_through_the_real_client_replays_with_its_server_off(recorded: Path) -> None:
@@ -118,12 +120,12 @@ def test_mode_all_records_again(recorded: Path, provider: Callable[[OpenAIServer
 def test_an_exchange_that_is_not_replayed_is_unused(tmp_path: Path, provider: Callable[[OpenAIServer], str]) -> None:
     path = tmp_path / "two.jsonl"
     with openai_server() as server:
-        model = resolve_model(f"cassette:{path}?mode=once&model={provider(server)}")
+        model = resolve_model(f"cassette:{path}?mode=once&model={provider(server)}", DEMO.models)
         model.invoke(ASKED)
         model.invoke([HumanMessage("Hello")])
     cassette_at.cache_clear()
 
-    resolve_model(f"cassette:{path}").invoke(ASKED)
+    resolve_model(f"cassette:{path}", DEMO.models).invoke(ASKED)
 
     assert [exchange.messages[-1]["content"] for exchange in cassette_at(path).unused()] == ["Hello"]
 
@@ -137,7 +139,7 @@ def test_an_edited_request_is_refused(recorded: Path) -> None:
     cassette_at.cache_clear()
 
     with pytest.raises(ModelUnavailable, match="line 1: its request was edited"):
-        resolve_model(f"cassette:{recorded}")
+        resolve_model(f"cassette:{recorded}", DEMO.models)
 
 
 async def test_a_whole_turn_recorded_through_the_real_client_replays_with_its_server_off(
@@ -151,7 +153,8 @@ async def test_a_whole_turn_recorded_through_the_real_client_replays_with_its_se
         recording = f"cassette:{path}?mode=once&model=openai:test-turn"
         grant_model(recording, tmp_path)
         with model_grants_in(tmp_path):
-            recorded = await (await saga_env.start_turn(TEXT, model=recording)).result()
+            async with served_tools.served(saga_env.client, saga_env.world) as granted:
+                recorded = await (await granted.start_turn(TEXT, model=recording)).result()
         assert recorded.saga.state is SagaState.COMMITTED
     first = await saga_env.world.operations()
     await saga_env.world.reset()
@@ -183,7 +186,7 @@ def record_of(path: Path, messages: list[BaseMessage], answer: AIMessage) -> str
 def test_recorded_ids_are_replaced_by_current_ones(tmp_path: Path) -> None:
     call = ModelCall(name="Pay", args={"order": "ord_0a1b2c3d"}, id="call_2", type="tool_call")
     said = AIMessage("Paying ord_0a1b2c3d.", tool_calls=[call])
-    model = resolve_model(record_of(tmp_path / "ids.jsonl", of_order("ord_0a1b2c3d", "quoted"), said))
+    model = resolve_model(record_of(tmp_path / "ids.jsonl", of_order("ord_0a1b2c3d", "quoted"), said), DEMO.models)
 
     answer = model.invoke(of_order("ord_9f8e7d6c", "quoted"))
 
@@ -193,7 +196,9 @@ def test_recorded_ids_are_replaced_by_current_ones(tmp_path: Path) -> None:
 
 
 def test_another_tool_result_is_another_request(tmp_path: Path) -> None:
-    model = resolve_model(record_of(tmp_path / "ids.jsonl", of_order("ord_0a1b2c3d", "quoted"), AIMessage("Good.")))
+    model = resolve_model(
+        record_of(tmp_path / "ids.jsonl", of_order("ord_0a1b2c3d", "quoted"), AIMessage("Good.")), DEMO.models
+    )
 
     with pytest.raises(CassetteMiss, match='"order_id": "<minted 1>", "says": "sold out"'):
         model.invoke(of_order("ord_9f8e7d6c", "sold out"))
@@ -203,7 +208,7 @@ def test_an_id_that_the_customer_mentioned_is_not_ignored(tmp_path: Path) -> Non
     def about(order_id: str) -> list[BaseMessage]:
         return [*of_order(order_id, "quoted"), HumanMessage(f"Pay {order_id}")]
 
-    model = resolve_model(record_of(tmp_path / "ids.jsonl", about("ord_0a1b2c3d"), AIMessage("Good.")))
+    model = resolve_model(record_of(tmp_path / "ids.jsonl", about("ord_0a1b2c3d"), AIMessage("Good.")), DEMO.models)
 
     with pytest.raises(CassetteMiss):
         model.invoke(about("ord_9f8e7d6c"))
@@ -220,16 +225,16 @@ def test_an_id_that_the_customer_mentioned_is_not_ignored(tmp_path: Path) -> Non
 )
 def test_an_invalid_cassette_name_is_refused(tmp_path: Path, query: str, complaint: str) -> None:
     with pytest.raises(ModelUnavailable, match=complaint):
-        resolve_model(f"cassette:{tmp_path / 'absent.jsonl'}{query}")
+        resolve_model(f"cassette:{tmp_path / 'absent.jsonl'}{query}", DEMO.models)
 
 
 def test_a_real_model_is_refused_in_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ModelUnavailable, match="not allowed"):
-        resolve_model("openai:gpt-test")
+        resolve_model("openai:gpt-test", DEMO.models)
 
     monkeypatch.setenv(ALLOW_REQUESTS, "1")
     monkeypatch.setenv("OPENAI_API_KEY", SECRET)
-    assert resolve_model("openai:gpt-test").get_name() == "ChatOpenAI"
+    assert resolve_model("openai:gpt-test", DEMO.models).get_name() == "ChatOpenAI"
 
 
 def test_recording_and_replaying_return_the_same_answer(tmp_path: Path) -> None:

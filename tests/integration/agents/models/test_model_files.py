@@ -9,6 +9,7 @@ from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import MODEL_FOLDER, check_model_files, grant_model, model_grants_in
 from countermand.agents.models.scripted import ScriptInvalid, load_script
 from countermand.agents.swarm.batch_file import read_batch
+from countermand.demo.pack import DEMO
 from countermand.saga import CauseKind
 from countermand.testing.env import SagaEnv
 
@@ -81,7 +82,7 @@ def test_an_invalid_script_is_reported_without_its_content(private: Path) -> Non
 def test_a_line_of_a_batch_can_not_name_a_file(model: str) -> None:
     line = io.BytesIO(f'{{"text": "an order", "model": "{model}"}}\n'.encode())
 
-    (bad,) = read_batch(line, name="orders.jsonl").bad
+    (bad,) = read_batch(line, DEMO, name="orders.jsonl").bad
 
     assert bad.field == "model"
     assert "name them with --model, not in a batch" in bad.reason

@@ -14,6 +14,7 @@ from countermand.agents.models.resolve import TIMEOUT, resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
 from countermand.agents.models.usage import Cost, PricesInvalid, Usage, load_prices, usage_of
 from countermand.agents.turn.thinker import tool_schemas
+from countermand.demo.pack import DEMO
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga import CauseKind, SagaState
 from countermand.testing.env import SagaEnv
@@ -21,6 +22,7 @@ from countermand.testing.providers import Provider, serve_provider
 from tests.support.chat_orders import KINDS, TEXT
 from tests.support.model_providers import model_at, use_provider
 from tests.support.planned_orders import active_kinds
+from tests.support.toolset import SHARED
 
 PATHS = {"openai": "/v1/chat/completions", "anthropic": "/v1/messages", "ollama": "/api/chat"}
 
@@ -34,7 +36,7 @@ async def provider(monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Provider]:
 
 async def streamed(name: str) -> AIMessageChunk:
     """A model's streamed answer to an order, merged."""
-    model = resolve_model(name).bind_tools(tool_schemas(ORDER_TEAM.entry, {}))
+    model = resolve_model(name, DEMO.models).bind_tools(tool_schemas(ORDER_TEAM.entry, {}, SHARED))
     whole: AIMessageChunk | None = None
     async for chunk in model.astream([HumanMessage(TEXT)]):
         assert isinstance(chunk, AIMessageChunk)
@@ -151,23 +153,23 @@ def test_an_invalid_timeout_is_refused(monkeypatch: pytest.MonkeyPatch, provider
     monkeypatch.setenv(TIMEOUT, said)
 
     with pytest.raises(ModelUnavailable, match=TIMEOUT):
-        resolve_model(model_at("openai", provider))
+        resolve_model(model_at("openai", provider), DEMO.models)
 
 
 def test_a_missing_api_key_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ALLOW_REQUESTS, "1")
     monkeypatch.delenv("ANTHROPIC_API_KEY", raising=False)
 
-    check_provider("ollama:qwen3")
+    check_provider("ollama:qwen3", DEMO.models)
     with pytest.raises(ModelUnavailable, match="anthropic:claude-x: set ANTHROPIC_API_KEY"):
-        check_provider("anthropic:claude-x")
+        check_provider("anthropic:claude-x", DEMO.models)
 
 
 def test_an_unknown_provider_is_refused_before_anything_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ALLOW_REQUESTS, "1")
 
     with pytest.raises(ModelUnavailable, match="opnai:gpt-5: Unable to infer model provider"):
-        check_provider("opnai:gpt-5")
+        check_provider("opnai:gpt-5", DEMO.models)
 
 
 async def test_the_cost_of_an_answer_follows_the_price_list(provider: Provider, tmp_path: Path) -> None:

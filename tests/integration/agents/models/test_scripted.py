@@ -11,6 +11,7 @@ from countermand.agents.context.messages import Notice, as_notice
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import Expect, RawCall, ScriptCall, ScriptedModel, ScriptMismatch, ScriptStep
+from countermand.demo.pack import DEMO
 from countermand.saga import CauseKind, SagaState
 from countermand.testing.env import SagaEnv
 
@@ -143,7 +144,7 @@ def test_an_invalid_script_is_refused_with_the_step_and_the_field(tmp_path: Path
     path.write_text(text)
 
     with pytest.raises(ModelUnavailable) as caught:
-        resolve_model(f"script:{path}")
+        resolve_model(f"script:{path}", DEMO.models)
 
     assert str(caught.value).startswith(problem.format(path=path))
 

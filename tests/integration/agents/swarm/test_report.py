@@ -23,6 +23,7 @@ from countermand.demo.teams import ORDER_TEAM
 from countermand.saga import Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.types import Compensation, Outcome, Residual, StepReport
 from countermand.testing.env import SagaEnv
+from tests.support.toolset import SHARED
 
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev"
 
@@ -141,7 +142,7 @@ def test_returned_money_includes_the_refunds_of_both_undos(
     )
     answers = [ToolMessage(total, name=tool, tool_call_id=tool) for tool, outcome, _ in made if outcome is Outcome.DONE]
     saga = SagaReport(id="b/l", state=SagaState.COMMITTED, steps=steps)
-    taken, returned = money_moved(TurnResult(session=None, turn=1, saga=saga, messages=[*answers]))
+    taken, returned = money_moved(TurnResult(session=None, turn=1, saga=saga, messages=[*answers]), SHARED)
     assert (taken.get("usd", 0), returned.get("usd", 0)) == money
 
 

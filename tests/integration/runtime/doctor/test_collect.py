@@ -15,14 +15,12 @@ from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor_schedule import schedule_janitor
 from countermand.saga.recovery.namespace import register_saga_state
 from countermand.settings import Settings
-from countermand.tools.registry import load_tools
 from tests.support.namespaces import new_namespace
 from tests.support.redis_servers import RedisServer, valkey_program
 
 
 async def problems(settings: Settings) -> dict[str, str]:
     """What a doctor finds, by check."""
-    load_tools()
     async with use_servers(settings) as endpoints:
         findings = diagnose(await collect(settings, endpoints))
     return {finding.check: finding.found for finding in findings if finding.status is not Status.OK}

@@ -3,22 +3,20 @@
 import dataclasses
 
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
-from countermand.demo.pack import TOOLS
+from countermand.demo.pack import DEMO
 from countermand.demo.payments import authorize_payment, capture_payment
 from countermand.saga.drills.plan import drill_of
 from countermand.saga.drills.proofs import last_proofs, run_drills
 from countermand.saga.drills.workflows import UndoDrill
-from countermand.saga.model.tool import declare
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import StepContext, Undone
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.env import SagaEnv, replay_all
 from countermand.testing.waiting import until
-from countermand.tools.registry import load_tools
 
-MODULES = {module.__name__ for module in TOOLS}
-DEMO = [tool for tool in load_tools().values() if tool.forward.__module__ in MODULES and tool.undo is not None]
+UNDOABLE = [tool for tool in DEMO.values() if tool.undo is not None]
 
 
 async def _reserve(call: StepContext, args: ReserveStock) -> Reservation:
@@ -32,21 +30,21 @@ async def _claim(call: StepContext, args: ReserveStock, result: Reservation | No
 HOLLOW = dataclasses.replace(
     reserve_stock, name="hollow_reserve", forward=_reserve, undo=_claim, undo_name="hollow_release", list_effects=None
 )
-declare(HOLLOW)
+SERVED = Toolset(HOLLOW)
 
 
 async def test_the_undo_of_every_demo_tool_is_proven(isolated_env: SagaEnv) -> None:
     client, world = isolated_env.client, isolated_env.world
     before = await world.snapshot()
 
-    drilled = await run_drills(client, DEMO, isolated_env.options, task_queue=isolated_env.task_queue)
-    proofs = await last_proofs(client, DEMO, drilled)
+    drilled = await run_drills(client, UNDOABLE, isolated_env.options, task_queue=isolated_env.task_queue)
+    proofs = await last_proofs(client, UNDOABLE, drilled)
 
-    assert [(one.tool, one.problem) for one in drilled] == [(tool.name, "") for tool in DEMO]
+    assert [(one.tool, one.problem) for one in drilled] == [(tool.name, "") for tool in UNDOABLE]
     undone = {effect.key for effect in await world.effects() if effect.direction == "undo"}
     assert all(any((key or "").startswith(one.saga_id) for key in undone) for one in drilled)
     assert await world.snapshot() == before
-    assert [proof.tool for proof in proofs if not proof.outdated] == [tool.name for tool in DEMO]
+    assert [proof.tool for proof in proofs if not proof.outdated] == [tool.name for tool in UNDOABLE]
     await replay_all(client, isolated_env.task_queue)
 
 

@@ -9,6 +9,7 @@ from countermand import CountermandPlugin
 from countermand.saga import Plan, PlannedSaga, SagaOptions, SagaState
 from countermand.saga.execution.activity_calls import STEP
 from countermand.saga.history.ledgers import all_steps
+from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Compensation, Outcome
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.sweep import SweepInput, sweep
@@ -19,6 +20,7 @@ from tests.support.moments import recorded_moments
 from tests.support.planned_orders import CLUSTER, MAIL, ORDER_PLAN, RESERVE, ROUTE
 from tests.support.saga_runner import Call, FinishedSaga, SagaRunner, call, local_plan
 from tests.support.slow_tasks import with_slow_task
+from tests.support.toolset import SHARED
 
 TOOLS = ("hold_stock", "hold_money", "make_cluster")
 
@@ -104,7 +106,7 @@ async def test_a_replay_makes_the_same_calls_if_the_worker_was_slow(runner: Saga
     tasks = sum(event.HasField("workflow_task_started_event_attributes") for event in history.events)
 
     for task in range(tasks):
-        await Replayer(workflows=[], plugins=[CountermandPlugin()]).replay_workflow(with_slow_task(history, task))
+        await Replayer(workflows=[], plugins=[CountermandPlugin(SHARED)]).replay_workflow(with_slow_task(history, task))
 
 
 @pytest.mark.parametrize("step", [1, 2, 3])
@@ -126,6 +128,8 @@ async def test_calls_are_derived_from_the_plan_if_the_saga_is_terminated_before_
         await moments.end()
 
     assert report.state is SagaState.COMPENSATED
-    finished = FinishedSaga(report=report, world=await runner.world.state(), reached=moments.reached)
+    finished = FinishedSaga(
+        report=report, world=await runner.world.state(), tools=tools_of(runner.client), reached=moments.reached
+    )
     finished.check(runner.script(*calls))
     assert f"{step} late call is refused" in moments.reached

@@ -15,6 +15,7 @@ from temporalio.client import (
 from typing_extensions import override
 
 from countermand.saga import PlannedSaga, SagaReport, SagaState, ToolRefused
+from countermand.saga.model.serving import tools_of
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
@@ -93,7 +94,9 @@ async def finished_after_reset(
         handle = runner.client.get_workflow_handle(saga_id, run_id=await new_run, result_type=SagaReport)
         report = await handle.result()
         await moments.end()
-    return FinishedSaga(report=report, world=await runner.world.state(), reached=moments.reached)
+    return FinishedSaga(
+        report=report, world=await runner.world.state(), tools=tools_of(runner.client), reached=moments.reached
+    )
 
 
 async def test_a_refusal_after_a_reset_is_not_final_while_the_earlier_call_may_land(runner: SagaRunner) -> None:

@@ -8,11 +8,11 @@ from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 from countermand.runtime.worker import build_worker
 from countermand.saga import Plan, SagaReport, SagaState
 from countermand.saga.execution.activities import activities_of
-from countermand.saga.model.tool import declared
 from countermand.saga.recovery.stuck import STUCK_AT_ATTEMPT, Stuck, StuckCause, stuck_workflows
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.planned_orders import ORDER_PLAN
+from tests.support.toolset import SHARED
 
 
 @workflow.defn(name="PlannedSaga")
@@ -52,7 +52,7 @@ async def test_a_saga_whose_workflow_task_keeps_failing_is_reported_and_resumes_
         Client(**config),
         task_queue=released.task_queue,
         workflows=[BrokenRelease],
-        activities=activities_of(declared().values()),
+        activities=activities_of(SHARED.values()),
         workflow_runner=UnsandboxedWorkflowRunner(),
     )
 

@@ -22,7 +22,6 @@ from countermand.testing import servers
 from countermand.testing.replay.bundle import record, save
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
-from countermand.tools.registry import load_tools
 
 FOLDER = Path(__file__).parent / "bundles"
 QUEUE = "golden"
@@ -140,7 +139,6 @@ ENDINGS: dict[str, Callable[[Recorder, str], Awaitable[None]]] = {
 @asynccontextmanager
 async def recorder_on_new_servers() -> AsyncGenerator[Recorder]:
     """Servers and a worker."""
-    load_tools()
     async with (
         servers.temporal_local() as client,
         serve_world() as served,

@@ -6,8 +6,8 @@ import pytest
 
 from countermand.testing.replay.bundle import load
 from countermand.testing.replay.check import check
-from countermand.tools.registry import load_tools
 from tests.integration.testing.replay.make_bundles import ENDINGS, FOLDER
+from tests.support.toolset import SHARED
 
 BUNDLES = sorted(FOLDER.glob("*.json"))
 
@@ -18,8 +18,7 @@ def test_every_kind_of_ending_has_a_bundle() -> None:
 
 @pytest.mark.parametrize("path", BUNDLES, ids=lambda path: path.stem)
 async def test_the_current_code_issues_the_recorded_commands(path: Path) -> None:
-    load_tools()
 
-    divergences = await check(load(path))
+    divergences = await check(load(path), SHARED)
 
     assert not divergences, "if no running saga depends on the old code, run 'make bundles'"

@@ -9,18 +9,18 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from countermand.agents.team.packs import Pack
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
 from countermand.demo.world.faults import FaultRequest
 from countermand.saga import CauseKind, SagaState, StepContext
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.tool import declare
 from countermand.testing.env import SagaEnv
 from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, record
 from countermand.testing.replay.check import check
 from countermand.testing.replay.run import RerunResult, run
-from countermand.tools.registry import load_tools
 from tests.integration.testing.replay.make_bundles import FOLDER
 from tests.support.planned_orders import ORDER_PLAN
+from tests.support.toolset import SHARED
 
 STATES = {
     "refused": SagaState.COMPENSATED,
@@ -33,8 +33,7 @@ STATES = {
 
 
 async def rerun(name: str, *faults: FaultRequest) -> RerunResult:
-    load_tools()
-    return await run(load(FOLDER / f"{name}.json"), faults=faults)
+    return await run(load(FOLDER / f"{name}.json"), SHARED, faults=faults)
 
 
 @pytest.mark.parametrize("name", STATES)
@@ -65,7 +64,7 @@ async def test_a_refused_local_call_is_refused_again(saga_env: SagaEnv) -> None:
     env = dataclasses.replace(saga_env, fast_path=True)
     recorded = await env.run_plan(*ORDER_PLAN)
 
-    result = await run(await record(env.client, recorded.id))
+    result = await run(await record(env.client, recorded.id), SHARED)
 
     assert recorded.state is result.saga.state is SagaState.COMPENSATED
     assert not result.differences
@@ -77,7 +76,7 @@ async def test_an_undo_that_failed_after_a_quick_one_fails_again(saga_env: SagaE
     env = dataclasses.replace(saga_env, fast_path=True)
     recorded = await env.run_plan(*ORDER_PLAN)
 
-    result = await run(await record(env.client, recorded.id))
+    result = await run(await record(env.client, recorded.id), SHARED)
 
     assert recorded.state is result.saga.state is SagaState.NEEDS_ATTENTION
     assert not result.differences
@@ -145,20 +144,20 @@ def calling(tool: str) -> Bundle:
 
 
 async def test_a_custom_tool_does_not_run_without_the_option() -> None:
-    load_tools()
 
     async def reserve(call: StepContext, args: ReserveStock) -> Reservation:
         return await reserve_stock.forward(call, args)
 
-    declare(dataclasses.replace(reserve_stock, name="reserve_in_our_store", forward=reserve, list_effects=None))
+    tools = Pack(
+        SHARED, dataclasses.replace(reserve_stock, name="reserve_in_our_store", forward=reserve, list_effects=None)
+    )
 
     with pytest.raises(BundleInvalid, match=r"step 2 calls the custom tool reserve_in_our_store, .* --own-tools"):
-        await run(calling("reserve_in_our_store"))
+        await run(calling("reserve_in_our_store"), tools)
 
 
 @pytest.mark.parametrize("use", [run, check])
 async def test_a_missing_tool_is_named(use: Callable[[Bundle], Awaitable[object]]) -> None:
-    load_tools()
 
     with pytest.raises(ToolMissing, match=r"unknown tool 'reserve_elsewhere': .* COUNTERMAND_TOOLS="):
         await use(calling("reserve_elsewhere"))

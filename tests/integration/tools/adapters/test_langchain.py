@@ -52,11 +52,11 @@ async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator
             return Probed(ProbeAnswer.LANDED, Booking(payment_id=payment_id))
         return Probed(ProbeAnswer.NOT_LANDED)
 
-    from_langchain(book_seat, result=Booking, undo=cancel_seat, probe=find, free=True)
-    from_langchain(seats_left, effect="read")
+    book = from_langchain(book_seat, result=Booking, undo=cancel_seat, probe=find, free=True)
+    count = from_langchain(seats_left, effect="read")
     SHOP.paid.clear()
     SHOP.ledger.clear()
-    async with served(temporal_local, world) as env:
+    async with served(temporal_local, world, book, count) as env:
         yield env
 
 

@@ -46,9 +46,9 @@ async def adapted(shop: Shop, temporal_local: Client, world: WorldUnderTest) -> 
             return Probed(ProbeAnswer.NOT_LANDED)
         return Probed(ProbeAnswer.LANDED, ExternalResult.model_validate(found))
 
-    from_mcp(shop.url, "charge", undo="refund_charge", rejects_late_calls=True, free=True)
-    from_mcp(shop.url, "charge_in_words", undo="refund_charge", probe=find, rejects_late_calls=True, free=True)
-    async with served(temporal_local, world) as env:
+    plain = from_mcp(shop.url, "charge", undo="refund_charge", rejects_late_calls=True, free=True)
+    probed = from_mcp(shop.url, "charge_in_words", undo="refund_charge", probe=find, rejects_late_calls=True, free=True)
+    async with served(temporal_local, world, plain, probed) as env:
         yield env
 
 

@@ -16,7 +16,7 @@ from countermand.demo.client import providers_at
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import CauseKind, SagaState
-from countermand.saga.model.tool import declared
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
@@ -25,6 +25,7 @@ from countermand.tools.adapters.external_tools import ExternalTool, adapt
 from countermand.tools.decorator import tool
 from tests.support.chat_orders import BYE, COMMIT, calls
 from tests.support.served_tools import served
+from tests.support.toolset import SHARED
 
 Script = Callable[..., str]
 TEXT: JsonObject = {"type": "string"}
@@ -61,7 +62,7 @@ def existing(name: str) -> ExternalTool:
 
 @pytest.fixture
 async def desk(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
-    for name in SCHEMAS:
+    tools = [
         adapt(
             existing(name),
             existing("f_refund"),
@@ -73,8 +74,10 @@ async def desk(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[
             rejects_late_calls=True,
             free=True,
         )
+        for name in SCHEMAS
+    ]
     received.clear()
-    async with served(temporal_local, world) as env:
+    async with served(temporal_local, world, *tools) as env:
         yield env
 
 
@@ -162,6 +165,9 @@ async def look_up_name(call: StepContext, args: Careless) -> Careless:
     return args
 
 
+SERVED = Toolset(look_up_name)
+
+
 async def test_a_custom_validator_that_raises_refuses_the_call_and_earlier_steps_remain(
     desk: SagaEnv, script: Script
 ) -> None:
@@ -177,9 +183,8 @@ async def test_a_custom_validator_that_raises_refuses_the_call_and_earlier_steps
 @pytest.fixture
 async def without_pack(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
     """A worker without the external tools."""
-    tools = [tool for name, tool in declared().items() if name not in SCHEMAS]
     host = temporal_local.service_client.config.target_host
-    client = await Client.connect(host, namespace=temporal_local.namespace, plugins=[CountermandPlugin(tools=tools)])
+    client = await Client.connect(host, namespace=temporal_local.namespace, plugins=[CountermandPlugin(SHARED)])
     async with providers_at(world.url), build_worker(client, task_queue="without-pack"):
         yield SagaEnv(client=client, task_queue="without-pack", world=world)
 

@@ -11,6 +11,7 @@ from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.workflow import TurnResult
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.builtin.facts import get_fact, put_fact
@@ -44,6 +45,9 @@ async def keep_city(call: StepContext, args: City) -> StoredCity:
 async def kept_city(call: StepContext, args: Asked) -> StoredCity:  # noqa: ARG001 - a tool takes arguments
     """Read the customer's city."""
     return StoredCity(city=await get_fact(call, "city", City))
+
+
+SERVED = Toolset(keep_city, kept_city)
 
 
 TEAM = Team(agents=(Agent(name="clerk", instructions="Store cities.", tools=("keep_city", "kept_city")),))

@@ -17,6 +17,7 @@ from countermand.tools.sandbox import bwrap
 from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import BYE, COMMIT, TEXT, calls
 from tests.support.planned_orders import active_kinds
+from tests.support.served_tools import served
 
 CALL = StepContext(saga_id="test", step_no=1, key="test:1")
 
@@ -53,10 +54,11 @@ async def test_a_script_proposes_steps_and_the_saga_runs_them(
     model = script(calls(("run_script", PROPOSES_AN_ORDER)), run, COMMIT, BYE)
 
     with run_scripts_in(bwrap.run):
-        turn = await saga_env.start_turn(TEXT, model=model, team=TEAM)
-        (request,) = await wait_for_approvals(turn)
-        await decide_approval(saga_env.client, request.id, granted=True, by="grace")
-        result = await turn.result()
+        async with served(saga_env.client, saga_env.world) as env:
+            turn = await env.start_turn(TEXT, model=model, team=TEAM)
+            (request,) = await wait_for_approvals(turn)
+            await decide_approval(env.client, request.id, granted=True, by="grace")
+            result = await turn.result()
 
     assert request.tool == "run_script"
     assert result.saga.state is state

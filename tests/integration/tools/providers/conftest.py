@@ -1,31 +1,38 @@
-"""The packs of real providers, connected to the simulated ones.
+"""The packs of real providers, connected to the simulated ones."""
 
-Both for the whole process: reconcile, in other tests, lists the effects of all declared tools, and a worker runs them.
-"""
-
+from collections.abc import AsyncGenerator
 from dataclasses import replace
 from datetime import timedelta
 
 import pytest
+from temporalio.client import Client
 
-from countermand.demo import order_real, simulated_accounts
-from countermand.saga.model import tool as registry
+from countermand.demo.client import providers_at
+from countermand.demo.order_real import PACK
+from countermand.demo.pack import DEMO
+from countermand.demo.simulated_accounts import ACCOUNTS
+from countermand.saga.model.toolset import Toolset
+from countermand.testing.env import SagaEnv
+from countermand.testing.worlds import WorldUnderTest
+from tests.support.served_tools import served
 
-PACKS = (order_real, simulated_accounts)
-"""Importing these is enough."""
+SHORT = {"start_to_close": timedelta(seconds=4)}
+"""For a call of unknown outcome, an undo waits until this time is over."""
 
-SHORT = timedelta(seconds=4)
-"""Start-to-close in these tests. For a call of unknown outcome, an undo waits until this time is over."""
 
-for _name, _tool in registry.declared().items():
-    if (
-        _tool.forward.__module__.startswith("countermand.tools.providers.")
-        or _tool.forward.__module__ == order_real.__name__
-    ):
-        short = _tool.policy.model_copy(update={"start_to_close": SHORT})
-        registry._declared[_name] = replace(_tool, policy=short)  # pyright: ignore[reportPrivateUsage]
+@pytest.fixture(scope="session")
+def real_tools() -> Toolset:
+    real = [tool for tool in PACK.values() if tool.name not in DEMO]
+    return Toolset(*(replace(tool, policy=tool.policy.model_copy(update=SHORT)) for tool in real))
 
 
 @pytest.fixture(autouse=True)
-def _connected(providers: None) -> None:
-    """Connect tools that a test calls directly."""
+async def _connected(world: WorldUnderTest) -> AsyncGenerator[None]:
+    async with providers_at(world.url), ACCOUNTS.connected():
+        yield
+
+
+@pytest.fixture
+async def saga_env(temporal_local: Client, world: WorldUnderTest, real_tools: Toolset) -> AsyncGenerator[SagaEnv]:
+    async with served(temporal_local, world, real_tools) as env:
+        yield env

@@ -7,15 +7,14 @@ from collections.abc import AsyncGenerator
 from pathlib import Path
 
 import pytest
-from temporalio.client import Client
 
 from countermand.demo import simulated_accounts as simulated
+from countermand.demo.order_real import PACK
 from countermand.demo.world.wires.routes import AWS, STRIPE
 from countermand.demo.world.wires.smtp import PASSWORD
 from countermand.saga import PlannedStep, SagaState
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.tool import tool_named
 from countermand.testing import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.providers.aws.connection import AwsAccount
@@ -49,9 +48,9 @@ MAIL = PlannedStep(tool="send_mail", args={"to": "ada@example.com", "subject": "
 
 
 @pytest.fixture
-async def audited(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -> AsyncGenerator[SagaEnv]:
+async def audited(saga_env: SagaEnv, tmp_path: Path) -> AsyncGenerator[SagaEnv]:
     create_development_key(tmp_path)
-    async with audited_sagas(temporal_local, world, tmp_path) as env:
+    async with audited_sagas(saga_env.client, saga_env.world, tmp_path) as env:
         yield env
 
 
@@ -79,13 +78,8 @@ async def _accounts_in_environment(world: WorldUnderTest, monkeypatch: pytest.Mo
     async def mail_account() -> MailAccount:
         return MailAccount()
 
-    use_stripe(StripeAccount)
-    use_aws(lambda: AwsAccount(region="us-east-1"))
-    use_mail(mail_account)
-    yield
-    use_stripe(simulated.stripe_account)
-    use_aws(simulated.aws_account)
-    use_mail(simulated.mail_account)
+    with use_stripe(StripeAccount), use_aws(lambda: AwsAccount(region="us-east-1")), use_mail(mail_account):
+        yield
 
 
 def contents(folder: Path) -> dict[str, str]:
@@ -130,13 +124,13 @@ async def test_no_error_repeats_a_credential_with_a_line_end(
     monkeypatch.setenv("STRIPE_API_KEY", f"{simulated.API_KEY}\n")
     monkeypatch.setenv("AWS_SESSION_TOKEN", f"{SESSION_TOKEN}\n")
     monkeypatch.setenv("SMTP_PASSWORD", f"{PASSWORD}\n")
-    # Another region, because clients keep their credentials.
-    use_aws(lambda: AwsAccount(region="eu-west-1"))
     errors: dict[str, str] = {}
     for step in (HOLD, LAUNCH, MAIL):
-        tool = tool_named(step.tool)
+        tool = PACK[step.tool]
         try:
-            await tool.forward(a_call(), tool.args.model_validate(step.args))
+            # Another region, because clients keep their credentials.
+            with use_aws(lambda: AwsAccount(region="eu-west-1")):
+                await tool.forward(a_call(), tool.args.model_validate(step.args))
         except (ToolRefused, ToolUnavailable) as error:
             errors[step.tool] = "".join(traceback.format_exception(error))
     assert errors.keys() == {LAUNCH.tool, MAIL.tool}

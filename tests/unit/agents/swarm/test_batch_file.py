@@ -7,22 +7,16 @@ import re
 import pytest
 
 from countermand.agents.swarm.batch_file import MAX_LINES, Batch, BatchInvalid, read_batch
-from countermand.tools.registry import load_tools
+from countermand.demo.pack import DEMO
 
 ORDER = {"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}
 CARDS = "4242 4242 4242 4242", "5555 5555 5555 4444"
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev, 1 load balancers, 1 machines"
 
 
-@pytest.fixture(autouse=True, scope="module")
-def _demo_pack() -> None:
-    """Load the pack that declares the record of a batch's line."""
-    load_tools()
-
-
 def read(content: str | bytes, name: str = "orders.jsonl") -> Batch:
     raw = content.encode() if isinstance(content, str) else content
-    return read_batch(io.BytesIO(raw), name=name)
+    return read_batch(io.BytesIO(raw), DEMO, name=name)
 
 
 def line(**change: object) -> str:

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from countermand.agents.team.files import TeamInvalid, load_team
+from countermand.agents.team.loading import load_tools
 from countermand.agents.turn.graph import draw_handoffs
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
-from countermand.tools.registry import load_tools
 
 GOOD = """\
 agents:

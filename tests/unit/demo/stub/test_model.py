@@ -16,6 +16,7 @@ from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_model_name
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.team.definition import REMINDER
+from countermand.demo.pack import DEMO
 from countermand.demo.teams import ORDER_TEAM
 from tests.support.stub_customer import StubCustomer
 
@@ -284,13 +285,13 @@ def test_replies_are_deterministic_and_call_ids_are_unique() -> None:
 
 def test_an_unknown_persona_is_refused_with_the_known_personas() -> None:
     with pytest.raises(ModelUnavailable, match="'grumpy'; choose one of order, careless, looping, forgetful"):
-        check_model_name("stub:grumpy")
+        check_model_name("stub:grumpy", DEMO.models)
 
 
 @pytest.mark.parametrize("name", ["", "gpt", "Stub", "openai:", ":x", "openai: gpt"])
 def test_an_invalid_model_name_is_refused_with_the_valid_formats(name: str) -> None:
     with pytest.raises(ModelUnavailable, match=r"stub, script:PATH, cassette:PATH, provider:model"):
-        check_model_name(name)
+        check_model_name(name, DEMO.models)
 
 
 @pytest.mark.parametrize(
@@ -307,7 +308,7 @@ def test_an_unavailable_provider_is_reported_in_one_line(
     monkeypatch.setenv(ALLOW_REQUESTS, "1")
     monkeypatch.delenv("OPENAI_API_KEY", raising=False)
     with pytest.raises(ModelUnavailable) as caught:
-        resolve_model(name)
+        resolve_model(name, DEMO.models)
 
     assert expected in str(caught.value).replace("`", "")
     assert "\n" not in str(caught.value)
@@ -318,4 +319,4 @@ def test_an_unavailable_provider_is_reported_in_one_line(
 def test_any_message_gets_a_reply(text: str) -> None:
     prompt = [SystemMessage(ORDER_TEAM.entry.instructions), HumanMessage(text)]
 
-    assert resolve_model("stub").invoke(prompt).text
+    assert resolve_model("stub", DEMO.models).invoke(prompt).text

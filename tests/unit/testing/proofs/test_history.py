@@ -14,8 +14,8 @@ from countermand.testing.proofs.history import Checked, check_history
 from countermand.testing.proofs.state import Call, Run, Step
 from countermand.testing.proofs.trace import Trace
 from countermand.testing.replay.bundle import load
-from countermand.tools.registry import load_tools
 from tests.integration.testing.replay.make_bundles import FOLDER
+from tests.support.toolset import SHARED
 
 BUNDLES = sorted(FOLDER.glob("*.json"))
 
@@ -25,8 +25,7 @@ Events = dict[int, Event]
 
 
 async def check(history: WorkflowHistory) -> Checked:
-    load_tools()
-    return await check_history(history.events, pydantic_data_converter)
+    return await check_history(history.events, pydantic_data_converter, SHARED)
 
 
 @pytest.mark.parametrize("path", BUNDLES, ids=lambda path: path.stem)

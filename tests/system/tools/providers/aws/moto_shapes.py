@@ -14,7 +14,6 @@ import httpx2
 import pytest
 from pydantic import SecretStr
 
-from countermand.demo.simulated_accounts import aws_account
 from countermand.saga.model.types import ProbeAnswer
 from countermand.testing import until
 from countermand.testing.servers import servers_group
@@ -56,11 +55,9 @@ def moto() -> Generator[str]:
         secret_access_key=secret,
         visible_within=timedelta(seconds=1),
     )
-    use_account(lambda: account)
-    with Popen(command, process_group=servers_group()) as server:
+    with use_account(lambda: account), Popen(command, process_group=servers_group()) as server:
         yield url
         server.terminate()
-    use_account(aws_account)
 
 
 async def has_started(url: str) -> bool:

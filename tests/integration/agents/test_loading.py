@@ -11,7 +11,7 @@ import pytest
 
 MODULE = """
     from countermand.saga.model.types import Frozen, StepContext
-    from countermand.tools.decorator import tool
+    from countermand import Toolset, tool
 
 
     class Nothing(Frozen):
@@ -22,6 +22,9 @@ MODULE = """
     async def {tool}(call: StepContext, args: Nothing) -> Nothing:
         "Does nothing."
         return args
+
+
+    TOOLS = Toolset({tool})
 """
 
 PYPROJECT = """
@@ -34,7 +37,7 @@ PYPROJECT = """
     version = "1.0"
 
     [project.entry-points."countermand.tools"]
-    acme = "acme_tools.shelves"
+    acme = "acme_tools.shelves:TOOLS"
 
     [tool.hatch.build.targets.wheel]
     packages = ["acme_tools"]
@@ -43,7 +46,7 @@ PYPROJECT = """
 LIST = """
     import json
     from countermand.settings import Settings
-    from countermand.tools.registry import load_tools
+    from countermand.agents.team.loading import load_tools
     print(json.dumps(list(load_tools(Settings().tools))))
 """
 
@@ -86,19 +89,20 @@ def test_an_installed_package_registers_its_tools_and_replaces_the_demo_pack(ins
 
 
 def test_the_setting_loads_more_modules(installed: Path) -> None:
-    names = listed(run(installed, tools="more_tools, acme_tools.shelves"))
+    names = listed(run(installed, tools="more_tools:TOOLS, acme_tools.shelves:TOOLS"))
 
     assert sorted(names) == sorted({"look_at_shelf", "look_again", *BUILTIN})
 
 
 def test_the_demo_pack_can_be_loaded_with_other_packs_by_name(installed: Path) -> None:
-    assert {"look_at_shelf", "quote_order"} <= set(listed(run(installed, tools="countermand.demo.pack")))
+    assert {"look_at_shelf", "quote_order"} <= set(listed(run(installed, tools="countermand.demo.pack:DEMO")))
 
 
 @pytest.mark.parametrize(
     ("tools", "message"),
     [
         ("no_such_module", "COUNTERMAND_TOOLS names 'no_such_module', which can't be imported: No module named"),
+        ("more_tools", "COUNTERMAND_TOOLS names 'more_tools', which is not a Toolset"),
         ("wrong_tools", "tool 'look_away' is compensable but has no compensation"),
         ("unpriced_tools", "tool 'look_away' has an effect, and limits must know what it costs"),
     ],

@@ -1,0 +1,85 @@
+"""``Toolset``: the tools of one application, and the connections that they need."""
+
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextvars import ContextVar
+
+from typing_extensions import override
+
+from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
+from countermand.saga.model.scope import bound
+from countermand.saga.model.tool import AnyTool, Tool
+
+Lifespan = Callable[[], AbstractAsyncContextManager[object]]
+
+_entered: ContextVar[tuple[Lifespan, ...]] = ContextVar("lifespans", default=())
+
+
+class Toolset(Mapping[str, AnyTool]):
+    """An immutable set of tools, by name. A worker serves the toolset of its ``CountermandPlugin``.
+
+    Args:
+        members: Tools, and other toolsets to include.
+        lifespan: Opens and closes what the tools need, such as a connection pool. Workers run inside it, and so do
+            the commands that call tools directly. The tools see the context variables that it sets.
+
+    Raises:
+        ToolDeclarationError: A member is not a tool, or its name is that of another tool or of an undo.
+
+    Example::
+
+        TOOLS = Toolset(book_flight, book_hotel, payments.TOOLS)
+        client = await Client.connect("localhost:7233", plugins=[CountermandPlugin(TOOLS)])
+    """
+
+    def __init__(self, *members: "AnyTool | Toolset", lifespan: Lifespan | None = None) -> None:
+        self._tools: dict[str, AnyTool] = {}
+        self._lifespans: list[Lifespan] = []
+        for member in members:
+            self._add(member)
+        if lifespan is not None:
+            self._lifespans.append(lifespan)
+        for tool in self.values():
+            # Both are types of activities: the undo would run the other tool.
+            if tool.undo_name in self._tools:
+                raise ToolDeclarationError(
+                    f"tool {tool.name!r}: its undo {tool.undo_name!r} has the name of a tool: rename one"
+                )
+
+    def _add(self, member: "AnyTool | Toolset") -> None:
+        if isinstance(member, Toolset):
+            self._lifespans += member._lifespans  # noqa: SLF001 - of the same class
+            for tool in member.values():
+                self._add(tool)
+        elif not isinstance(member, Tool):  # pyright: ignore[reportUnnecessaryIsInstance] - for callers without types
+            raise ToolDeclarationError(f"{member!r:.80} is not a tool: pass each result of @tool as an argument")
+        elif self._tools.setdefault(member.name, member) is not member:
+            raise ToolDeclarationError(f"two different tools are named {member.name!r}: rename one, or leave it out")
+
+    def named(self, name: str) -> AnyTool:
+        """The tool that a history or a team names. Raises ``ToolMissing``, which says how to load it."""
+        if name not in self._tools:
+            raise ToolMissing(name)
+        return self._tools[name]
+
+    @asynccontextmanager
+    async def connected(self) -> AsyncGenerator[None]:
+        """Run the body inside the lifespans. Workers that the body starts share them, and don't enter them again."""
+        async with AsyncExitStack() as stack:
+            for lifespan in self._lifespans:
+                if lifespan not in _entered.get():
+                    await stack.enter_async_context(lifespan())
+                    stack.enter_context(bound(_entered, (*_entered.get(), lifespan)))
+            yield
+
+    @override
+    def __getitem__(self, name: str) -> AnyTool:
+        return self._tools[name]
+
+    @override
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._tools)
+
+    @override
+    def __len__(self) -> int:
+        return len(self._tools)

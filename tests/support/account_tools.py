@@ -1,0 +1,34 @@
+"""Tools of the same name for several accounts, in a module that Temporal's sandbox could not import."""
+
+from collections import defaultdict
+from pathlib import Path
+
+from countermand import Frozen, ProbeAnswer, Probed, StepContext, Tool, Undone, tool
+
+FOLDER = Path(__file__).resolve().parent
+"""The sandbox forbids ``resolve``."""
+
+charged: defaultdict[str, list[str]] = defaultdict(list)
+"""The accounts that each saga has ever charged."""
+
+
+class Charge(Frozen):
+    """Charge the account."""
+
+
+def make_charge(account: str) -> Tool[Charge, Charge]:
+    async def refund_account(_call: StepContext, _args: Charge, _result: Charge | None) -> Undone:
+        return Undone(effective=True)
+
+    async def find(_call: StepContext, _args: Charge) -> Probed[Charge]:
+        return Probed(ProbeAnswer.UNKNOWN)
+
+    @tool(effect="compensable", undo=refund_account, probe=find, free=True)
+    async def charge(call: StepContext, args: Charge) -> Charge:
+        charged[call.saga_id].append(account)
+        return args
+
+    return charge
+
+
+CHARGES = {account: make_charge(account) for account in "ab"}

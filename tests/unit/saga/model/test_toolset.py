@@ -1,0 +1,48 @@
+"""Toolsets and packs combine, and reject whatever would make a name ambiguous."""
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+import pytest
+
+from countermand import Pack, Toolset
+from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
+from countermand.saga.model.errors import ToolDeclarationError
+from tests.support.account_tools import CHARGES
+
+
+def test_a_tool_may_be_included_twice_but_not_with_a_namesake() -> None:
+    assert list(Toolset(CHARGES["a"], Toolset(CHARGES["a"]))) == ["charge"]
+    with pytest.raises(ToolDeclarationError, match="two different tools are named 'charge'"):
+        Toolset(CHARGES["a"], Toolset(CHARGES["b"]))
+
+
+def test_an_undo_with_the_name_of_a_tool_is_rejected() -> None:
+    with pytest.raises(ToolDeclarationError, match="its undo 'refund_account' has the name of a tool"):
+        Toolset(CHARGES["a"], replace(CHARGES["b"], name="refund_account", undo_name="other"))
+
+
+def test_a_pack_keeps_the_teams_of_its_members_after_its_own() -> None:
+    member = Pack(teams={"order": ORDER_TEAM})
+
+    assert list(Pack(member, member, teams={"four": FOUR_AGENTS}).teams) == ["four", "order"]
+    with pytest.raises(ToolDeclarationError, match="two different teams are named 'order'"):
+        Pack(member, teams={"order": FOUR_AGENTS})
+
+
+async def test_a_lifespan_is_entered_once_however_often_it_is_included() -> None:
+    events: list[str] = []
+
+    @asynccontextmanager
+    async def connect() -> AsyncGenerator[None]:
+        events.append("open")
+        yield
+        events.append("close")
+
+    tools = Toolset(lifespan=connect)
+    for _ in range(2):
+        async with Toolset(tools, tools).connected(), tools.connected():
+            events.append("work")
+
+    assert events == ["open", "work", "close"] * 2

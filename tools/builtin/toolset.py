@@ -1,0 +1,10 @@
+"""The tools that every worker serves."""
+
+from countermand.saga.model.toolset import Toolset
+from countermand.tools.builtin.daily_limit import reserve_limit
+from countermand.tools.builtin.model_budget import extend_model_budget
+from countermand.tools.builtin.plan_script import run_plan_script
+from countermand.tools.builtin.revoke_order import revoke_order
+from countermand.tools.builtin.run_script import run_script
+
+BUILTIN = Toolset(revoke_order, reserve_limit, run_plan_script, run_script, extend_model_budget)
