@@ -11,6 +11,7 @@ from pydantic import JsonValue
 from countermand.saga import Plan, PlannedStep, SagaOptions, StepContext, ToolRefused
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.tools.decorator import tool
+from countermand.tools.options import Guarantees
 
 TAKEN = "taken.example.com"
 """A hostname with an existing record, so that the third step is refused permanently."""
@@ -105,7 +106,13 @@ async def _undo_pay(call: StepContext, _args: Order, _result: Made | None) -> Un
     return Undone(effective=True)
 
 
-@tool(effect="compensable", undo=_undo_pay, probe=_no_probe, free=True)
+@tool(
+    effect="compensable",
+    undo=_undo_pay,
+    probe=_no_probe,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def bench_pay(call: StepContext, args: Order) -> Made:
     """Authorize the payment."""
     return await pay(call.key, args.order)
@@ -116,7 +123,13 @@ async def _undo_provision(call: StepContext, _args: Order, _result: Made | None)
     return Undone(effective=True)
 
 
-@tool(effect="compensable", undo=_undo_provision, probe=_no_probe, free=True)
+@tool(
+    effect="compensable",
+    undo=_undo_provision,
+    probe=_no_probe,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def bench_provision(call: StepContext, args: Order) -> Made:
     """Create the server."""
     return await provision(call.key, args.order)
@@ -127,7 +140,13 @@ async def _undo_route(call: StepContext, _args: Order, _result: Made | None) -> 
     return Undone(effective=True)
 
 
-@tool(effect="compensable", undo=_undo_route, probe=_no_probe, free=True)
+@tool(
+    effect="compensable",
+    undo=_undo_route,
+    probe=_no_probe,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def bench_route(call: StepContext, args: Order) -> Made:
     """Register the DNS record; always refused."""
     return await route(call.key, args.order)

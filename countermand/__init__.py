@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from countermand.saga.transaction import transaction
     from countermand.tools.adapters import from_langchain, from_mcp, tool_for
     from countermand.tools.decorator import tool
+    from countermand.tools.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
 
 __all__ = [
     "Agent",
@@ -48,13 +49,17 @@ __all__ = [
     "CauseKind",
     "Chat",
     "Compensation",
+    "Cost",
     "CountermandError",
     "CountermandPlugin",
+    "Execution",
     "Frozen",
+    "Guarantees",
     "JsonObject",
     "Limit",
     "ListedEffect",
     "Money",
+    "Monitoring",
     "Outcome",
     "Pack",
     "Plan",
@@ -70,9 +75,11 @@ __all__ = [
     "StepContext",
     "Team",
     "Tool",
+    "ToolOptions",
     "ToolRefused",
     "ToolUnavailable",
     "Toolset",
+    "Trust",
     "Undone",
     "from_langchain",
     "from_mcp",
@@ -116,5 +123,6 @@ __getattr__ = exports(
         ),
         "countermand.tools.adapters": ("from_langchain", "from_mcp", "tool_for"),
         "countermand.tools.decorator": ("tool",),
+        "countermand.tools.options": ("Cost", "Execution", "Guarantees", "Monitoring", "ToolOptions", "Trust"),
     },
 )

@@ -14,6 +14,7 @@ from countermand import (
     Compensation,
     CountermandPlugin,
     Frozen,
+    Guarantees,
     JsonObject,
     ProbeAnswer,
     Probed,
@@ -90,7 +91,13 @@ async def find_payment(call: StepContext, _args: ChargePayment) -> Probed[Receip
     return authorized if payment.status == "captured" else Probed(ProbeAnswer.UNKNOWN)
 
 
-@tool(effect="compensable", undo=refund_charge, probe=find_payment, free=True)
+@tool(
+    effect="compensable",
+    undo=refund_charge,
+    probe=find_payment,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def charge_payment(call: StepContext, args: ChargePayment) -> Receipt:
     """Authorize the amount on the customer's card, then capture it."""
     request = payments.Authorize(amount=args.amount, currency="usd", reference=args.order_id)
@@ -109,7 +116,13 @@ async def find_server(call: StepContext, _args: ProvisionServer) -> Probed[Serve
     return await client.probe("cloud.create_cluster", call, cloud.Cluster, _server)
 
 
-@tool(effect="compensable", undo=terminate_server, probe=find_server, free=True)
+@tool(
+    effect="compensable",
+    undo=terminate_server,
+    probe=find_server,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def provision_server(call: StepContext, args: ProvisionServer) -> Server:
     """Provision a small server in eu-west."""
     request = cloud.CreateCluster(plan="small", region="eu-west", reference=args.order_id)
@@ -126,7 +139,13 @@ async def find_route(call: StepContext, _args: RegisterDomain) -> Probed[Route]:
     return await client.probe("dns.register", call, dns.Registered, _route)
 
 
-@tool(effect="compensable", undo=unregister_domain, probe=find_route, free=True)
+@tool(
+    effect="compensable",
+    undo=unregister_domain,
+    probe=find_route,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def register_domain(call: StepContext, args: RegisterDomain) -> Route:
     """Create the host name's record; refused if the name already has one."""
     request = dns.Register(

@@ -55,7 +55,7 @@ async def drill(
 def _chosen(tools: Mapping[str, AnyTool], names: Sequence[str]) -> list[AnyTool]:
     drillable = {name: tool for name, tool in tools.items() if tool.undo is not None and tool.canary is not None}
     if not drillable:
-        raise CommandError("no tool can be drilled: declare a harmless call with @tool(canary=...)", USAGE)
+        raise CommandError("no tool can be drilled: declare a harmless call with Monitoring(canary=...)", USAGE)
     for name in names:
         if name not in drillable:
             raise CommandError(f"{name!r} can't be drilled: choose one of {', '.join(sorted(drillable))}", USAGE)

@@ -13,6 +13,7 @@ from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.model.types import Frozen, ListedEffect, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
+from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 
 _ACTIVE = {"provisioning", "ready"}
 
@@ -72,12 +73,10 @@ async def _list_clusters() -> list[ListedEffect]:
     effect="compensable",
     undo=terminate_cluster,
     probe=_find_cluster,
-    start_to_close=timedelta(minutes=2),
-    price=quote_total,
-    purchase="quote_id",
-    paid_by="authorize_payment",
-    list_effects=_list_clusters,
-    canary={"quote_id": (quote_order, "quote_id")},
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost=Cost(quote_total, purchase="quote_id", paid_by="authorize_payment"),
+    execution=Execution(timeout=timedelta(minutes=2)),
+    monitoring=Monitoring(canary={"quote_id": (quote_order, "quote_id")}, list_effects=_list_clusters),
 )
 async def provision_cluster(call: StepContext, args: ProvisionCluster) -> Cluster:
     """Provision the cluster of a quote, after its payment is authorized. Returns when the cluster is ready."""
@@ -118,10 +117,10 @@ async def _list_load_balancers() -> list[ListedEffect]:
     effect="compensable",
     undo=delete_load_balancer,
     probe=_find_load_balancer,
-    parallel=True,
-    list_effects=_list_load_balancers,
-    free=True,
-    canary={"cluster_id": (provision_cluster, "cluster_id")},
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+    execution=Execution(parallel=True),
+    monitoring=Monitoring(canary={"cluster_id": (provision_cluster, "cluster_id")}, list_effects=_list_load_balancers),
 )
 async def create_load_balancer(call: StepContext, args: CreateLoadBalancer) -> LoadBalancer:
     """Create one load balancer in front of a cluster. Call it once for each load balancer ordered."""

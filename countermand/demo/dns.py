@@ -12,6 +12,7 @@ from countermand.demo.world.models.cloud import LoadBalancer
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.types import Frozen, ListedEffect, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
+from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 
 
 class RegisterDomainRoute(Frozen):
@@ -37,7 +38,7 @@ class DomainAnswer(Frozen):
     values: tuple[str, ...]
 
 
-@tool(effect="read", parallel=True, untrusted_output=True)
+@tool(effect="read", execution=Execution(parallel=True), trust=Trust(untrusted_output=True))
 async def look_up_domain(_call: StepContext, args: LookUpDomain) -> DomainAnswer:
     """Look up the current addresses or text records of a host name."""
     found = await client.read("dns.resolve", wire.Resolved, name=args.hostname, type=args.kind)
@@ -84,12 +85,15 @@ async def _list_routes() -> list[ListedEffect]:
     effect="compensable",
     undo=unregister_domain_route,
     probe=_find_route,
-    list_effects=_list_routes,
-    free=True,
-    canary={
-        "hostname": "drill.example.com",
-        "load_balancer_ids": [(create_load_balancer, "load_balancer_id")],
-    },
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+    monitoring=Monitoring(
+        canary={
+            "hostname": "drill.example.com",
+            "load_balancer_ids": [(create_load_balancer, "load_balancer_id")],
+        },
+        list_effects=_list_routes,
+    ),
 )
 async def register_domain_route(call: StepContext, args: RegisterDomainRoute) -> DomainRoute:
     """Route a host name to load balancers."""

@@ -10,6 +10,7 @@ from countermand.demo.world.models import inventory as wire
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.types import Frozen, ListedEffect, Money, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
+from countermand.tools.options import Execution, Guarantees, Monitoring
 
 Plan = Literal["small", "medium", "large"]
 Region = Literal["eu-west", "eu-north", "us-east", "ap-south"]
@@ -68,8 +69,10 @@ class Reservation(Frozen):
 
 @tool(
     effect="read",
-    parallel=True,
-    canary={"plan": "small", "region": "eu-west", "email": "drill@example.com", "hostname": "drill.example.com"},
+    execution=Execution(parallel=True),
+    monitoring=Monitoring(
+        canary={"plan": "small", "region": "eu-west", "email": "drill@example.com", "hostname": "drill.example.com"}
+    ),
 )
 async def quote_order(_call: StepContext, args: QuoteOrder) -> Quote:
     """Quote a price for an order. Free of charge, and nothing is reserved. The other tools take the quote's id."""
@@ -116,9 +119,9 @@ async def _list_reservations() -> list[ListedEffect]:
     effect="compensable",
     undo=release_stock,
     probe=_find_reservation,
-    list_effects=_list_reservations,
-    free=True,
-    canary={"quote_id": (quote_order, "quote_id")},
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+    monitoring=Monitoring(canary={"quote_id": (quote_order, "quote_id")}, list_effects=_list_reservations),
 )
 async def reserve_stock(call: StepContext, args: ReserveStock) -> Reservation:
     """Reserve the machines of a quote."""

@@ -9,6 +9,7 @@ from countermand.demo.world.models import mail as wire
 from countermand.demo.world.models.common import Page
 from countermand.saga.model.types import Frozen, ListedEffect, Probed, StepContext
 from countermand.tools.decorator import tool
+from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 
 
 class SendConfirmation(Frozen):
@@ -41,7 +42,7 @@ MAX_BODY = 4_000
 """Maximum characters of a message body that an agent reads."""
 
 
-@tool(effect="read", parallel=True, untrusted_output=True)
+@tool(effect="read", execution=Execution(parallel=True), trust=Trust(untrusted_output=True))
 async def read_mail(_call: StepContext, args: ReadMail) -> Inbox:
     """Read the latest messages that a sender wrote to the order desk."""
     found = await client.read("mail.list_received", wire.Inbox, sender=args.sender)
@@ -68,7 +69,14 @@ async def _list_mails() -> list[ListedEffect]:
     return [ListedEffect(key=message.key, kind="message", id=message.id) for message in messages]
 
 
-@tool(effect="irreversible", probe=_find_mail, approval="never", list_effects=_list_mails, free=True)
+@tool(
+    effect="irreversible",
+    probe=_find_mail,
+    approval="never",
+    guarantees=Guarantees(idempotent=True),
+    cost="free",
+    monitoring=Monitoring(list_effects=_list_mails),
+)
 async def send_confirmation(call: StepContext, args: SendConfirmation) -> SentMail:
     """Send the customer an order confirmation. It can't be undone: call it last, just before commit."""
     quote = await find_quote(args.quote_id)

@@ -17,6 +17,7 @@ from countermand.demo.mail import confirmation_of
 from countermand.demo.pack import DEMO
 from countermand.saga.model.types import Frozen, Limit, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
+from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 from countermand.tools.providers.aws import instances
 from countermand.tools.providers.aws.instances import Instances, Launch
 from countermand.tools.providers.aws.tools import LATEST
@@ -73,12 +74,10 @@ async def release_order_payment(call: StepContext, args: HoldOrderPayment, resul
     effect="compensable",
     undo=release_order_payment,
     probe=payments.find_authorization,
-    price=quote_total,
-    purchase="quote_id",
-    list_effects=partial(list_holds, "hold_order_payment"),
-    money="hold",
-    start_to_close=SLOWEST,
-    provider="stripe",
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost=Cost(quote_total, purchase="quote_id"),
+    execution=Execution(timeout=SLOWEST, provider="stripe"),
+    monitoring=Monitoring(list_effects=partial(list_holds, "hold_order_payment"), money="hold"),
 )
 async def hold_order_payment(call: StepContext, args: HoldOrderPayment) -> CardPayment:
     """Hold a quote's total on the customer's card. The card is not charged yet."""
@@ -94,13 +93,10 @@ async def terminate_environment(call: StepContext, _args: OfQuote, result: Insta
     effect="compensable",
     undo=terminate_environment,
     probe=instances.find_launch,
-    start_to_close=LATEST,
-    rejects_late_calls=False,
-    price=quote_total,
-    purchase="quote_id",
-    paid_by="hold_order_payment",
-    list_effects=partial(instances.list_instances, "launch_environment"),
-    provider="ec2",
+    guarantees=Guarantees(idempotent=True),
+    cost=Cost(quote_total, purchase="quote_id", paid_by="hold_order_payment"),
+    execution=Execution(timeout=LATEST, provider="ec2"),
+    monitoring=Monitoring(list_effects=partial(instances.list_instances, "launch_environment")),
 )
 async def launch_environment(call: StepContext, args: OfQuote) -> Instances:
     """Launch the instances of a quote."""
@@ -123,10 +119,8 @@ async def _cannot_ask(_call: StepContext, _args: OfQuote) -> Probed[SentMail]:
     effect="irreversible",
     probe=_cannot_ask,
     approval="never",
-    start_to_close=SENT_WITHIN,
-    max_attempts=1,
-    free=True,
-    provider="smtp",
+    cost="free",
+    execution=Execution(timeout=SENT_WITHIN, max_attempts=1, provider="smtp"),
 )
 async def mail_confirmation(call: StepContext, args: OfQuote) -> SentMail:
     """Mail the customer an order confirmation. It can't be undone: call it last, just before commit."""

@@ -9,6 +9,7 @@ from countermand.demo.world.models import payments as wire
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.types import EffectStatus, Frozen, ListedEffect, Money, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
+from countermand.tools.options import Cost, Guarantees, Monitoring
 
 
 class AuthorizePayment(Frozen):
@@ -72,11 +73,11 @@ async def _list_authorizations() -> list[ListedEffect]:
     effect="compensable",
     undo=void_or_refund_payment,
     probe=_find_payment,
-    price=quote_total,
-    purchase="quote_id",
-    list_effects=_list_authorizations,
-    money="hold",
-    canary={"quote_id": (quote_order, "quote_id")},
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost=Cost(quote_total, purchase="quote_id"),
+    monitoring=Monitoring(
+        canary={"quote_id": (quote_order, "quote_id")}, list_effects=_list_authorizations, money="hold"
+    ),
 )
 async def authorize_payment(call: StepContext, args: AuthorizePayment) -> Payment:
     """Authorize a quote's total on the customer's card. The card is not charged yet."""
@@ -123,10 +124,11 @@ async def _list_captures() -> list[ListedEffect]:
     effect="compensable",
     undo=refund_payment,
     probe=_find_capture,
-    list_effects=_list_captures,
-    money="capture",
-    free=True,
-    canary={"payment_id": (authorize_payment, "payment_id")},
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+    monitoring=Monitoring(
+        canary={"payment_id": (authorize_payment, "payment_id")}, list_effects=_list_captures, money="capture"
+    ),
 )
 async def capture_payment(call: StepContext, args: CapturePayment) -> Payment:
     """Capture a payment that authorize_payment authorized. This charges the card."""

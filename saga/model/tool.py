@@ -167,16 +167,3 @@ AnyTool: TypeAlias = Tool[Any, Any]
 
 Canary: TypeAlias = Mapping[str, JsonValue | tuple[AnyTool, str] | list[tuple[AnyTool, str]]]
 """Arguments by name: a value, or the field of another tool's result, ``(quote_order, "quote_id")``, or several."""
-
-
-def check_costs(name: str, effect: Effect, *, priced: bool, free: bool) -> None:
-    """Check that limits know what a tool costs.
-
-    Raises:
-        ToolDeclarationError: It has an effect, but neither a price nor ``free=True``; or it has both.
-    """
-    if effect is not Effect.READ and priced == free:
-        raise ToolDeclarationError(
-            f"tool {name!r} has an effect, and limits must know what it costs: "
-            "pass either price=<async function (args) -> Money>, or free=True"
-        )

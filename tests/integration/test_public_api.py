@@ -14,7 +14,7 @@ PUBLIC = {
         Agent BatchRecord Cause CauseKind Chat Compensation CountermandError CountermandPlugin Frozen JsonObject Limit
         ListedEffect Money Outcome Pack Plan PlannedSaga PlannedStep ProbeAnswer Probed Saga SagaOptions SagaReport
         SagaRolledBack SagaState Team Tool StepContext ToolRefused ToolUnavailable Undone Toolset from_langchain
-        from_mcp served_tools tool tool_for transaction
+        Cost Execution Guarantees Monitoring ToolOptions Trust from_mcp served_tools tool tool_for transaction
     """,
     "countermand.operations": "Choice Decision NotRevocable decide revocable revoke",
     "countermand.telemetry": "TracingPlugin",

@@ -10,6 +10,7 @@ from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject, Money
 from countermand.tools.decorator import tool
+from countermand.tools.options import Cost, Guarantees
 
 CLERK = Team(agents=(Agent(name="clerk", instructions="Pay.", tools=("pay_out",)),), approvals={"pay_out": "never"})
 
@@ -53,7 +54,13 @@ async def _price(args: Pay) -> Money:
     return Money(amount=args.amount, currency=args.currency)
 
 
-@tool(effect="compensable", undo=refund_payout, probe=_find, price=_price)
+@tool(
+    effect="compensable",
+    undo=refund_payout,
+    probe=_find,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost=Cost(_price),
+)
 async def pay_out(call: StepContext, args: Pay) -> Paid:
     """Pay out money."""
     PAYMENTS[call.key] = args.amount

@@ -4,6 +4,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from countermand import Frozen, ProbeAnswer, Probed, StepContext, Tool, Undone, tool
+from countermand.tools.options import Guarantees
 
 FOLDER = Path(__file__).resolve().parent
 """The sandbox forbids ``resolve``."""
@@ -23,7 +24,13 @@ def make_charge(account: str) -> Tool[Charge, Charge]:
     async def find(_call: StepContext, _args: Charge) -> Probed[Charge]:
         return Probed(ProbeAnswer.UNKNOWN)
 
-    @tool(effect="compensable", undo=refund_account, probe=find, free=True)
+    @tool(
+        effect="compensable",
+        undo=refund_account,
+        probe=find,
+        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+        cost="free",
+    )
     async def charge(call: StepContext, args: Charge) -> Charge:
         charged[call.saga_id].append(account)
         return args

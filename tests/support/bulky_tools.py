@@ -21,6 +21,7 @@ from countermand.saga.model.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.tools.decorator import tool
+from countermand.tools.options import Execution, Guarantees
 
 
 class Bulk(Frozen):
@@ -104,23 +105,36 @@ async def _store(call: StepContext, args: StoreBulk) -> Stored:
     effect="compensable",
     undo=drop_bulk,
     probe=find_bulk,
-    max_attempts=1,
-    parallel=True,
-    max_bytes=LARGEST_MAX_BYTES,
-    free=True,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+    execution=Execution(max_attempts=1, parallel=True, max_bytes=LARGEST_MAX_BYTES),
 )
 async def store_bulk(call: StepContext, args: StoreBulk) -> Stored:
     """Store a large object."""
     return await _store(call, args)
 
 
-@tool(effect="compensable", undo=drop_bulk, probe=find_bulk, max_attempts=1, free=True)
+@tool(
+    effect="compensable",
+    undo=drop_bulk,
+    probe=find_bulk,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+    execution=Execution(max_attempts=1),
+)
 async def store_modest(call: StepContext, args: StoreBulk) -> Stored:
     """Store an object within the default size limit."""
     return await _store(call, args)
 
 
-@tool(effect="compensable", undo=drop_bulk, probe=find_bulk, max_attempts=1, max_bytes=STORED_MAX_BYTES, free=True)
+@tool(
+    effect="compensable",
+    undo=drop_bulk,
+    probe=find_bulk,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+    execution=Execution(max_attempts=1, max_bytes=STORED_MAX_BYTES),
+)
 async def store_huge(call: StepContext, args: StoreBulk) -> Stored:
     """Store an object that Temporal can't keep."""
     return await _store(call, args)

@@ -6,6 +6,7 @@ from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.tools.decorator import tool
+from countermand.tools.options import Guarantees
 
 paid_keys: set[str] = set()
 """Idempotency keys of the active payments."""
@@ -42,7 +43,13 @@ async def _find(call: StepContext, args: PayOut) -> Probed[PaidOut]:
     return Probed(ProbeAnswer.NOT_LANDED)
 
 
-@tool(effect="compensable", undo=refund, probe=_find, free=True)
+@tool(
+    effect="compensable",
+    undo=refund,
+    probe=_find,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def spend(call: StepContext, args: PayOut) -> PaidOut:
     """Pay out money."""
     paid_keys.add(call.key)

@@ -7,6 +7,7 @@ from countermand.saga import ProbeAnswer, Probed, StepContext, ToolRefused, Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.tools.decorator import tool
+from countermand.tools.options import Guarantees
 
 
 class Keep(Frozen):
@@ -55,7 +56,13 @@ async def find_rows(call: StepContext, args: Keep) -> Probed[Kept]:  # noqa: ARG
     return Probed(ProbeAnswer.NOT_LANDED)
 
 
-@tool(effect="compensable", undo=drop_rows, probe=find_rows, free=True)
+@tool(
+    effect="compensable",
+    undo=drop_rows,
+    probe=find_rows,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def keep_rows(call: StepContext, args: Keep) -> Kept:  # noqa: ARG001 - the tool's signature
     """Keep some rows."""
     if args.refused:

@@ -26,6 +26,7 @@ from sqlalchemy import (
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
+from countermand.tools.options import Execution
 from countermand.tools.sql import Database, Rows, sql_tool
 
 DATABASE = Database("SQL_SHOP_DATABASE")
@@ -115,7 +116,7 @@ class Nothing(Frozen):
     """No arguments."""
 
 
-@sql_tool(DATABASE, parallel=True, free=True)
+@sql_tool(DATABASE, cost="free", execution=Execution(parallel=True))
 def sell(rows: Rows, args: Sell) -> Sold:
     """Add an item to an order, and take it from the stock."""
     items = rows.find("items", name=args.item)
@@ -126,7 +127,7 @@ def sell(rows: Rows, args: Sell) -> Sold:
     return rows.update("items", item["id"], stock=item["stock"] - args.quantity).to(Sold)
 
 
-@sql_tool(DATABASE, free=True)
+@sql_tool(DATABASE, cost="free")
 def rework(rows: Rows, args: Rework) -> Item:
     """Delete, change and add rows, some of them twice."""
     rows.delete("order_lines", 1, args.id)

@@ -8,22 +8,21 @@ finds its effect; otherwise it is in doubt, and a person decides. A call without
 """
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from datetime import timedelta
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Annotated, Literal, TypeAlias, TypeVar
 
 from jsonschema_rs import Validator
 from pydantic import AfterValidator, BaseModel, ConfigDict, JsonValue, RootModel
-from typing_extensions import override
+from typing_extensions import Unpack, override
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolError, ToolRefused, ToolUnavailable
-from countermand.saga.model.retries import CallPolicy
-from countermand.saga.model.tool import Tool, check_costs
+from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Effect, JsonObject, Money, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.adapters import json_schema as schemas
-from countermand.tools.decorator import Ids
+from countermand.tools.declaration import with_options
 from countermand.tools.idempotency_keys import KEY, ORIGINAL_KEY, is_key, is_original_key
+from countermand.tools.options import Cost, Guarantees, ToolOptions
 
 Args: TypeAlias = RootModel[JsonObject]
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -115,39 +114,17 @@ def adapt(
     result_fields: set[str],
     effect: EffectName,
     probe: Probe[ResultT] | None,
-    start_to_close: timedelta,
-    rejects_late_calls: bool,
-    price: Price | None = None,
-    free: bool = False,
-    argument_ids: Ids | None = None,
-    result_ids: Ids | None = None,
+    guarantees: Guarantees | None = None,
+    cost: Cost[JsonObject] | Literal["free"] | None = None,
+    **options: Unpack[ToolOptions],
 ) -> Tool[Args, ResultT]:
-    """Declare an external tool.
-
-    Args:
-        forward: The tool.
-        compensation: The tool that undoes it.
-        result: The model of its result.
-        result_fields: Fields that its result always has.
-        effect: ``read``, ``compensable`` or ``irreversible``.
-        probe: ``async (call, args) -> Probed``; see the module docstring.
-        start_to_close: Timeout of one attempt.
-        rejects_late_calls: Whether the downstream system refuses a call that arrives after its undo.
-        price: ``async (args) -> Money``; what the call costs.
-        free: Whether an effect costs nothing.
-        argument_ids: See ``tool``.
-        result_ids: See ``tool``.
-
-    Raises:
-        ToolDeclarationError: It could not be undone, or a schema is invalid; the message says what or where.
-    """
+    """Declare an external tool, as ``from_langchain`` describes. Its result always has the ``result_fields``."""
     args = args_model(forward)
-    check_costs(forward.name, Effect(effect), priced=price is not None, free=free)
-    _check(forward, compensation, result_fields=result_fields, effect=effect)
+    guarantees = guarantees or Guarantees(idempotent=True)
     by_key = compensation is not None and _undoes_by_key(forward, compensation)
     # A thread may send its request at any time after the attempt was given up. Only a fence protects against that.
-    bounded = not forward.in_thread or (by_key and rejects_late_calls)
-    return Tool(
+    bounded = not forward.in_thread or (by_key and guarantees.rejects_late_calls)
+    bare = Tool(
         name=forward.name,
         description=forward.description,
         effect=Effect(effect),
@@ -158,37 +135,24 @@ def adapt(
         # For another tool, the same compensation takes different arguments, so it is a separate activity.
         undo_name=f"{forward.name}.{compensation.name}" if compensation else None,
         probe=_probe(probe, bounded=bounded) if probe and effect != "read" else None,
-        policy=CallPolicy(start_to_close=start_to_close),
-        idempotent=forward.always_keyed and bounded,
-        undoes_by_key=by_key and bounded,
-        on_failure="continue" if effect == "read" else "rollback",
-        rejects_late_calls=rejects_late_calls,
-        price=_price(price) if price else None,
-        free=free,
-        argument_ids=argument_ids or {},
-        result_ids=result_ids or {},
+    )
+    of_model = (
+        Cost(_price(cost.price), purchase=cost.purchase, paid_by=cost.paid_by) if isinstance(cost, Cost) else cost
+    )
+    declared = with_options(bare, of_model, guarantees, options)
+    if compensation is not None:
+        _check_undo(forward, compensation, result_fields)
+    return replace(
+        declared,
+        idempotent=guarantees.idempotent and forward.always_keyed and bounded,
+        undoes_by_key=guarantees.idempotent and by_key and bounded,
         # The result of an external read can contain text written by third parties.
-        untrusted_output=effect == "read",
+        untrusted_output=declared.untrusted_output or effect == "read",
     )
 
 
-def _check(
-    forward: ExternalTool,
-    compensation: ExternalTool | None,
-    *,
-    result_fields: set[str],
-    effect: EffectName,
-) -> None:
+def _check_undo(forward: ExternalTool, compensation: ExternalTool, result_fields: set[str]) -> None:
     name = f"tool {forward.name!r}"
-    if effect == "compensable" and compensation is None:
-        raise ToolDeclarationError(
-            f"{name} is compensable but has no compensation: pass undo=<the tool that undoes it>, "
-            'or effect="read" if it has no effect'
-        )
-    if effect != "compensable" and compensation is not None:
-        raise ToolDeclarationError(f"{name} has effect {effect!r}, which takes no compensation: remove undo=")
-    if compensation is None:
-        return
     compensation.validator  # noqa: B018 - an invalid schema is rejected now, not when an undo runs
     undo = f"its compensation {compensation.name!r}"
     if missing := _needed_from_result(forward, compensation) - result_fields:

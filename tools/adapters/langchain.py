@@ -2,13 +2,14 @@
 
 import inspect
 from collections.abc import Mapping
-from datetime import timedelta
+from typing import Literal
 
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import BaseTool, StructuredTool, ToolException
 from langchain_core.tools import Tool as SimpleTool
 from langchain_core.tools.base import ArgsSchema
 from pydantic import BaseModel
+from typing_extensions import Unpack
 
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import JSON_OBJECT, JsonObject
@@ -18,12 +19,11 @@ from countermand.tools.adapters.external_tools import (
     ExternalResult,
     ExternalTool,
     ExternalToolError,
-    Price,
     Probe,
     ResultT,
     adapt,
 )
-from countermand.tools.decorator import Ids
+from countermand.tools.options import Cost, Guarantees, ToolOptions
 
 
 def from_langchain(
@@ -33,12 +33,9 @@ def from_langchain(
     effect: EffectName = "compensable",
     undo: BaseTool | None = None,
     probe: Probe[ResultT] | None = None,
-    start_to_close: timedelta = timedelta(seconds=10),
-    rejects_late_calls: bool = False,
-    price: Price | None = None,
-    free: bool = False,
-    argument_ids: Ids | None = None,
-    result_ids: Ids | None = None,
+    guarantees: Guarantees | None = None,
+    cost: Cost[JsonObject] | Literal["free"] | None = None,
+    **options: Unpack[ToolOptions],
 ) -> Tool[Args, ResultT]:
     """Declare a LangChain tool. A ``ToolException`` is an error result; any other exception means there is no result.
 
@@ -48,16 +45,17 @@ def from_langchain(
         effect: ``read``, ``compensable`` or ``irreversible``.
         undo: The tool that undoes it.
         probe: ``async (call, args) -> Probed[result]``; looks the call up by ``call.step_key``.
-        start_to_close: Timeout of one attempt.
-        rejects_late_calls: Whether the downstream system refuses a call that arrives after its undo.
-        price: ``async (args) -> Money``; what the call costs. A tool with an effect needs it, or ``free=True``.
-        free: Whether an effect costs nothing.
-        argument_ids: See ``tool``.
-        result_ids: See ``tool``.
+        guarantees: By default, a tool with an argument ``idempotency_key`` is idempotent; no other can be.
+        cost: Every effect needs one, or ``"free"``.
+        options: See ``tool``.
 
     Raises:
         ToolDeclarationError: It could not be undone, or a schema is invalid; the message names the missing argument, or
             the place in the schema.
+
+    Example::
+
+        book = from_langchain(book_seat, undo=cancel_seat, cost="free")
     """
     return adapt(
         _external_tool(tool),
@@ -66,12 +64,9 @@ def from_langchain(
         result_fields={name for name, field in result.model_fields.items() if field.is_required()},
         effect=effect,
         probe=probe,
-        start_to_close=start_to_close,
-        rejects_late_calls=rejects_late_calls,
-        price=price,
-        free=free,
-        argument_ids=argument_ids,
-        result_ids=result_ids,
+        guarantees=guarantees,
+        cost=cost,
+        **options,
     )
 
 

@@ -5,12 +5,14 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
+from typing import Literal
 
 from fastmcp import Client
 from fastmcp.client.transports import ClientTransport, infer_transport
 from mcp.types import TextContent
 from mcp.types import Tool as McpTool
 from pydantic import TypeAdapter
+from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.tool import Tool
@@ -22,11 +24,10 @@ from countermand.tools.adapters.external_tools import (
     ExternalResult,
     ExternalTool,
     ExternalToolError,
-    Price,
     Probe,
     adapt,
 )
-from countermand.tools.decorator import Ids
+from countermand.tools.options import Cost, Execution, Guarantees, ToolOptions
 
 _NAMES = TypeAdapter(list[str])
 _LIST_TIMEOUT = timedelta(seconds=20)
@@ -40,12 +41,9 @@ def from_mcp(
     effect: EffectName = "compensable",
     undo: str | None = None,
     probe: Probe[ExternalResult] | None = None,
-    start_to_close: timedelta = timedelta(seconds=10),
-    rejects_late_calls: bool = False,
-    price: Price | None = None,
-    free: bool = False,
-    argument_ids: Ids | None = None,
-    result_ids: Ids | None = None,
+    guarantees: Guarantees | None = None,
+    cost: Cost[JsonObject] | Literal["free"] | None = None,
+    **options: Unpack[ToolOptions],
 ) -> Tool[Args, ExternalResult]:
     """Declare a tool of an MCP server. Connects to the server immediately to read the schemas of its tools.
 
@@ -55,39 +53,37 @@ def from_mcp(
         effect: ``read``, ``compensable`` or ``irreversible``.
         undo: The name of the server's tool that undoes it.
         probe: ``async (call, args) -> Probed[ExternalResult]``; looks the call up by ``call.step_key``.
-        start_to_close: Timeout of one attempt.
-        rejects_late_calls: Whether the downstream system refuses a call that arrives after its undo.
-        price: ``async (args) -> Money``; what the call costs. A tool with an effect needs it, or ``free=True``.
-        free: Whether an effect costs nothing.
-        argument_ids: See ``tool``.
-        result_ids: See ``tool``.
+        guarantees: By default, a tool with an argument ``idempotency_key`` is idempotent; no other can be.
+        cost: Every effect needs one, or ``"free"``.
+        options: See ``tool``.
 
     Raises:
         ToolDeclarationError: The server does not respond or has no such tool, the tool could not be undone, or a schema
             is invalid; the message names the missing argument, or the place in the schema.
+
+    Example::
+
+        reserve = from_mcp("https://shop.example.com/mcp", "reserve", undo="release", cost="free")
     """
     listed = _list_tools(server)
     for required in filter(None, (name, undo)):
         if required not in listed:
             raise ToolDeclarationError(f"the MCP server {server} has no tool {required!r}; it has {', '.join(listed)}")
-    client = _client(server)
+    client, timeout = _client(server), options.get("execution", Execution()).timeout
     results = JSON_OBJECT.validate_python(listed[name].output_schema or {})
     whose = f"tool {name!r} of {server}, results"
     schemas.compile_validator(results, whose)
     schemas.check_python_patterns(results, whose)
     return adapt(
-        _external_tool(server, client, listed[name], start_to_close),
-        _external_tool(server, client, listed[undo], start_to_close) if undo else None,
+        _external_tool(server, client, listed[name], timeout),
+        _external_tool(server, client, listed[undo], timeout) if undo else None,
         ExternalResult,
         result_fields=set(_NAMES.validate_python(results.get("required", []))),
         effect=effect,
         probe=probe,
-        start_to_close=start_to_close,
-        rejects_late_calls=rejects_late_calls,
-        price=price,
-        free=free,
-        argument_ids=argument_ids,
-        result_ids=result_ids,
+        guarantees=guarantees,
+        cost=cost,
+        **options,
     )
 
 

@@ -19,6 +19,7 @@ from countermand.saga.policy.daily_limits import (
     reserve,
 )
 from countermand.tools.decorator import tool
+from countermand.tools.options import Guarantees
 
 
 class ReserveLimit(Frozen):
@@ -50,7 +51,13 @@ async def _find_reservation(call: StepContext, args: ReserveLimit) -> Probed[Lim
     return Probed(ProbeAnswer.LANDED, LimitReserved(price=args.price))
 
 
-@tool(effect="compensable", undo=release_limit, probe=_find_reservation, free=True)
+@tool(
+    effect="compensable",
+    undo=release_limit,
+    probe=_find_reservation,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def reserve_limit(call: StepContext, args: ReserveLimit) -> LimitReserved:
     """Count an order against its tenant's limit of the day."""
     start = LimitsInput(tenant=args.tenant, day=args.day)

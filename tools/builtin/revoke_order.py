@@ -10,6 +10,7 @@ from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Residual, SagaReport, SagaState, StepContext
 from countermand.saga.recovery.revoke import NotRevocable, revocable, revocation, revoke
 from countermand.tools.decorator import tool
+from countermand.tools.options import Execution, Guarantees, Trust
 
 _TURN = re.compile(r"^(?P<session>[^/]+)/t(?P<turn>\d+)$")
 
@@ -46,9 +47,10 @@ async def _find_revocation(call: StepContext, args: RevokeOrder) -> Probed[Revok
     effect="irreversible",
     probe=_find_revocation,
     approval="never",
-    start_to_close=timedelta(minutes=2),
-    free=True,
-    argument_ids={"saga_id": None},
+    guarantees=Guarantees(idempotent=True),
+    cost="free",
+    execution=Execution(timeout=timedelta(minutes=2)),
+    trust=Trust(argument_ids={"saga_id": None}),
 )
 async def revoke_order(call: StepContext, args: RevokeOrder) -> RevokedOrder:
     """Cancel an order that was placed earlier in this conversation. All its steps are undone in reverse order."""

@@ -2,16 +2,16 @@
 
 import inspect
 from collections.abc import Callable
-from datetime import timedelta
-from typing import Literal, TypedDict, TypeVar, get_type_hints, overload
+from typing import Literal, TypeVar, get_type_hints, overload
 
 from pydantic import BaseModel
 from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.tool import Approval, Canary, MoneyMove, OnFailure, Tool
+from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Probed, StepContext
-from countermand.tools.decorator import Ids, Price, tool
+from countermand.tools.decorator import tool
+from countermand.tools.options import Cost, Guarantees, ToolOptions
 from countermand.tools.sql.database import Database
 from countermand.tools.sql.journal import find_by_key, write_once
 from countermand.tools.sql.rows import Rows
@@ -20,27 +20,14 @@ ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
 
 
-class Options(TypedDict, total=False):
-    """Options of ``@tool`` that ``@sql_tool`` passes on."""
-
-    start_to_close: timedelta
-    max_attempts: int | None
-    on_failure: OnFailure | None
-    approval: Approval
-    parallel: bool
-    after: tuple[str, ...]
-    untrusted_output: bool
-    argument_ids: Ids | None
-    result_ids: Ids | None
-    money: MoneyMove | None
-    max_bytes: int
-    canary: Canary | None
-
-
 # Without a price, the types can only be inferred from the decorated function.
 @overload
 def sql_tool(
-    database: Database, *, effect: Literal["read", "compensable"] = ..., free: bool = ..., **options: Unpack[Options]
+    database: Database,
+    *,
+    effect: Literal["read", "compensable"] = ...,
+    cost: Literal["free"] | None = ...,
+    **options: Unpack[ToolOptions],
 ) -> Callable[[Callable[[Rows, ArgsT], ResultT]], Tool[ArgsT, ResultT]]: ...
 
 
@@ -48,10 +35,8 @@ def sql_tool(
 def sql_tool(
     database: Database,
     *,
-    price: Price[ArgsT],
-    purchase: str | None = ...,
-    paid_by: str | None = ...,
-    **options: Unpack[Options],
+    cost: Cost[ArgsT],
+    **options: Unpack[ToolOptions],
 ) -> Callable[[Callable[[Rows, ArgsT], ResultT]], Tool[ArgsT, ResultT]]: ...
 
 
@@ -59,11 +44,8 @@ def sql_tool(
     database: Database,
     *,
     effect: Literal["read", "compensable"] = "compensable",
-    price: Price[ArgsT] | None = None,
-    free: bool = False,
-    purchase: str | None = None,
-    paid_by: str | None = None,
-    **options: Unpack[Options],
+    cost: Cost[ArgsT] | Literal["free"] | None = None,
+    **options: Unpack[ToolOptions],
 ) -> Callable[[Callable[[Rows, ArgsT], ResultT]], Tool[ArgsT, ResultT]]:
     """Declare a function ``(rows: Rows, args: Args) -> Result`` as a tool named after it.
 
@@ -74,14 +56,17 @@ def sql_tool(
     Args:
         database: Where the rows are.
         effect: ``read`` if the function writes nothing.
-        price: What a write costs; every write needs it, or ``free=True``.
-        free: Whether a write costs nothing.
-        purchase: See ``@tool``.
-        paid_by: See ``@tool``.
+        cost: What a write costs, or ``"free"``.
         options: See ``@tool``.
 
     Raises:
         ToolDeclarationError: The function has other parameters, or lacks annotations.
+
+    Example::
+
+        @sql_tool(Database("SHOP_DATABASE"), cost="free")
+        def rename_item(rows: Rows, args: Rename) -> Item:
+            return Item.model_validate(rows.update("items", args.item_id, name=args.name))
     """
 
     def decorate(function: Callable[[Rows, ArgsT], ResultT]) -> Tool[ArgsT, ResultT]:
@@ -103,10 +88,8 @@ def sql_tool(
             effect="compensable",
             undo=database.restore_rows,
             probe=find,
-            price=price,
-            free=free,
-            purchase=purchase,
-            paid_by=paid_by,
+            guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+            cost=cost,
             **options,
         )(forward)
 

@@ -13,6 +13,7 @@ from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContex
 from countermand.testing.env import SagaEnv
 from countermand.testing.prove import Moment, prove_rollback
 from countermand.tools.decorator import tool
+from countermand.tools.options import Guarantees
 
 QUOTE = PlannedStep(
     tool="quote_order",
@@ -90,7 +91,13 @@ async def find_seat(call: StepContext, _args: TakeSeat) -> Probed[Seat]:
     return Probed(ProbeAnswer.LANDED, Seat()) if call.step_key in SEATS else Probed(ProbeAnswer.NOT_LANDED)
 
 
-@tool(effect="compensable", undo=leave_seat, probe=find_seat, free=True)
+@tool(
+    effect="compensable",
+    undo=leave_seat,
+    probe=find_seat,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def take_seat(call: StepContext, _args: TakeSeat) -> Seat:
     """Take the only seat."""
     if SEATS - {call.key}:

@@ -8,6 +8,7 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.testing.env import SagaEnv
 from countermand.tools.decorator import tool
+from countermand.tools.options import Guarantees
 
 UNDONE: dict[str, object] = {}
 """The compensation's arguments, by step key."""
@@ -34,12 +35,24 @@ async def always_unknown(_call: StepContext, _args: BaseModel) -> Probed[Done]:
     return Probed(ProbeAnswer.UNKNOWN)
 
 
-@tool(effect="compensable", undo=undo_any, probe=always_unknown, free=True)
+@tool(
+    effect="compensable",
+    undo=undo_any,
+    probe=always_unknown,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def hang_picture(_call: StepContext, args: Hang) -> Done:
     return Done(what=args.picture)
 
 
-@tool(effect="compensable", undo=undo_any, probe=always_unknown, free=True)
+@tool(
+    effect="compensable",
+    undo=undo_any,
+    probe=always_unknown,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def paint_wall(_call: StepContext, args: Paint) -> Done:
     return Done(what=args.wall)
 
@@ -86,6 +99,6 @@ def test_a_compensation_with_incompatible_parameters_is_rejected(compensation: o
     async def hang_it(_call: StepContext, args: Hang) -> Done:
         return Done(what=args.picture)
 
-    declare = tool(effect="compensable", undo=compensation, probe=always_unknown)  # pyright: ignore[reportCallIssue, reportArgumentType, reportUnknownVariableType] - what the type checker refuses too
+    declare = tool(effect="compensable", undo=compensation, probe=always_unknown, cost="free")  # pyright: ignore[reportCallIssue, reportArgumentType, reportUnknownVariableType] - what the type checker refuses too
     with pytest.raises(ToolDeclarationError, match=error):
         declare(hang_it)

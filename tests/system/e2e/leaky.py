@@ -5,6 +5,7 @@ import os
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import tool
+from countermand.tools.options import Execution
 
 CARD_TOKEN = "tok_1QxSeededAndNobodys42"  # noqa: S105 - not a real token
 CUSTOMER = "ada@example.com"
@@ -28,7 +29,7 @@ async def look_up_card(_call: StepContext, _args: Customer) -> CardOnFile:
     return CardOnFile(reference=CARD_TOKEN)
 
 
-@tool(effect="read", max_attempts=1)
+@tool(effect="read", execution=Execution(max_attempts=1))
 async def check_card(_call: StepContext, args: CardOnFile) -> CardOnFile:
     """Fail with a message and local variables that contain two secrets and an email address."""
     key = os.environ["OPENAI_API_KEY"]

@@ -10,6 +10,7 @@ from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
 from countermand.tools.decorator import tool
+from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 from countermand.tools.providers.aws import instances, load_balancers, routes
 from countermand.tools.providers.aws.instances import Instances, Launch
 from countermand.tools.providers.aws.load_balancers import LoadBalancer
@@ -46,13 +47,12 @@ async def terminate_instances(call: StepContext, _args: LaunchInstances, result:
     effect="compensable",
     undo=terminate_instances,
     probe=instances.find_launch,
-    start_to_close=LATEST,
-    rejects_late_calls=False,
-    list_effects=partial(instances.list_instances, "launch_instances"),
+    guarantees=Guarantees(idempotent=True),
     # Its price depends on the account: bound it by a limit on the number of calls.
-    free=True,
-    argument_ids={"image_id": None, "subnet_id": None},
-    provider="ec2",
+    cost="free",
+    execution=Execution(timeout=LATEST, provider="ec2"),
+    trust=Trust(argument_ids={"image_id": None, "subnet_id": None}),
+    monitoring=Monitoring(list_effects=partial(instances.list_instances, "launch_instances")),
 )
 async def launch_instances(call: StepContext, args: LaunchInstances) -> Instances:
     """Launch EC2 instances. They start within a minute or two."""
@@ -74,12 +74,10 @@ async def delete_balancer(call: StepContext, _args: BalanceInstances, _result: L
     effect="compensable",
     undo=delete_balancer,
     probe=load_balancers.find,
-    start_to_close=LATEST,
-    rejects_late_calls=False,
-    parallel=True,
-    list_effects=load_balancers.list_load_balancers,
-    free=True,
-    provider="elb",
+    guarantees=Guarantees(idempotent=True),
+    cost="free",
+    execution=Execution(timeout=LATEST, parallel=True, provider="elb"),
+    monitoring=Monitoring(list_effects=load_balancers.list_load_balancers),
 )
 async def balance_instances(call: StepContext, args: BalanceInstances) -> LoadBalancer:
     """Create a network load balancer in front of instances, on port 80. It starts within some minutes."""
@@ -98,7 +96,7 @@ class HostNameRecords(Frozen):
     records: tuple[JsonObject, ...]
 
 
-@tool(effect="read", parallel=True, provider="route53")
+@tool(effect="read", execution=Execution(parallel=True, provider="route53"))
 async def read_host_name(_call: StepContext, args: ReadHostName) -> HostNameRecords:
     """Read the current address records of a host name in Route 53. Needed before the host name is routed."""
     return HostNameRecords(records=await routes.current_records(args.hostname))
@@ -113,11 +111,10 @@ async def restore_host_name(call: StepContext, args: RouteHostName, result: Rout
     effect="compensable",
     undo=restore_host_name,
     probe=routes.find_replacement,
-    start_to_close=routes.SPREADS_WITHIN + timedelta(seconds=5),
-    rejects_late_calls=False,
-    list_effects=routes.list_routes,
-    free=True,
-    provider="route53",
+    guarantees=Guarantees(idempotent=True),
+    cost="free",
+    execution=Execution(timeout=routes.SPREADS_WITHIN + timedelta(seconds=5), provider="route53"),
+    monitoring=Monitoring(list_effects=routes.list_routes),
 )
 async def route_host_name(call: StepContext, args: RouteHostName) -> Routed:
     """Lead a host name to load balancers. It is refused if the current records are not the given ones."""
@@ -136,7 +133,7 @@ class Active(Frozen):
     load_balancer_arn: str
 
 
-@tool(effect="read", start_to_close=READY_WITHIN + LATEST, provider="elb")
+@tool(effect="read", execution=Execution(timeout=READY_WITHIN + LATEST, provider="elb"))
 async def await_load_balancer(_call: StepContext, args: AwaitLoadBalancer) -> Active:
     """Wait until a load balancer is active, for up to 5 minutes."""
     if not await poll(lambda: load_balancers.is_active(args.load_balancer_arn), within=READY_WITHIN):

@@ -7,6 +7,7 @@ from pydantic import EmailStr, Field
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, Probed, StepContext
 from countermand.tools.decorator import tool
+from countermand.tools.options import Execution
 from countermand.tools.providers.mail import smtp
 from countermand.tools.providers.mail.smtp import SentMail
 
@@ -25,7 +26,12 @@ async def _cannot_ask(_call: StepContext, _args: SendMail) -> Probed[SentMail]:
     return smtp.CANNOT_ASK
 
 
-@tool(effect="irreversible", probe=_cannot_ask, start_to_close=SENT_WITHIN, max_attempts=1, free=True, provider="smtp")
+@tool(
+    effect="irreversible",
+    probe=_cannot_ask,
+    cost="free",
+    execution=Execution(timeout=SENT_WITHIN, max_attempts=1, provider="smtp"),
+)
 async def send_mail(call: StepContext, args: SendMail) -> SentMail:
     """Send an e-mail. It can't be undone."""
     return await smtp.send(call, to=args.to, subject=args.subject, body=args.body)

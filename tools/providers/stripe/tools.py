@@ -9,6 +9,7 @@ from pydantic import Field, StringConstraints
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, Money, Probed, StepContext, Undone
 from countermand.tools.decorator import tool
+from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 from countermand.tools.providers.stripe import payments
 from countermand.tools.providers.stripe.effects import list_captures, list_holds
 from countermand.tools.providers.stripe.payments import CardPayment, Charge
@@ -50,11 +51,10 @@ async def _amount(args: HoldCardPayment) -> Money:
     effect="compensable",
     undo=release_card_payment,
     probe=payments.find_authorization,
-    price=_amount,
-    list_effects=partial(list_holds, "hold_card_payment"),
-    money="hold",
-    start_to_close=SLOWEST,
-    provider="stripe",
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost=Cost(_amount),
+    execution=Execution(timeout=SLOWEST, provider="stripe"),
+    monitoring=Monitoring(list_effects=partial(list_holds, "hold_card_payment"), money="hold"),
 )
 async def hold_card_payment(call: StepContext, args: HoldCardPayment) -> CardPayment:
     """Hold an amount on a customer's card, for up to 7 days. The card is not charged yet."""
@@ -74,11 +74,10 @@ async def _find_capture(call: StepContext, args: CaptureCardPayment) -> Probed[C
     effect="compensable",
     undo=refund_card_payment,
     probe=_find_capture,
-    list_effects=list_captures,
-    money="capture",
-    free=True,
-    start_to_close=SLOWEST,
-    provider="stripe",
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+    execution=Execution(timeout=SLOWEST, provider="stripe"),
+    monitoring=Monitoring(list_effects=list_captures, money="capture"),
 )
 async def capture_card_payment(call: StepContext, args: CaptureCardPayment) -> CardPayment:
     """Capture a payment that hold_card_payment holds. This charges the card."""

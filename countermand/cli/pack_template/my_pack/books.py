@@ -4,7 +4,7 @@ from pathlib import Path
 
 from pydantic import Field
 
-from countermand import Frozen, ToolRefused
+from countermand import Frozen, ToolRefused, Trust
 from countermand.tools.sql import Database, Rows, sql_tool
 
 LIBRARY = Database("LIBRARY_DATABASE", default=f"sqlite:///{Path(__file__).parents[1] / 'books.db'}")
@@ -32,7 +32,7 @@ class Book(Frozen):
 
 
 # Agents may only lend a book that a tool returned to them.
-@sql_tool(LIBRARY, effect="read", result_ids={"id": "book"})
+@sql_tool(LIBRARY, effect="read", trust=Trust(result_ids={"id": "book"}))
 def find_book(rows: Rows, args: FindBook) -> Book:
     """Find a book by its title."""
     found = rows.find("books", title=args.title)
@@ -41,7 +41,7 @@ def find_book(rows: Rows, args: FindBook) -> Book:
     return found[0].to(Book)
 
 
-@sql_tool(LIBRARY, free=True, result_ids={"id": "book"})
+@sql_tool(LIBRARY, cost="free", trust=Trust(result_ids={"id": "book"}))
 def lend_book(rows: Rows, args: LendBook) -> Book:
     """Lend an available book."""
     book = rows.get("books", args.book_id).to(Book)

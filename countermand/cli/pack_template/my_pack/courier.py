@@ -4,7 +4,7 @@ import os
 
 import httpx2
 
-from countermand import Frozen, ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone, tool
+from countermand import Frozen, Guarantees, ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone, tool
 
 
 class SendCourier(Frozen):
@@ -33,7 +33,13 @@ async def find_delivery(call: StepContext, _args: SendCourier) -> Probed[Deliver
     return Probed(ProbeAnswer.LANDED, Delivery.model_validate(response.json()))
 
 
-@tool(effect="compensable", undo=cancel_delivery, probe=find_delivery, free=True)
+@tool(
+    effect="compensable",
+    undo=cancel_delivery,
+    probe=find_delivery,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+)
 async def send_courier(call: StepContext, args: SendCourier) -> Delivery:
     """Order a courier to an address."""
     response = await _request("PUT", call.key, args.model_dump())

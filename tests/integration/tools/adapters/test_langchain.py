@@ -52,7 +52,7 @@ async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator
             return Probed(ProbeAnswer.LANDED, Booking(payment_id=payment_id))
         return Probed(ProbeAnswer.NOT_LANDED)
 
-    book = from_langchain(book_seat, result=Booking, undo=cancel_seat, probe=find, free=True)
+    book = from_langchain(book_seat, result=Booking, undo=cancel_seat, probe=find, cost="free")
     count = from_langchain(seats_left, effect="read")
     SHOP.paid.clear()
     SHOP.ledger.clear()
@@ -91,7 +91,7 @@ async def test_a_tool_exception_confirmed_by_the_probe_is_a_refusal(house: SagaE
 )
 def test_a_tool_that_could_not_be_undone_is_rejected(undo: BaseTool | None, message: str) -> None:
     with pytest.raises(ToolDeclarationError, match=message):
-        from_langchain(book_seat, undo=undo, free=True)
+        from_langchain(book_seat, undo=undo, cost="free")
 
 
 def test_a_read_takes_no_compensation() -> None:

@@ -14,6 +14,7 @@ from countermand.testing.env import SagaEnv
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.adapters import ExternalResult, from_mcp
 from countermand.tools.adapters.external_tools import Args
+from countermand.tools.options import Guarantees
 from tests.support.mcp_shop import Shop, open_shop
 from tests.support.served_tools import served
 
@@ -46,8 +47,21 @@ async def adapted(shop: Shop, temporal_local: Client, world: WorldUnderTest) -> 
             return Probed(ProbeAnswer.NOT_LANDED)
         return Probed(ProbeAnswer.LANDED, ExternalResult.model_validate(found))
 
-    plain = from_mcp(shop.url, "charge", undo="refund_charge", rejects_late_calls=True, free=True)
-    probed = from_mcp(shop.url, "charge_in_words", undo="refund_charge", probe=find, rejects_late_calls=True, free=True)
+    plain = from_mcp(
+        shop.url,
+        "charge",
+        undo="refund_charge",
+        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+        cost="free",
+    )
+    probed = from_mcp(
+        shop.url,
+        "charge_in_words",
+        undo="refund_charge",
+        probe=find,
+        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+        cost="free",
+    )
     async with served(temporal_local, world, plain, probed) as env:
         yield env
 
@@ -107,7 +121,13 @@ async def test_an_error_without_a_message_is_reported_as_such(adapted: SagaEnv) 
 
 
 async def test_an_adapted_tool_fulfils_the_contract_if_its_server_does(shop: Shop) -> None:
-    tool = from_mcp(shop.url, "charge", undo="refund_charge", rejects_late_calls=True, free=True)
+    tool = from_mcp(
+        shop.url,
+        "charge",
+        undo="refund_charge",
+        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+        cost="free",
+    )
 
     async def sample() -> Args:
         return tool.args.model_validate({"amount": 149})
@@ -117,7 +137,13 @@ async def test_an_adapted_tool_fulfils_the_contract_if_its_server_does(shop: Sho
 
 @pytest.mark.usefixtures("adapted")
 async def test_the_model_neither_sees_nor_sets_the_key(shop: Shop) -> None:
-    tool = from_mcp(shop.url, "charge", undo="refund_charge", rejects_late_calls=True, free=True)
+    tool = from_mcp(
+        shop.url,
+        "charge",
+        undo="refund_charge",
+        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+        cost="free",
+    )
 
     assert list(tool.args.model_json_schema()["properties"]) == ["amount"]
     with pytest.raises(ValidationError, match="'idempotency_key': Countermand sets the idempotency keys"):
@@ -125,7 +151,7 @@ async def test_the_model_neither_sees_nor_sets_the_key(shop: Shop) -> None:
 
 
 async def test_invalid_arguments_are_refused_with_the_field_before_any_call(shop: Shop) -> None:
-    tool = from_mcp(shop.url, "charge", undo="refund_charge", free=True)
+    tool = from_mcp(shop.url, "charge", undo="refund_charge", cost="free")
 
     with pytest.raises(ValidationError, match=r'amount\n.*"much" is not of type "integer"'):
         tool.args.model_validate({"amount": "much"})
@@ -149,11 +175,11 @@ def test_a_tool_that_could_not_be_undone_is_rejected_at_registration(
     shop: Shop, name: str, undo: str | None, message: str
 ) -> None:
     with pytest.raises(ToolDeclarationError, match=message):
-        from_mcp(shop.url, name, undo=undo, free=True)
+        from_mcp(shop.url, name, undo=undo, cost="free")
 
 
 def test_an_unreachable_server_is_reported_with_its_address() -> None:
     with pytest.raises(
         ToolDeclarationError, match=r"could not list the tools of the MCP server http://127\.0\.0\.1:9/mcp"
     ):
-        from_mcp("http://127.0.0.1:9/mcp", "charge", undo="refund_charge", free=True)
+        from_mcp("http://127.0.0.1:9/mcp", "charge", undo="refund_charge", cost="free")

@@ -23,6 +23,7 @@ from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.adapters import ExternalResult
 from countermand.tools.adapters.external_tools import ExternalTool, adapt
 from countermand.tools.decorator import tool
+from countermand.tools.options import Execution, Guarantees
 from tests.support.chat_orders import BYE, COMMIT, calls
 from tests.support.served_tools import served
 from tests.support.toolset import SHARED
@@ -70,9 +71,9 @@ async def desk(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[
             result_fields=set(),
             effect="compensable",
             probe=None,
-            start_to_close=timedelta(seconds=10),
-            rejects_late_calls=True,
-            free=True,
+            guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+            cost="free",
+            execution=Execution(timeout=timedelta(seconds=10)),
         )
         for name in SCHEMAS
     ]

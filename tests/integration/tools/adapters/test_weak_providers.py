@@ -15,6 +15,7 @@ from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, StepCo
 from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.adapters import from_langchain
 from countermand.tools.adapters.external_tools import ExternalResult
+from countermand.tools.options import Execution, Guarantees
 from tests.support.served_tools import served
 
 RollBack = Callable[[AnyTool], Awaitable[SagaReport]]
@@ -53,7 +54,13 @@ async def test_a_request_that_is_still_on_its_way_after_quick_errors_is_fenced_o
         return "void"
 
     report = await roll_back(
-        from_langchain(hold_behind_proxy, undo=void, probe=_finds_nothing, rejects_late_calls=True, free=True)
+        from_langchain(
+            hold_behind_proxy,
+            undo=void,
+            probe=_finds_nothing,
+            guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+            cost="free",
+        )
     )
 
     assert report.state is SagaState.COMPENSATED
@@ -83,7 +90,9 @@ async def test_an_attempt_that_a_retry_overtook_is_undone_too(roll_back: RollBac
         buckets.discard(original_key)
         return "deleted"
 
-    report = await roll_back(from_langchain(create_bucket, undo=delete_bucket, start_to_close=TIMEOUT, free=True))
+    report = await roll_back(
+        from_langchain(create_bucket, undo=delete_bucket, cost="free", execution=Execution(timeout=TIMEOUT))
+    )
     await arrived.wait()
 
     assert (report.state, buckets) == (SagaState.COMPENSATED, set())
@@ -108,7 +117,7 @@ async def test_an_error_neither_cancels_another_guests_booking_nor_is_retried(
 
     book_room.handle_tool_error = handled
 
-    report = await roll_back(from_langchain(book_room, undo=cancel_room, free=True))
+    report = await roll_back(from_langchain(book_room, undo=cancel_room, cost="free"))
 
     assert (guests, requests) == ({"room 7": "Grace"}, ["room 7"])
     assert report.state is SagaState.NEEDS_ATTENTION
@@ -130,7 +139,9 @@ async def test_a_thread_that_outlives_its_saga_is_reported(roll_back: RollBack) 
         return "there was none"
 
     try:
-        report = await roll_back(from_langchain(book_flight, undo=cancel_flight, start_to_close=TIMEOUT, free=True))
+        report = await roll_back(
+            from_langchain(book_flight, undo=cancel_flight, cost="free", execution=Execution(timeout=TIMEOUT))
+        )
     finally:
         fare_found.set()
 
@@ -155,6 +166,6 @@ async def test_an_undo_whose_error_langchain_handles_is_repeated(roll_back: Roll
 
     return_car.handle_tool_error = True
 
-    report = await roll_back(from_langchain(rent_car, undo=return_car, free=True))
+    report = await roll_back(from_langchain(rent_car, undo=return_car, cost="free"))
 
     assert (report.state, cars, outages) == (SagaState.COMPENSATED, [], [])

@@ -193,6 +193,6 @@ async def test_a_missing_file_is_reported_and_not_created(tmp_path: Path, monkey
 def test_a_function_without_rows_is_rejected() -> None:
     with pytest.raises(ToolDeclarationError, match="'no_rows' must be a function"):
 
-        @sql_tool(DATABASE, free=True)  # pyright: ignore[reportArgumentType]
+        @sql_tool(DATABASE, cost="free")  # pyright: ignore[reportArgumentType]
         async def no_rows(_rows: Rows, _args: Nothing) -> Sold:  # pyright: ignore[reportUnusedFunction]
             return Sold(stock=1)

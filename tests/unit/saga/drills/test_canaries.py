@@ -10,6 +10,7 @@ from countermand.saga.model.plan import PlannedStep
 from countermand.saga.model.tool import Canary
 from countermand.saga.model.types import ProbeAnswer, Probed, SagaOptions, StepContext
 from countermand.tools.decorator import tool
+from countermand.tools.options import Guarantees, Monitoring
 
 
 async def _unknown(_call: StepContext, _args: ReserveStock) -> Probed[Reservation]:
@@ -31,14 +32,27 @@ async def set_aside(call: StepContext, args: ReserveStock) -> Reservation:
     ],
 )
 def test_a_canary_that_cannot_be_called_is_rejected(canary: Canary, message: str) -> None:
-    declare = tool(effect="compensable", undo=release_stock, probe=_unknown, free=True, canary=canary)
+    declare = tool(
+        effect="compensable",
+        undo=release_stock,
+        probe=_unknown,
+        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+        cost="free",
+        monitoring=Monitoring(canary=canary),
+    )
 
     with pytest.raises(ToolDeclarationError, match="tool 'set_aside': its canary can't be called: .*" + message):
         declare(set_aside)
 
 
 def test_a_tool_that_cannot_be_undone_has_no_canary() -> None:
-    declare = tool(effect="irreversible", probe=_unknown, free=True, canary={"quote_id": "q"})
+    declare = tool(
+        effect="irreversible",
+        probe=_unknown,
+        guarantees=Guarantees(idempotent=True),
+        cost="free",
+        monitoring=Monitoring(canary={"quote_id": "q"}),
+    )
 
     with pytest.raises(ToolDeclarationError, match="'set_aside' can't be undone, so no drill may call it"):
         declare(set_aside)

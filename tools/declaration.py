@@ -1,0 +1,76 @@
+"""Applies the options of a declaration to a tool, with the checks that hold for every kind of tool."""
+
+from dataclasses import replace
+from typing import Literal
+
+from countermand.saga.drills.plan import drill_calls
+from countermand.saga.model.errors import SagaFailed, ToolDeclarationError
+from countermand.saga.model.plan import validate_plan
+from countermand.saga.model.retries import CallPolicy
+from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
+from countermand.saga.model.types import Effect
+from countermand.tools.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
+
+
+def with_options(
+    tool: Tool[ArgsT, ResultT], cost: Cost[ArgsT] | Literal["free"] | None, guarantees: Guarantees, options: ToolOptions
+) -> Tool[ArgsT, ResultT]:
+    """Complete a tool that has only its name, models and functions. Raises ``ToolDeclarationError``."""
+    _check(tool, cost, options)
+    execution, trust = options.get("execution", Execution()), options.get("trust", Trust())
+    monitoring = options.get("monitoring", Monitoring())
+    if isinstance(cost, Cost):
+        tool = replace(tool, price=cost.price, purchase=cost.purchase, paid_by=cost.paid_by)
+    tool = replace(
+        tool,
+        free=cost == "free",
+        approval=options.get("approval", "irreversible"),
+        undoes_by_key=guarantees.idempotent,
+        policy=CallPolicy(start_to_close=execution.timeout, max_attempts=execution.max_attempts),
+        on_failure=execution.on_failure or ("continue" if tool.effect is Effect.READ else "rollback"),
+        parallel=execution.parallel,
+        after=execution.after,
+        provider=execution.provider,
+        max_bytes=execution.max_bytes,
+        **vars(guarantees),
+        **vars(trust),
+        **vars(monitoring),
+    )
+    if tool.canary is not None:
+        _check_canary(tool)
+    return tool
+
+
+def _check(tool: Tool[ArgsT, ResultT], cost: Cost[ArgsT] | Literal["free"] | None, options: ToolOptions) -> None:
+    name = f"tool {tool.name!r}"
+    if unknown := options.keys() - ToolOptions.__optional_keys__:
+        raise ToolDeclarationError(f"{name}: unknown option {min(unknown)!r}: see Cost, Guarantees and ToolOptions")
+    if tool.effect is Effect.COMPENSABLE and tool.undo is None:
+        raise ToolDeclarationError(
+            f'{name} is compensable but has no compensation: pass undo=, or effect="read" if it has no effect'
+        )
+    if tool.effect is not Effect.COMPENSABLE and tool.undo is not None:
+        raise ToolDeclarationError(f"{name} has effect '{tool.effect}', which takes no compensation: remove undo=")
+    if tool.effect is not Effect.READ and not isinstance(cost, Cost) and cost != "free":
+        raise ToolDeclarationError(
+            f"{name} has an effect, and limits must know what it costs: "
+            'pass cost=Cost(<async function (args) -> Money>), or cost="free"'
+        )
+    if (
+        isinstance(cost, Cost)
+        and cost.purchase not in {None, *tool.args.model_fields}
+        and (cost.purchase not in tool.args.model_json_schema().get("properties", {}))
+    ):
+        raise ToolDeclarationError(f"{name}: purchase={cost.purchase!r} is not one of its arguments")
+
+
+def _check_canary(tool: AnyTool) -> None:
+    """Reject a canary that could not be called and undone."""
+    if tool.effect is Effect.IRREVERSIBLE:
+        raise ToolDeclarationError(f"tool {tool.name!r} can't be undone, so no drill may call it: remove canary=")
+    if tool.effect is Effect.COMPENSABLE and tool.probe is None:
+        raise ToolDeclarationError(f"tool {tool.name!r}: a drill proves the undo by a probe: pass probe=")
+    try:
+        validate_plan([[call] for call in drill_calls(tool)])
+    except SagaFailed as error:
+        raise ToolDeclarationError(f"tool {tool.name!r}: its canary can't be called: {error}") from error

@@ -1,0 +1,145 @@
+"""The options that ``@tool``, ``@sql_tool``, ``from_langchain`` and ``from_mcp`` share."""
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import KW_ONLY, dataclass, field
+from datetime import timedelta
+from typing import Generic, TypedDict, TypeVar
+
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.retries import FORWARD_POLICY
+from countermand.saga.model.sizes import MAX_BYTES
+from countermand.saga.model.tool import Approval, Canary, MoneyMove, OnFailure
+from countermand.saga.model.types import ListedEffect, Money
+
+ArgsT_contra = TypeVar("ArgsT_contra", contravariant=True)
+
+
+@dataclass(frozen=True)
+class Cost(Generic[ArgsT_contra]):
+    """What a call costs, for limits and approvals by amount.
+
+    Args:
+        price: ``async (args) -> Money``. Read-only.
+        purchase: The argument that names what is bought. Limits count a purchase once, although both its payment and
+            its delivery have its price.
+        paid_by: The tool that pays for the same purchase, which must be called first.
+
+    Example::
+
+        Cost(quote_total, purchase="quote_id", paid_by="authorize_payment")
+    """
+
+    price: Callable[[ArgsT_contra], Awaitable[Money]]
+    _: KW_ONLY
+    purchase: str | None = None
+    paid_by: str | None = None
+
+    def __post_init__(self) -> None:
+        """Reject a payment that could not be matched with its purchase."""
+        if self.paid_by is not None and self.purchase is None:
+            raise ToolDeclarationError(
+                f"paid_by={self.paid_by!r} needs purchase=<the argument that names what is bought>"
+            )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Guarantees:
+    """What the provider promises. By default nothing: a call is made once, and undone only on proof that it landed.
+
+    Args:
+        idempotent: Calls with the same ``call.key`` have one effect, and the undo finds it by ``call.step_key``. Such a
+            call is retried, and can be undone without its result.
+        rejects_late_calls: The provider refuses a call that arrives after its undo, so a rollback need not wait.
+        late_calls_within: How long an unanswered request may still take effect; by default the timeout of an attempt.
+
+    Example::
+
+        Guarantees(idempotent=True, late_calls_within=timedelta(minutes=2))
+    """
+
+    idempotent: bool = False
+    rejects_late_calls: bool = False
+    late_calls_within: timedelta | None = None
+
+    def __post_init__(self) -> None:
+        """Reject a fence without a key."""
+        if self.rejects_late_calls and not self.idempotent:
+            raise ToolDeclarationError("rejects_late_calls=True needs idempotent=True: a late call is known by its key")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Execution:
+    """How a tool's calls are run.
+
+    Args:
+        timeout: The time limit of one attempt.
+        max_attempts: Attempts of a read or an idempotent call; by default ``SagaOptions.max_attempts``.
+        on_failure: After the last attempt: ``rollback`` (default for effects) or ``continue`` (default for reads).
+        parallel: Whether it may run concurrently with other calls in the same model message.
+        after: Names of tools whose calls in the same message must finish before this one starts.
+        provider: A name for the account that it calls, if that limits calls per second. Its calls, probes and undos
+            then have a task queue of their own, with the rate in ``COUNTERMAND_PROVIDER_RATES``.
+        max_bytes: Maximum size of the arguments, and of the result, as JSON. Larger arguments are refused before the
+            call; a call with a larger result is undone.
+
+    Example::
+
+        Execution(timeout=timedelta(seconds=30), provider="stripe")
+    """
+
+    timeout: timedelta = FORWARD_POLICY.start_to_close
+    max_attempts: int | None = None
+    on_failure: OnFailure | None = None
+    parallel: bool = False
+    after: tuple[str, ...] = ()
+    provider: str | None = None
+    max_bytes: int = MAX_BYTES
+
+
+@dataclass(frozen=True, kw_only=True)
+class Trust:
+    """Which of a call's values an agent may rely on. It may only pass ids that a tool returned in its conversation.
+
+    Args:
+        argument_ids: What arguments name, where their names don't show it as ``payment_id`` does. None for an id that
+            the user gives, and that the tool checks itself.
+        result_ids: The same for the fields of the result.
+        untrusted_output: Whether the result contains text written by third parties, such as an e-mail.
+
+    Example::
+
+        Trust(argument_ids={"source": "payment"}, result_ids={"id": "refund"})
+    """
+
+    argument_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None])
+    result_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None])
+    untrusted_output: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Monitoring:
+    """What operators' checks and reports need to know about a tool.
+
+    Args:
+        canary: The arguments of a harmless call, which ``countermand drill`` makes and undoes. An argument can be a
+            field of another tool's result, if that tool has a canary too.
+        list_effects: Lists this tool's effects that are still in effect, for ``countermand reconcile``.
+        money: What a call does with the ``Money`` in its result, for swarm reports.
+
+    Example::
+
+        Monitoring(canary={"quote_id": (quote_order, "quote_id")}, list_effects=list_holds, money="hold")
+    """
+
+    canary: Canary | None = None
+    list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None = None
+    money: MoneyMove | None = None
+
+
+class ToolOptions(TypedDict, total=False):
+    """Keywords of all declarations. A person approves a call ``always``, ``never`` or if it is ``irreversible``."""
+
+    approval: Approval
+    execution: Execution
+    trust: Trust
+    monitoring: Monitoring
