@@ -14,7 +14,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 IMPORTS = """
 import importlib, json, pathlib
-rooms = ["agents", "saga", "tools", "cache", "testing", "cli", "embedded"]
+rooms = ["agents", "saga", "tools", "cache", "testing", "cli", "runtime"]
 found = [importlib.import_module(f"countermand.{room}") for room in rooms]
 print(json.dumps([str(pathlib.Path(module.__file__).parent) for module in found]))
 """
@@ -84,3 +84,11 @@ def test_an_install_has_one_import_name(wheels: dict[str, Path]) -> None:
         names = {name.partition("/")[0] for name in archive.namelist()}
 
     assert {name for name in names if not name.endswith(".dist-info")} == {"countermand"}
+
+
+def test_an_install_adds_nothing_to_unrelated_test_runs(wheels: dict[str, Path]) -> None:
+    with ZipFile(wheels["sdist"]) as archive:
+        (entry_points,) = [archive.read(name) for name in archive.namelist() if name.endswith("/entry_points.txt")]
+
+    assert b"[console_scripts]" in entry_points
+    assert b"[pytest11]" not in entry_points

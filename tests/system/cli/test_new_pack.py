@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.commands import Commands
+
 
 def run(*program: str, cwd: Path) -> subprocess.CompletedProcess[str]:
     clean = {name: value for name, value in os.environ.items() if not name.startswith("COUNTERMAND_")}
@@ -40,11 +42,11 @@ def test_a_new_pack_works_at_once(tmp_path: Path) -> None:
         ("taken", "taken already exists"),
     ],
 )
-def test_a_name_that_cannot_be_used_is_reported(name: str, error: str, tmp_path: Path) -> None:
+async def test_a_name_that_cannot_be_used_is_reported(name: str, error: str, tmp_path: Path) -> None:
     (tmp_path / "taken").touch()
 
-    ran = run("countermand", "new-pack", name, cwd=tmp_path)
+    ran = await Commands(tmp_path / "state").run("new-pack", name)
 
-    assert ran.returncode == 2
-    assert error in ran.stderr
+    assert ran.code == 2
+    assert error in ran.err
     assert [path.name for path in tmp_path.iterdir()] == ["taken"]

@@ -1,8 +1,5 @@
 """Every command that reads a ledger loads custom packs, and names a tool whose pack is missing."""
 
-import asyncio
-import os
-import sys
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from datetime import timedelta
@@ -22,7 +19,7 @@ from countermand.testing.replay import bundle as bundles
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
 from tests.support import custom_pack
-from tests.support.commands import CommandResult
+from tests.support.commands import CommandResult, Commands
 from tests.support.namespaces import new_namespace
 
 PACK = "tests.support.custom_pack:TOOLS"
@@ -38,6 +35,7 @@ class Sagas:
     """Sagas that called a tool of the pack: one committed, one with a residual, one terminated."""
 
     env: SagaEnv
+    folder: Path
     committed: str
     with_residual: str
     terminated: str
@@ -52,13 +50,7 @@ class Sagas:
             "COUNTERMAND_WORLD_URL": self.env.world.url,
             "COUNTERMAND_TOOLS": "",
         }
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "countermand", *arguments,
-            stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-            env={**os.environ, **settings, **environment},
-        )  # fmt: skip
-        out, err = await process.communicate()
-        return CommandResult(process.returncode, out.decode(), err.decode())
+        return await Commands(self.folder, settings | environment).run(*arguments)
 
 
 async def pay(env: SagaEnv, account: str, *others: PlannedStep) -> str:
@@ -67,7 +59,7 @@ async def pay(env: SagaEnv, account: str, *others: PlannedStep) -> str:
 
 
 @pytest.fixture
-async def sagas(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[Sagas]:
+async def sagas(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -> AsyncGenerator[Sagas]:
     custom_pack.paid_keys.clear()
     custom_pack.closed_accounts.clear()
     client = await new_namespace(temporal_local, retention=timedelta(days=7))
@@ -90,7 +82,7 @@ async def sagas(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator
         await until(paid)
         await client.get_workflow_handle(terminated).terminate("a test")
         await world.clear_faults()
-        yield Sagas(env, committed, with_residual, terminated)
+        yield Sagas(env, tmp_path / "state", committed, with_residual, terminated)
 
 
 async def test_without_the_pack_each_command_names_the_missing_tool_and_changes_nothing(

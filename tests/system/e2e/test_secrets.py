@@ -5,7 +5,6 @@ import base64
 import json
 import os
 import re
-import sys
 import uuid
 from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
@@ -22,6 +21,7 @@ from countermand.demo.teams import ORDER_TEAM
 from countermand.payloads.converter import decode_payloads
 from countermand.payloads.encryption import KEY_FILE, load_cipher
 from countermand.runtime.client import connect
+from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.testing.providers import Provider, serve_provider
 from countermand.testing.waiting import until
@@ -198,7 +198,7 @@ async def test_an_order_is_plain_only_for_commands_and_holders_of_the_codec_serv
     assert ran.code == 0, ran
     endpoints = servers.endpoints
     stored = {**files(seeded.folder, "temporal.db*"), **await redis_keys(endpoints.redis_url)}
-    program = Path(sys.executable).parent / "temporal"
+    program = find_temporal().path
 
     async def shown(*options: str) -> str:
         """The payloads of the turn's history, as Temporal's command line receives them."""

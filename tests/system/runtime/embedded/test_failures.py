@@ -139,12 +139,3 @@ async def test_servers_that_are_stopped_while_they_start_leave_no_process(
     assert len(servers) > 1
     assert alive(servers) == {}
     assert supervisor_pid(commands.folder) is None
-
-
-async def test_left_over_socket_and_lock_files_are_replaced(commands: Commands) -> None:
-    commands.folder.mkdir()
-    (commands.folder / "supervisor.sock").write_text("left over")
-    (commands.folder / "supervisor.lock").write_text("nonsense")
-
-    async with commands.up() as servers:
-        assert servers.answer.error == ""

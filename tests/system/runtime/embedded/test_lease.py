@@ -47,7 +47,7 @@ async def test_a_command_that_starts_while_the_servers_stop_gets_new_ones(tmp_pa
     async with use_servers(settings) as second:
         assert second != first
         assert await connect(second)
-    await wait_until_stopped(tmp_path)
+    assert (await Commands(tmp_path).run("down")).code == 0
 
 
 async def test_a_configured_address_takes_precedence_over_an_embedded_one(shared: Commands, running: Running) -> None:

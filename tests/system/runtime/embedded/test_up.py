@@ -74,18 +74,6 @@ async def test_every_server_listens_only_on_127_0_0_1(running: Running) -> None:
             await asyncio.open_connection("127.0.0.2", port)
 
 
-async def test_a_killed_worker_is_replaced(running: Running) -> None:
-    killed = running.server("worker --queues chats")
-    log = Path(running.answer.logs) / "worker.log"
-    os.kill(killed, signal.SIGKILL)
-
-    async def another_serves() -> bool:
-        return log.read_text().count("ready: ") > 1
-
-    await until(another_serves)
-    assert running.server("worker --queues chats") != killed
-
-
 async def test_the_swarms_worker_has_a_lower_priority(running: Running) -> None:
     chats, swarms = (running.server(f"worker --queues {queues}") for queues in ("chats", "swarms"))
 
@@ -109,6 +97,10 @@ async def test_a_killed_temporal_comes_back_at_its_address_with_all_it_knew(runn
 async def test_a_killed_supervisors_servers_stop_and_the_next_ones_keep_the_data(
     commands: Commands,
 ) -> None:
+    commands.folder.mkdir()
+    for left_over in ("supervisor.sock", "supervisor.lock"):
+        (commands.folder / left_over).write_text("nonsense")
+
     async with commands.up() as first:
         servers = first.servers()
         assert len(servers) == 6

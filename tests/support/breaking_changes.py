@@ -1,0 +1,53 @@
+"""Changes of workflow code that would break running sagas."""
+
+from pydantic import BaseModel, ConfigDict
+
+from tests.support.changed_tree import Change
+
+
+class Break(BaseModel):
+    """A change of workflow code, and the difference that ``replay check`` must report for a bundle."""
+
+    model_config = ConfigDict(frozen=True)
+
+    bundle: str
+    change: Change
+    command: str
+    field: str | None = None
+    message: str
+
+
+BREAKS = {
+    "a refund of another amount": Break(
+        bundle="revoked",
+        change=Change(
+            file="saga/execution/activity_calls.py",
+            old="result=given.result,",
+            new='result={**(given.result or {}), "total": {"amount": 1, "currency": "usd"}},',
+        ),
+        command="activity step:4:undo (refund_payment)",
+        field="result.total.amount",
+        message="result.total.amount is 6700 in the history, 1 in the code",
+    ),
+    "swapped compensations": Break(
+        bundle="cancelled",
+        change=Change(
+            file="saga/execution/rollback.py",
+            old="in reversed(later) if",
+            new="in later if",
+        ),
+        command="activity step:3:undo (void_or_refund_payment)",
+        message="issues activity step:2:undo (release_stock) instead, which the history has at event",
+    ),
+    "a removed activity": Break(
+        bundle="committed",
+        change=Change(
+            file="saga/execution/step_runner.py",
+            old="step.result = await call_forward(step, max_attempts=self._ledger.options.max_attempts)",
+            new='step.result = {} if step.tool.name == "send_confirmation" else '
+            "await call_forward(step, max_attempts=self._ledger.options.max_attempts)",
+        ),
+        command="(send_confirmation)",
+        message="the code issues child workflow residuals/golden-committed (ResidualsWorkflow) instead",
+    ),
+}

@@ -1,0 +1,117 @@
+"""Changes that each remove a guarantee from the code, and the tests that must then fail."""
+
+from typing import NamedTuple
+
+from tests.support.changed_tree import Change
+
+_EXECUTION = "tests/integration/saga/execution"
+_SIMULATION = "tests/integration/simulation/test_simulation.py::test_every_simulated_saga_ends_whole"
+_MATRIX = "tests/system/crash/test_matrix.py::test_a_disrupted_order_is_complete_or_undone"
+
+
+class Mutation(NamedTuple):
+    """The test that must fail, the changes that make it fail, and a part of its output."""
+
+    test: str
+    changes: tuple[Change, ...]
+    symptom: str = ""
+
+
+def _simulated(*changes: Change) -> Mutation:
+    return Mutation(_SIMULATION, changes, "repeat it: pytest")
+
+
+EXECUTOR = {
+    "without the write-ahead order": Mutation(
+        f"{_EXECUTION}/test_cancel.py::test_a_cancelled_call_that_still_lands_is_undone",
+        (
+            Change("saga/execution/executor.py", "        self.steps.append(step)\n", ""),
+            Change(
+                "saga/execution/step_runner.py",
+                "            step.outcome = Outcome.DONE\n",
+                "            step.outcome = Outcome.DONE\n            self._ledger.steps.append(step)\n",
+            ),
+        ),
+    ),
+    "without the shield": Mutation(
+        f"{_EXECUTION}/test_cancel.py::test_a_cancel_does_not_interrupt_a_running_undo",
+        (Change("saga/execution/uninterrupted.py", "await asyncio.shield(task)\n", "await task\n"),),
+    ),
+    "without the check for a swallowed cancel": Mutation(
+        f"{_EXECUTION}/test_cancel.py::test_a_cancel_during_undo_to_undoes_the_remaining_steps_too",
+        (Change("saga/execution/executor.py", "            self._ledger.fail(cancelled)\n", "            pass\n"),),
+    ),
+    "without the probe": Mutation(
+        f"{_EXECUTION}/test_outcomes.py::test_an_unknown_outcome_that_landed_is_done",
+        (
+            Change(
+                "saga/execution/activity_calls.py",
+                "        return ProbeAnswer.UNKNOWN\n",
+                "        return ProbeAnswer.UNKNOWN\n    return ProbeAnswer.NOT_LANDED\n",
+            ),
+        ),
+    ),
+    "without the tombstone": Mutation(
+        f"{_EXECUTION}/test_outcomes.py::test_a_call_that_arrives_after_its_undo_is_refused",
+        (
+            Change(
+                "countermand/demo/world/idempotency.py",
+                "    known = _known(call, body.original_key)\n",
+                "    return\n",
+            ),
+        ),
+    ),
+    "without deriving calls from the plan": Mutation(
+        f"{_EXECUTION}/test_local_calls.py::test_calls_are_derived_from_the_plan_if_the_saga_is_terminated_before_they_are_recorded[2]",
+        (Change("saga/history/steps.py", "    _add_unrecorded(steps, unrecorded)\n", ""),),
+    ),
+    "without counting lost tasks": Mutation(
+        f"{_EXECUTION}/test_local_calls.py::test_calls_of_a_task_that_a_cancel_discarded_are_undone",
+        (Change("saga/execution/rollback.py", ' or ledger.local_calls.may_have_lost_task("rollback")\n', "\n"),),
+    ),
+    "with the undos in forward order": Mutation(
+        f"{_EXECUTION}/test_outcomes.py::test_steps_are_undone_in_reverse",
+        (Change("saga/execution/rollback.py", "in reversed(later) if", "in later if"),),
+    ),
+}
+
+SAMPLE = {
+    **EXECUTOR,
+    "simulation without the wait for a provider that accepts late calls": _simulated(
+        Change("saga/execution/rollback.py", "await workflow.sleep(step.tool.late_window)\n", "pass\n")
+    ),
+    "crash matrix without the shield": Mutation(
+        f"{_MATRIX}[cancel]",
+        EXECUTOR["without the shield"].changes,
+        "it needs attention although all faults are removed",
+    ),
+}
+"""Every guarantee of the executor, and one proof each that the simulation and the crash matrix can fail."""
+
+ALL = {
+    **SAMPLE,
+    **{
+        f"simulation {name}": _simulated(*mutation.changes)
+        for name, mutation in EXECUTOR.items()
+        if name not in {"without the check for a swallowed cancel", "without the tombstone"}
+    },
+    "simulation without the doubt about a refusal after an earlier attempt": _simulated(
+        Change("saga/execution/activities.py", "XXX", "YYY")
+    ),
+    "crash matrix without the janitor": Mutation(
+        f"{_MATRIX}[terminate]",
+        (
+            Change("tests/system/crash/matrix.py", "BOUND_S = 90.0", "BOUND_S = 15.0"),
+            Change("saga/recovery/sweep.py", "if await recover(", "if False and await recover("),
+        ),
+        "I10: no end within",
+    ),
+    "crash matrix without the tombstone": Mutation(
+        f"{_MATRIX}[terminate]",
+        (
+            Change("tests/system/crash/holding.py", "if held.draw.random() < 1 / 3:", "if held.draw.random() < 1:"),
+            *EXECUTOR["without the tombstone"].changes,
+        ),
+        "I2: compensated, but still in effect",
+    ),
+}

@@ -1,0 +1,37 @@
+"""A guarantee is removed from a copy of the code, and the test of that guarantee must fail."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.changed_tree import copy_with, run_in
+from tests.support.mutations import ALL, SAMPLE, Mutation
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "mutation" in metafunc.fixturenames:
+        mutations = ALL if metafunc.config.getoption("--full") else SAMPLE
+        metafunc.parametrize("mutation", list(mutations.values()), ids=list(mutations))
+
+
+def run_tests(tree: Path, *tests: str) -> subprocess.CompletedProcess[str]:
+    options = ("-q", "-x", "--tb=short", "--hypothesis-seed=0", f"--basetemp={tree / 'tmp'}")
+    return run_in(tree, "pytest", *options, *tests)
+
+
+def test_the_same_tests_pass_in_an_unchanged_copy(tmp_path: Path, full: bool) -> None:
+    copy_with([], tmp_path)
+
+    ran = run_tests(tmp_path, *sorted({mutation.test for mutation in (ALL if full else SAMPLE).values()}))
+
+    assert ran.returncode == pytest.ExitCode.OK, ran.stdout + ran.stderr
+
+
+def test_a_removed_guarantee_fails_its_test(mutation: Mutation, tmp_path: Path) -> None:
+    copy_with(mutation.changes, tmp_path)
+
+    ran = run_tests(tmp_path, mutation.test)
+
+    assert f"FAILED {mutation.test}" in ran.stdout, ran.stdout + ran.stderr
+    assert mutation.symptom in ran.stdout

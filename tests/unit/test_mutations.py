@@ -1,0 +1,23 @@
+"""The changes that the system tier makes to copies of the code still apply to it."""
+
+import ast
+
+import pytest
+
+from tests.support.breaking_changes import BREAKS
+from tests.support.changed_tree import ROOT
+from tests.support.mutations import ALL
+
+
+@pytest.mark.parametrize("name", ALL)
+def test_a_mutation_applies_and_its_test_exists(name: str) -> None:
+    file, _, function = ALL[name].test.partition("[")[0].partition("::")
+
+    assert f"def {function}(" in (ROOT / file).read_text("utf-8")
+    for change in ALL[name].changes:
+        ast.parse(change.applied_in(ROOT))
+
+
+@pytest.mark.parametrize("name", BREAKS)
+def test_a_breaking_change_applies(name: str) -> None:
+    ast.parse(BREAKS[name].change.applied_in(ROOT))
