@@ -43,9 +43,10 @@ BREAKS = {
         bundle="committed",
         change=Change(
             file="saga/execution/step_runner.py",
-            old="step.result = await call_forward(step, max_attempts=self._ledger.options.max_attempts)",
-            new='step.result = {} if step.tool.name == "send_confirmation" else '
-            "await call_forward(step, max_attempts=self._ledger.options.max_attempts)",
+            old="        if await self._ledger.local_calls.forward(step):\n",
+            new='        if step.tool.name == "send_confirmation":\n'
+            "            step.outcome, step.result = Outcome.DONE, {}\n"
+            "        if step.outcome is Outcome.DONE or await self._ledger.local_calls.forward(step):\n",
         ),
         command="(send_confirmation)",
         message="the code issues child workflow residuals/golden-committed (ResidualsWorkflow) instead",

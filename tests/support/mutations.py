@@ -28,8 +28,8 @@ EXECUTOR = {
             Change("saga/execution/executor.py", "        self.steps.append(step)\n", ""),
             Change(
                 "saga/execution/step_runner.py",
-                "            step.outcome = Outcome.DONE\n",
-                "            step.outcome = Outcome.DONE\n            self._ledger.steps.append(step)\n",
+                "output.attempt > 1\n",
+                "output.attempt > 1\n            self._ledger.steps.append(step)\n",
             ),
         ),
     ),
@@ -96,7 +96,11 @@ ALL = {
         if name not in {"without the check for a swallowed cancel", "without the tombstone"}
     },
     "simulation without the doubt about a refusal after an earlier attempt": _simulated(
-        Change("saga/execution/activities.py", "XXX", "YYY")
+        Change(
+            "saga/execution/activities.py",
+            "if tool.effect is Effect.READ:\n            raise\n",
+            "if True:\n            raise\n",
+        )
     ),
     "crash matrix without the janitor": Mutation(
         f"{_MATRIX}[terminate]",

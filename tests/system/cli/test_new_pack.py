@@ -1,5 +1,6 @@
 """``countermand new-pack`` creates a pack whose tests pass, and that can be chatted with at once."""
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -49,4 +50,4 @@ async def test_a_name_that_cannot_be_used_is_reported(name: str, error: str, tmp
 
     assert ran.code == 2
     assert error in ran.err
-    assert [path.name for path in tmp_path.iterdir()] == ["taken"]
+    assert await asyncio.to_thread(os.listdir, tmp_path) == ["taken"]

@@ -2,14 +2,32 @@ from collections.abc import AsyncGenerator
 
 import pytest
 
+from countermand.agents.models.names import ALLOW_REQUESTS
+from countermand.testing.providers import Provider, serve_provider
 from countermand.testing.worlds import WorldUnderTest
 from tests.support.commands import Commands, Running
 
 
 @pytest.fixture(scope="package")
-def commands(tmp_path_factory: pytest.TempPathFactory) -> Commands:
-    """Commands that share the state folder of ``running``."""
-    return Commands(tmp_path_factory.mktemp("e2e") / "state")
+async def provider() -> AsyncGenerator[Provider]:
+    async with serve_provider() as served:
+        yield served
+
+
+@pytest.fixture(scope="package")
+def commands(provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Commands:
+    """Commands that share the state folder of ``running``, and use a local server as OpenAI."""
+    folder = tmp_path_factory.mktemp("e2e")
+    prices = folder / "prices.yaml"
+    prices.write_text("openai:gpt-local: {input: 1.25, output: 10}\n")
+    environment = {
+        ALLOW_REQUESTS: "1",
+        "OPENAI_API_KEY": "not-a-real-key",
+        "OPENAI_BASE_URL": f"{provider.url}/v1",
+        "COUNTERMAND_MODEL_PRICES": str(prices),
+        "COUNTERMAND_MODEL_RATE": "50",
+    }
+    return Commands(folder / "state", environment)
 
 
 @pytest.fixture(scope="package")

@@ -33,6 +33,8 @@ async def test_json_reports_a_waiting_call_and_the_turn_continues_when_another_p
     commands: Commands, embedded_world: WorldUnderTest, asking: str
 ) -> None:
     process = await commands.start("chat", "--team", asking, "--yes", "-m", ORDER, "--json")
+    assert process.stdout is not None
+    announced = await process.stdout.readline()
     await until(lambda: waiting(commands))
     (request,) = await waiting(commands)
 
@@ -41,7 +43,7 @@ async def test_json_reports_a_waiting_call_and_the_turn_continues_when_another_p
     out, _ = await process.communicate()
     late = await commands.run("approvals", "refuse", request.id)
 
-    waiting_call, turn = map(json.loads, out.decode().splitlines())
+    waiting_call, turn = map(json.loads, (announced + out).splitlines())
     assert (other.code, "differ from the call" in other.err) == (1, True)
     assert (granted.code, process.returncode, late.code) == (0, 0, 1)
     assert "granted by grace" in late.out

@@ -1,51 +1,22 @@
 """A provider's model as users call it: the real command and client, over HTTP to a local server."""
 
 import json
-from collections.abc import AsyncGenerator
 
 import pytest
 
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.cli import main
-from countermand.testing.providers import Provider, serve_provider
+from countermand.testing.providers import Provider
 from countermand.testing.worlds import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.planned_orders import EFFECTS
 from tests.system.e2e.test_chat import ORDER, kinds
 
 
-@pytest.fixture(scope="module")
-async def provider() -> AsyncGenerator[Provider]:
-    async with serve_provider() as served:
-        yield served
-
-
-@pytest.fixture(scope="module")
-def asking(provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Commands:
-    """Commands and servers that use the local server as OpenAI."""
-    folder = tmp_path_factory.mktemp("providers")
-    prices = folder / "prices.yaml"
-    prices.write_text("openai:gpt-local: {input: 1.25, output: 10}\n")
-    environment = {
-        ALLOW_REQUESTS: "1",
-        "OPENAI_API_KEY": "not-a-real-key",
-        "OPENAI_BASE_URL": f"{provider.url}/v1",
-        "COUNTERMAND_MODEL_PRICES": str(prices),
-        "COUNTERMAND_MODEL_RATE": "50",
-    }
-    return Commands(folder / "state", environment)
-
-
-@pytest.fixture(scope="module")
-async def served(asking: Commands) -> AsyncGenerator[WorldUnderTest]:
-    async with asking.up() as running:
-        yield WorldUnderTest(running.endpoints.world_url)
-
-
 async def test_a_providers_model_places_an_order_over_the_streaming_api(
-    asking: Commands, served: WorldUnderTest, provider: Provider
+    commands: Commands, embedded_world: WorldUnderTest, provider: Provider
 ) -> None:
-    async with asking.in_terminal("chat", "--model", "openai:gpt-local", "--yes") as terminal:
+    async with commands.in_terminal("chat", "--model", "openai:gpt-local", "--yes") as terminal:
         await terminal.shows("you> ")
         terminal.type(ORDER + "\n")
         await terminal.shows("Placed:")
@@ -54,13 +25,13 @@ async def test_a_providers_model_places_an_order_over_the_streaming_api(
         assert await terminal.process.wait() == 0
 
     assert set(provider.requests) == {"/v1/chat/completions gpt-local stream"}
-    assert kinds(await served.state()) == sorted(EFFECTS)
+    assert kinds(await embedded_world.state()) == sorted(EFFECTS)
 
 
 async def test_a_response_is_shown_while_it_is_streamed(
-    asking: Commands, served: WorldUnderTest, provider: Provider
+    commands: Commands, embedded_world: WorldUnderTest, provider: Provider
 ) -> None:
-    async with asking.in_terminal("chat", "--model", "openai:gpt-local") as terminal:
+    async with commands.in_terminal("chat", "--model", "openai:gpt-local") as terminal:
         await terminal.shows("you> ")
         provider.may_finish.clear()
         terminal.type("who are you?\n")
@@ -71,15 +42,15 @@ async def test_a_response_is_shown_while_it_is_streamed(
         await terminal.shows("you> ")
         terminal.type("\x04")
         assert await terminal.process.wait() == 0
-    assert (await served.state()).ledger
+    assert await embedded_world.ledger() == []
 
 
-async def test_token_usage_and_cost_are_reported(asking: Commands, served: WorldUnderTest) -> None:
-    await served.reset()
-    ran = await asking.run("chat", "--model", "openai:gpt-local", "--yes", "-m", ORDER, "--json")
+@pytest.mark.usefixtures("embedded_world")
+async def test_token_usage_and_cost_are_reported(commands: Commands) -> None:
+    ran = await commands.run("chat", "--model", "openai:gpt-local", "--yes", "-m", ORDER, "--json")
     turn = json.loads(ran.out)
-    shown = await asking.run("saga", "show", turn["saga"]["id"], "--json")
-    read = await asking.run("saga", "show", turn["saga"]["id"])
+    shown = await commands.run("saga", "show", turn["saga"]["id"], "--json")
+    read = await commands.run("saga", "show", turn["saga"]["id"])
 
     used = turn["usage"]["openai:gpt-local"]
     requests = used["requests"]

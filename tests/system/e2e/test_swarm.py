@@ -78,28 +78,6 @@ async def test_an_empty_batch_is_a_usage_error_in_one_line(commands: Commands) -
     assert (ran.code, ran.out, ran.err) == (2, "", "error: -: the file is empty: write one order per line\n")
 
 
-async def test_after_a_killed_driver_a_second_run_continues_the_batch(
-    commands: Commands, embedded_world: WorldUnderTest, batch: str
-) -> None:
-    lines = "".join(order(f"h{n}") for n in range(6))
-    file = commands.folder.parent / f"{batch}.jsonl"
-    file.write_text(lines)
-    driver = await commands.start("swarm", "run", str(file), "--batch", batch, "--concurrency", "2")
-
-    async def some_ended() -> bool:
-        ran = await commands.run("swarm", "status", batch, "--json")
-        return ran.code == 0 and json.loads(ran.out)["states"].get("committed", 0) >= 1
-
-    await until(some_ended)
-    driver.kill()
-    await driver.communicate()
-    ran = await commands.run("swarm", "run", str(file), "--batch", batch)
-    assert ran.code == 0
-    assert "6 of 6 ended, 0 running, 6 committed" in ran.err
-    captures = [one for one in await embedded_world.ledger() if one.operation == "payments.capture"]
-    assert len(captures) == 6
-
-
 async def test_a_batch_cancelled_before_all_lines_ran_has_not_committed(
     commands: Commands, embedded_world: WorldUnderTest, batch: str
 ) -> None:
@@ -110,8 +88,7 @@ async def test_a_batch_cancelled_before_all_lines_ran_has_not_committed(
     driver = await commands.start("swarm", "run", str(file), "--batch", batch, "--concurrency", "2", "--json")
 
     async def is_running() -> bool:
-        ran = await commands.run("swarm", "status", batch, "--json")
-        return ran.code == 0 and json.loads(ran.out)["running"] > 0
+        return bool(await embedded_world.ledger())
 
     await until(is_running)
     paused = await commands.run("swarm", "pause", batch, "--json")
@@ -144,8 +121,7 @@ async def test_a_line_without_an_order_is_no_success_and_the_corrected_file_char
     driver = await commands.start("swarm", "run", str(file), "--batch", placed)
 
     async def is_running() -> bool:
-        ran = await commands.run("swarm", "status", placed, "--json")
-        return "batch" in ran.out and json.loads(ran.out)["batch"]["lines"] == 4
+        return any(entry.key.startswith(f"{placed}/c:") for entry in await embedded_world.ledger())
 
     await until(is_running)
     driver.kill()

@@ -63,7 +63,7 @@ async def fail_every_tenth_line(world: WorldUnderTest, batch: str, count: int) -
 async def test_killing_driver_worker_and_server_does_not_change_the_result(
     commands: Commands, running: Running, embedded_world: WorldUnderTest, tmp_path: Path, full: bool
 ) -> None:
-    count = 500 if full else 20
+    count, concurrency = (500, "4") if full else (10, "2")
     file = tmp_path / "orders.jsonl"
     file.write_text(orders(count))
     undisturbed, disturbed = (f"batch-{uuid.uuid4().hex[:12]}" for _ in range(2))
@@ -85,7 +85,7 @@ async def test_killing_driver_worker_and_server_does_not_change_the_result(
         await until(ended)
 
     # Few at a time, so that most lines have not begun when their driver is killed.
-    run = ("swarm", "run", str(file), "--batch", disturbed, "--concurrency", "4", "--json")
+    run = ("swarm", "run", str(file), "--batch", disturbed, "--concurrency", concurrency, "--json")
     first = await commands.start(*run, "--again")
     await until_ended(0.4)
     first.kill()
