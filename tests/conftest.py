@@ -1,11 +1,12 @@
-"""Shared configuration: tests that need the shared cases, and the length of long tests."""
+"""Shared configuration: the length of long tests, and what keeps the others cheap."""
 
 import gc
 import os
 import random
 import signal
-from collections.abc import AsyncGenerator, Generator
-from pathlib import Path
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Generator, Iterator
+from itertools import count
 
 import pytest
 import structlog
@@ -15,12 +16,13 @@ from countermand.agents.team.packs import Pack
 from countermand.demo.client import providers_at
 from countermand.saga.model.toolset import Toolset
 from countermand.testing.worlds import WorldUnderTest
-from tests.support import ast_parse
+from tests.support import ast_parse, overhead
 from tests.support.toolset import SHARED
 
 pytest_plugins = ["tests.support.audit_trails", "tests.support.saga_fixtures"]
 
 ast_parse.make_safe_in_threads()
+overhead.reduce()
 
 CI_EXAMPLES, FULL_EXAMPLES = 60, 5_000
 
@@ -32,8 +34,6 @@ _REAL_SERVERS = settings(
 )
 settings.register_profile("ci", _REAL_SERVERS, max_examples=CI_EXAMPLES, database=None)
 settings.register_profile("full", _REAL_SERVERS, max_examples=FULL_EXAMPLES, database=None)
-
-TESTS = Path(__file__).parent
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -60,9 +60,25 @@ def pytest_sessionstart() -> None:
             signal.signal(number, lambda _number, _frame: None)
 
 
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Thin out the matrices that are marked as ``sampled``, unless they run in full or single tests are selected."""
+    if (
+        config.getoption("--full")
+        or config.getoption("--lf", default=False)
+        or any("::" in name for name in config.args)
+    ):
+        return
+    case_numbers: dict[str, Iterator[int]] = defaultdict(count)
+    items[:] = [
+        item
+        for item in items
+        if (sampled := item.get_closest_marker("sampled")) is None
+        or next(case_numbers[item.nodeid.partition("[")[0]]) % sampled.kwargs["every"] == 0
+    ]
+
+
 def pytest_collection_finish() -> None:
     """Exclude all modules and tests from garbage collections, which then take milliseconds."""
-    gc.collect()
     gc.freeze()
 
 

@@ -1,8 +1,9 @@
 """The base of chat models without a provider: they answer from the conversation and the tools that they may call."""
 
+import asyncio
 import json
 from abc import abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Any
 
 from langchain_core.callbacks import CallbackManagerForLLMRun
@@ -75,3 +76,11 @@ class OfflineModel(BaseChatModel):
         )
         if chunks or last.additional_kwargs or last.response_metadata:
             yield ChatGenerationChunk(message=last)
+
+    @override
+    async def _astream(
+        self, messages: list[BaseMessage], *args: Any, **kwargs: Any
+    ) -> AsyncIterator[ChatGenerationChunk]:
+        # LangChain's default switches threads for every word.
+        for chunk in await asyncio.to_thread(lambda: list(self._stream(messages))):
+            yield chunk

@@ -17,6 +17,7 @@ A script is a YAML list with one step for each model call::
 import json
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Self
 
@@ -106,7 +107,7 @@ def load_script(path: Path) -> tuple[ScriptStep, ...]:
         ScriptInvalid: It is not YAML, or not a list of steps.
     """
     try:
-        return _STEPS.validate_python(yaml.safe_load(path.read_text("utf-8")))
+        return _parse(path.read_text("utf-8"))
     except UnicodeDecodeError as error:
         raise ScriptInvalid(f"script {path}: not UTF-8: convert it to UTF-8") from error
     except OSError as error:
@@ -235,3 +236,9 @@ def _resolve_reference(where: str, reference: re.Match[str], messages: Sequence[
             raise ScriptMismatch(f"{where}: expected {name!r} for {reference[0]}, got {results[at][:200]}")
         value = value[name]
     return value
+
+
+@lru_cache(maxsize=8)
+def _parse(text: str) -> tuple[ScriptStep, ...]:
+    """Cached, because every model call loads its script."""
+    return _STEPS.validate_python(yaml.safe_load(text))

@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from datetime import timedelta
+from functools import cache
 from http import HTTPStatus
 from typing import TypeVar
 
@@ -46,6 +47,9 @@ With it, the five attempts of an undo last longer than any forward call that may
 
 _providers: ContextVar[httpx2.AsyncClient | None] = ContextVar("providers", default=None)
 
+_tls_context = cache(httpx2.create_ssl_context)
+"""Loading the CA certificates takes 40 ms."""
+
 
 class Refused(ToolRefused):
     """A provider refused the call; ``code`` is its error code."""
@@ -58,7 +62,9 @@ class Refused(ToolRefused):
 @asynccontextmanager
 async def providers_at(url: str) -> AsyncGenerator[None]:
     """Connect the demo's tools to the providers at a base URL; run the worker inside."""
-    async with httpx2.AsyncClient(base_url=url, timeout=RESPONSE_TIMEOUT.total_seconds()) as http:
+    async with httpx2.AsyncClient(
+        base_url=url, timeout=RESPONSE_TIMEOUT.total_seconds(), verify=_tls_context()
+    ) as http:
         with bound(_providers, http):
             yield
 

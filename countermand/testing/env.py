@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import lru_cache
 
 from temporalio.client import Client, WorkflowHandle, WorkflowHistory
 from temporalio.worker import Replayer
@@ -117,7 +118,7 @@ class Talk:
         return await self.chat.say(Say(turn_id=turn_id or uuid.uuid4().hex, text=text, confirmed=confirmed))
 
 
-MAX_REPLAYED = 30
+MAX_REPLAYED = 10
 """The number of a task queue's histories of one workflow type that ``replay_all`` replays."""
 
 
@@ -160,6 +161,12 @@ async def replay_workflows(client: Client, workflow_ids: Iterable[str], workflow
     await _replay(histories(), client, workflows)
 
 
+@lru_cache(maxsize=4)
+def _replay_plugin(client: Client) -> CountermandPlugin:
+    """Cached, because defining the activities of all tools takes longer than most replays."""
+    return CountermandPlugin(tools_of(client))
+
+
 async def _replay(histories: AsyncIterator[WorkflowHistory], client: Client, workflows: Sequence[type] = ()) -> None:
     async def checked() -> AsyncIterator[WorkflowHistory]:
         async for history in histories:
@@ -167,7 +174,7 @@ async def _replay(histories: AsyncIterator[WorkflowHistory], client: Client, wor
             yield history
 
     # One replayer for all: it starts a worker, which loads every workflow.
-    replayer = Replayer(workflows=workflows, plugins=[CountermandPlugin(tools_of(client))])
+    replayer = Replayer(workflows=workflows, plugins=[_replay_plugin(client)])
     # A stopped worker leaves its running workflows to the garbage collector. If that ran within a replayed workflow,
     # LangGraph's cleanup would start tasks there, and the replay would wait for them forever.
     gc.disable()

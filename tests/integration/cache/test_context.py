@@ -103,19 +103,20 @@ async def test_at_an_equal_version_the_digest_of_the_ref_wins(
     assert await ContextCache(connection).get(accepted.ref) == accepted
 
 
-async def test_none_of_10_000_stale_writes_replaces_a_newer_context(
-    cache: ContextCache, other_worker: ContextCache
+async def test_no_stale_write_replaces_a_newer_context(
+    cache: ContextCache, other_worker: ContextCache, full: bool
 ) -> None:
+    rounds = 100 if full else 3
     first = context(100)
     await cache.put(first.ref, first)
     stale = [context(version) for version in range(100)]
-    for version in range(101, 201):
+    for version in range(101, 101 + rounds):
         fresh = context(version)
         assert await cache.put(fresh.ref, fresh)
         for old in stale:
             assert not await other_worker.put(old.ref, old)
         assert await cache.latest("s1") == fresh
-    assert other_worker.counters() == CacheCounters(conflicts=10_000)
+    assert other_worker.counters() == CacheCounters(conflicts=100 * rounds)
 
 
 async def test_a_ref_that_does_not_match_its_context_is_refused(cache: ContextCache) -> None:

@@ -1,10 +1,9 @@
 """The commands that operators run on a configured server: setup, recover --status, reconcile."""
 
-import asyncio
 import json
-import os
-import sys
 from datetime import timedelta
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from pydantic import JsonValue
 from temporalio.client import Client
@@ -14,6 +13,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.reconcile import Reconciliation
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
+from tests.support.commands import Commands
 from tests.support.namespaces import new_namespace
 
 
@@ -25,12 +25,9 @@ async def countermand(client: Client, world: str, *arguments: str) -> tuple[int,
         "COUNTERMAND_TASK_QUEUE": client.namespace,
         "COUNTERMAND_WORLD_URL": world,
     }
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "countermand", *arguments,
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, env={**os.environ, **configured},
-    )  # fmt: skip
-    out, err = await process.communicate()
-    return process.returncode or 0, out.decode(), err.decode()
+    with TemporaryDirectory() as folder:
+        ran = await Commands(Path(folder) / "state", configured).run(*arguments)
+    return ran.code or 0, ran.out, ran.err
 
 
 def parsed(output: str) -> dict[str, JsonValue]:
@@ -57,6 +54,7 @@ async def test_setup_prepares_a_namespace_and_the_janitor_runs(temporal_local: C
             janitor = await client.get_schedule_handle("janitor").describe()
             return bool(janitor.info.recent_actions)
 
+        await client.get_schedule_handle("janitor").trigger()
         await until(swept)
         code, out, _ = await countermand(client, world.url, "recover", "--status", "--json")
     assert (code, parsed(out)["problem"]) == (0, "")

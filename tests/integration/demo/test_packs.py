@@ -143,6 +143,7 @@ async def test_a_retried_undo_reports_the_original_outcome(
     assert (await undo(tool, step(9), args)).effective
 
 
+@pytest.mark.sampled(every=5)
 @each_effect
 @pytest.mark.parametrize("kind", ["http_500", "http_502", "http_503", "http_429", "drop", "reset"])
 @pytest.mark.parametrize("effect", ["before", "after"])
@@ -156,6 +157,7 @@ async def test_a_call_that_may_have_had_an_effect_is_unavailable_and_never_refus
         await forward(tool, step(9), args)
 
 
+@pytest.mark.sampled(every=3)
 @each_effect
 @pytest.mark.parametrize("kind", ["decline", "http_400", "http_404", "http_422"])
 async def test_a_refusal_is_trusted_only_if_the_provider_recorded_no_effect(

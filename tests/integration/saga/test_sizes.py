@@ -74,7 +74,7 @@ class RunningWorker(NamedTuple):
     queue: str
 
 
-@pytest.fixture(params=["clear", "encrypted"])
+@pytest.fixture(params=["encrypted", "clear"])
 async def worker(request: pytest.FixtureRequest, temporal_local: Client) -> AsyncGenerator[RunningWorker]:
     """A worker, with and without payload encryption."""
     client = temporal_local
@@ -96,8 +96,8 @@ async def test_a_saga_ends_whole_whatever_the_size_of_its_payloads(worker: Runni
     cases = cases_of(SIZES if full else IN_CI)
     kind = worker.queue.split("-")[1]
     if not full:
-        # Each eleventh in clear text, and others encrypted: both have every part and every ending.
-        cases = cases[5 * (kind == "encrypted") :: 11]
+        # Some in plain text, and others encrypted: together they have every part and every ending.
+        cases = cases[49 + 13 * (kind == "encrypted") :: 26]
     slots = asyncio.Semaphore(_CONCURRENCY)
 
     async def violation(case: Case) -> str | None:
@@ -178,6 +178,7 @@ async def _interrupted(client: Client, handle: WorkflowHandle[BulkSaga, SagaRepo
     return await again.result()
 
 
+@pytest.mark.sampled(every=2)
 async def test_recovery_undoes_a_saga_of_two_hundred_large_steps(worker: RunningWorker, full: bool) -> None:
     count, size = (200, 60 * KB) if full else (30, 100 * KB)
     groups = tuple((("store_bulk", Bulk(args=size, result=size // 10)),) for _ in range(count))
@@ -201,6 +202,7 @@ async def test_recovery_undoes_a_saga_of_two_hundred_large_steps(worker: Running
     assert mine == [f"{saga_id}:{no}" for no in range(count, 0, -1)]
 
 
+@pytest.mark.sampled(every=2)
 async def test_large_parallel_calls_stay_below_the_message_limit(worker: RunningWorker) -> None:
     group = tuple(("store_bulk", Bulk(args=900 * KB)) for _ in range(8))
     handle = await worker.client.start_workflow(
@@ -217,6 +219,7 @@ async def test_large_parallel_calls_stay_below_the_message_limit(worker: Running
     assert STORE.of(handle.id) == []
 
 
+@pytest.mark.sampled(every=2)
 async def test_a_saga_takes_no_step_once_its_history_is_too_large(worker: RunningWorker) -> None:
     groups = tuple((("store_bulk", Bulk(args=900 * KB)),) for _ in range(20))
     handle = await worker.client.start_workflow(

@@ -46,7 +46,7 @@ async def test_a_turn_reads_the_context_that_the_previous_turn_cached(
     temporal_local: Client, world: WorldUnderTest, valkey: RedisServer
 ) -> None:
     async with worker(temporal_local, world, valkey.url, "shared-one") as one:
-        talk = one.env.chat()
+        talk = one.env.chat(model="cashier")
         await talk.say(ORDER)
         before = one.cache.counters()
         placed = await talk.say("yes")
@@ -62,7 +62,7 @@ async def test_a_worker_reads_the_context_that_another_worker_cached(
 ) -> None:
     queue = "shared-two"
     async with worker(temporal_local, world, valkey.url, queue) as first:
-        talk = first.env.chat()
+        talk = first.env.chat(model="cashier")
         await talk.say(ORDER)
     async with worker(temporal_local, world, valkey.url, queue) as second:
         placed = await talk.say("yes")
@@ -71,7 +71,7 @@ async def test_a_worker_reads_the_context_that_another_worker_cached(
     assert placed.saga.state is SagaState.COMMITTED
     assert counters.hits_redis >= 1
     assert counters.misses_absent == counters.misses_digest == 0
-    assert await active_kinds(first.env) == sorted(EFFECTS)
+    assert await active_kinds(first.env) == ["payment"]
 
 
 async def flush(server: RedisServer) -> None:
@@ -92,15 +92,17 @@ async def test_losing_redis_during_every_turn_changes_no_answer(
     temporal_local: Client,
     world: WorldUnderTest,
     valkey: RedisServer,
+    full: bool,
 ) -> None:
+    texts = TALK if full else TALK[-4:]
     async with worker(temporal_local, world, valkey.url, "shared-lost", ConnectionOptions()) as shared:
         undisturbed_talk = shared.env.chat()
-        undisturbed = [without_ids(await undisturbed_talk.say(text)) for text in TALK]
+        undisturbed = [without_ids(await undisturbed_talk.say(text)) for text in texts]
         expected = await active_kinds(shared.env)
         await world.reset()
         talk = shared.env.chat()
         disturbed: list[tuple[str, SagaState, list[str]]] = []
-        for text, disrupt in zip(TALK, cycle((flush, hang, kill)), strict=False):
+        for text, disrupt in zip(texts, cycle((flush, hang, kill)), strict=False):
             turn = await talk.begin(text)
             await disrupt(valkey)
             disturbed.append(without_ids(await talk.chat.result(turn)))

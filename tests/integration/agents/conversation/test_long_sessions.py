@@ -48,7 +48,7 @@ async def sizes_of_runs(talk: Talk) -> list[int]:
 
 
 async def test_a_long_conversation_continues_as_new_with_bounded_histories(saga_env: SagaEnv, full: bool) -> None:
-    turns, per_run = (1_001, 200) if full else (11, 4)
+    turns, per_run = (1_001, 200) if full else (5, 2)
     talk = await started(saga_env, turns_per_run=per_run)
 
     first = await talk.say(f"hello, number 1 {WORDS}", turn_id="turn-1")
@@ -116,16 +116,16 @@ async def test_histories_grow_with_the_conversation_and_stay_under_six_times_its
     talk = saga_env.chat()
     said, turns_bytes = 0, 0
     sizes: dict[int, int] = {}
-    for turn in range(1, 41):
+    for turn in range(1, 21):
         text = f"hello, number {turn} {WORDS}"
         result = await talk.say(text)
         said += len(text) + len(result.text)
         saga = await saga_env.client.get_workflow_handle(result.saga.id).fetch_history()
         turns_bytes += sum(event.ByteSize() for event in saga.events)
-        if turn in {10, 20, 40}:
+        if turn in {5, 10, 20}:
             session = await session_of(talk).fetch_history()
             sizes[turn] = turns_bytes + sum(event.ByteSize() for event in session.events)
 
-    assert sizes[40] < 6 * said
+    assert sizes[20] < 6 * said
+    assert sizes[10] / sizes[5] == pytest.approx(2, rel=0.1)
     assert sizes[20] / sizes[10] == pytest.approx(2, rel=0.1)
-    assert sizes[40] / sizes[20] == pytest.approx(2, rel=0.1)

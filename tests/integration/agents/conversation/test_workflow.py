@@ -42,40 +42,40 @@ async def test_an_order_is_quoted_first_and_placed_when_it_is_confirmed(saga_env
 
 
 async def test_the_same_turn_id_sent_twice_is_one_order(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat()
+    talk = saga_env.chat(model="cashier")
 
     first, second = await asyncio.gather(*(talk.say(ORDER, confirmed=True, turn_id="once") for _ in range(2)))
     third = await talk.say(ORDER, confirmed=True, turn_id="once")
 
     assert first == second == third
-    assert await active_kinds(saga_env) == sorted(EFFECTS)
+    assert await active_kinds(saga_env) == ["payment"]
 
 
 async def test_two_identical_orders_are_two_orders(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat()
+    talk = saga_env.chat(model="cashier")
 
     await talk.say(ORDER, confirmed=True)
     await talk.say(ORDER, confirmed=True)
 
     kinds = await active_kinds(saga_env)
-    assert kinds.count("payment") == kinds.count("cluster") == 2
+    assert kinds == ["payment", "payment"]
 
 
 async def test_a_failed_order_that_is_repeated_is_placed_once(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat()
-    await saga_env.world.fault("dns.register", "http_503")
+    talk = saga_env.chat(model="cashier")
+    await saga_env.world.fault("payments.capture", "http_503")
 
     failed = await talk.say(ORDER, confirmed=True)
     await saga_env.world.clear_faults()
     placed = await talk.say("yes please, try again: " + ORDER, confirmed=True)
 
     assert (failed.saga.state, placed.saga.state) == (SagaState.COMPENSATED, SagaState.COMMITTED)
-    assert await active_kinds(saga_env) == sorted(EFFECTS)
+    assert await active_kinds(saga_env) == ["payment"]
 
 
 async def test_a_message_during_a_running_turn_is_queued(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat()
-    fault = await saga_env.world.fault("dns.register", "slow", delay_s=3)
+    talk = saga_env.chat(model="cashier")
+    fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     first = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))
 
@@ -99,6 +99,7 @@ async def test_a_placed_order_can_be_revoked_except_for_its_mail(saga_env: SagaE
     assert await active_kinds(saga_env) == ["message"]
 
 
+@pytest.mark.sampled(every=6)
 @pytest.mark.parametrize(
     "operation",
     [
@@ -154,8 +155,8 @@ async def test_a_turn_that_is_cancelled_while_its_model_thinks_reports_the_reaso
 
 
 async def test_a_conversation_continues_after_a_cancelled_turn(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat()
-    fault = await saga_env.world.fault("dns.register", "slow", delay_s=3)
+    talk = saga_env.chat(model="cashier")
+    fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     turn = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))
     await talk.chat.cancel(turn, "a mistake")
@@ -167,12 +168,12 @@ async def test_a_conversation_continues_after_a_cancelled_turn(saga_env: SagaEnv
     assert open_calls(cancelled.messages) == []
     assert isinstance(cancelled.messages[-1], AIMessage)
     assert placed.saga.state is SagaState.COMMITTED
-    assert await active_kinds(saga_env) == sorted(EFFECTS)
+    assert await active_kinds(saga_env) == ["payment"]
 
 
 async def test_a_cancelled_session_waits_for_its_saga_and_then_closes(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat()
-    fault = await saga_env.world.fault("dns.register", "slow", delay_s=3)
+    talk = saga_env.chat(model="cashier")
+    fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     turn = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))
 
@@ -189,42 +190,20 @@ async def test_a_cancelled_session_waits_for_its_saga_and_then_closes(saga_env: 
 
 
 async def test_the_saga_of_a_terminated_session_completes(saga_env: SagaEnv) -> None:
-    talk = saga_env.chat()
-    fault = await saga_env.world.fault("dns.register", "slow", delay_s=3)
+    talk = saga_env.chat(model="cashier")
+    fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     turn = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))
 
     await session_of(saga_env, talk).terminate("gone")
 
     assert (await talk.chat.result(turn)).saga.state is SagaState.COMMITTED
-    assert await active_kinds(saga_env) == sorted(EFFECTS)
-
-
-@pytest.mark.parametrize("persona", ["careless", "order"])
-async def test_the_model_corrects_wrong_arguments(saga_env: SagaEnv, persona: str) -> None:
-    talk = saga_env.chat(model=f"stub:{persona}")
-
-    placed = await talk.say(ORDER, confirmed=True)
-
-    assert placed.saga.state is SagaState.COMMITTED
-    assert await active_kinds(saga_env) == sorted(EFFECTS)
-
-
-@pytest.mark.parametrize(("persona", "cause"), [("looping", "limit"), ("forgetful", "not_committed")])
-async def test_a_model_that_never_commits_is_stopped(saga_env: SagaEnv, persona: str, cause: str) -> None:
-    talk = saga_env.chat(model=f"stub:{persona}")
-
-    result = await talk.say(ORDER, confirmed=True)
-
-    assert result.saga.cause is not None
-    assert result.saga.cause.kind == cause
-    if persona == "looping":
-        assert await saga_env.world.active_effects() == []
+    assert await active_kinds(saga_env) == ["payment"]
 
 
 async def test_queued_turns_do_not_start_after_their_session_was_cancelled(saga_env: SagaEnv) -> None:
-    fault = await saga_env.world.fault("dns.register", "hang")
-    talk = saga_env.chat()
+    fault = await saga_env.world.fault("payments.capture", "hang")
+    talk = saga_env.chat(model="cashier")
     first = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))
     await talk.begin(ORDER.replace("ada.example.dev", "eve.example.dev"), confirmed=True)

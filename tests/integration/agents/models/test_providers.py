@@ -88,7 +88,7 @@ async def test_arguments_that_are_cut_off_in_a_stream_are_malformed(
 async def test_temporary_errors_are_retried_only_by_temporal(saga_env: SagaEnv, provider: Provider) -> None:
     provider.failures += [503, 429]
     model = model_at("openai", provider)
-    result = await (await saga_env.start_turn(TEXT, model=model)).result()
+    result = await (await saga_env.start_turn("hello", model=model)).result()
 
     assert result.saga.state is SagaState.COMMITTED
     assert len(provider.requests) == result.usage[model].requests + 2
@@ -100,10 +100,10 @@ async def test_a_broken_stream_is_discarded_and_requested_again_without_streamin
 ) -> None:
     provider.truncated_streams = 1
     model = model_at(kind, provider)
-    result = await (await saga_env.start_turn(TEXT, model=model)).result()
+    result = await saga_env.chat(model=model).say(TEXT)
 
     assert result.saga.state is SagaState.COMMITTED
-    assert await active_kinds(saga_env) == KINDS
+    assert [step.tool for step in result.saga.steps] == ["quote_order"]
     assert len(provider.requests) == result.usage[model].requests + 1
     # Ollama's client always streams.
     assert [one.endswith(" stream") for one in provider.requests[:3]] == [True, kind == "ollama", True]

@@ -49,7 +49,7 @@ class NamedBatch:
         state = SwarmState(
             batch=ref,
             file=f"{self.id}.jsonl",
-            model="stub",
+            model="cashier",
             team=ORDER_TEAM,
             options=self.env.options,
             concurrency=1 if stop_after else 2,
@@ -174,7 +174,7 @@ async def test_a_placed_line_with_different_content_is_refused_before_any_effect
 
 
 async def test_a_corrected_file_is_refused_while_its_batch_runs(batch: NamedBatch) -> None:
-    await batch.env.world.fault("cloud.create_cluster", "slow", delay_s=3.0)
+    await batch.env.world.fault("payments.authorize", "slow", delay_s=3.0)
     await batch.start(order("one"), order("two", 2))
     with pytest.raises(SwarmConflict, match="is running with other lines"):
         await batch.start(order("one"), order("two", 2), order("three", 3))
@@ -185,20 +185,20 @@ async def test_a_batch_that_paused_itself_continues_with_its_corrected_file(batc
     lines = order("one"), incomplete("two", 2), order("three", 3)
     await batch.start(*lines, stop_after=StopAfter(lines=1))
     assert (await batch.ended()).stopped
-    status = await batch.run(order("one"), order("two", 2), order("three", 3), order("four", 4))
-    assert status.states == {Ending.COMMITTED: 4}
+    status = await batch.run(order("one"), order("two", 2), order("three", 3))
+    assert status.states == {Ending.COMMITTED: 3}
     assert not status.cancelled
-    assert await batch.charges() == {"one": 1, "two/2": 1, "three": 1, "four": 1}
+    assert await batch.charges() == {"one": 1, "two/2": 1, "three": 1}
 
 
 async def test_a_correction_after_a_terminated_swarm_respects_the_orders_it_placed(batch: NamedBatch) -> None:
-    slow = await batch.env.world.fault("cloud.create_cluster", "slow", delay_s=2.0)
+    slow = await batch.env.world.fault("payments.authorize", "slow", delay_s=2.0)
     await batch.start(order("one"), incomplete("two", 2))
 
-    async def provisions() -> bool:
+    async def authorizes() -> bool:
         return await batch.env.world.fired(slow) > 0
 
-    await until(provisions)
+    await until(authorizes)
     await swarms.handle_of(batch.env.client, batch.id).terminate("an operator's mistake")
     with pytest.raises(SwarmConflict, match=rf"line 1: saga {batch.id}/one is still running"):
         await batch.start(order("one", plan="large"), order("two", 2))
@@ -221,7 +221,7 @@ async def test_a_correction_after_a_terminated_swarm_respects_the_orders_it_plac
 async def test_another_model_for_a_line_that_a_terminated_swarm_placed_places_no_second_order(
     batch: NamedBatch,
 ) -> None:
-    slow = await batch.env.world.fault("cloud.create_cluster", "slow", delay_s=3.0)
+    slow = await batch.env.world.fault("payments.authorize", "slow", delay_s=3.0)
     await batch.start(order("one"), order("two", 2))
 
     async def both_run() -> bool:

@@ -150,14 +150,14 @@ async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: SagaEnv)
     world = saga_env.world
     await world.fault("mail.send", "decline", times=1)
     await world.fault("dns.register", "decline", nth=2)
-    orders = [Line(number=n, id=f"l{n}", text=WORDS.replace("ada.ex", f"h{n}.ex")) for n in range(1, 5)]
+    orders = [Line(number=n, id=f"l{n}", text=WORDS.replace("ada.ex", f"h{n}.ex")) for n in range(1, 4)]
     batch = f"batch-{uuid.uuid4().hex[:12]}"
     ref, _ = split_into_pages(batch, orders)
     state = SwarmState(batch=ref, model="stub", team=ORDER_TEAM, options=saga_env.options, concurrency=1)
     await swarms.start(saga_env.client, batch, orders, state, task_queue=saga_env.task_queue)
     await swarms.handle_of(saga_env.client, batch).result()
     first = await read_report(saga_env.client, batch)
-    assert [line.id for line in first.lines] == ["l1", "l2", "l3", "l4"]
+    assert [line.id for line in first.lines] == ["l1", "l2", "l3"]
     told = {(one.tool, one.kind, one.lines, one.message) for one in first.failures}
     assert told == {
         ("send_confirmation", CauseKind.ABORTED, 1, "send_confirmation: mail.send: declined"),
@@ -172,4 +172,4 @@ async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: SagaEnv)
     gone = sum(one.amount or 0 for one in ledger if one.operation == "payments.refund")
     assert report.total.returned["usd"] == gone > 0
     assert report.states.keys() == {SagaState.COMMITTED}
-    assert sorted(line.attempt for line in report.lines) == [1, 1, 2, 2]
+    assert sorted(line.attempt for line in report.lines) == [1, 2, 2]

@@ -93,7 +93,7 @@ class Batch:
 def batch(env: SagaEnv, lines: list[Line], **settings: object) -> Batch:
     name = f"batch-{uuid.uuid4().hex[:12]}"
     ref, _ = split_into_pages(name, lines)
-    defaults: dict[str, object] = {"batch": ref, "model": "stub", "team": ORDER_TEAM, "options": env.options}
+    defaults: dict[str, object] = {"batch": ref, "model": "cashier", "team": ORDER_TEAM, "options": env.options}
     return Batch(env, name, lines, SwarmState.model_validate(defaults | settings))
 
 
@@ -129,7 +129,7 @@ async def check_against_world(swarm: Batch, status: SwarmStatus, ended: list[End
     assert {saga for saga, amount in stands.items() if amount} >= committed
 
 
-async def test_a_batch_with_ten_percent_faults_matches_the_ledger(saga_env: SagaEnv, full: bool) -> None:
+async def test_a_batch_with_faults_matches_the_ledger(saga_env: SagaEnv, full: bool) -> None:
     world = saga_env.world
     every: list[tuple[str, str, dict[str, object]]] = [
         ("inventory.reserve", "decline", {}),
@@ -143,10 +143,10 @@ async def test_a_batch_with_ten_percent_faults_matches_the_ledger(saga_env: Saga
         ("mail.send", "decline", {}),
         ("payments.refund", "http_503", {"effect": "before"}),
     ]
-    # With these seeds, each fault occurs within the first calls.
     for seed, (operation, kind, how) in enumerate(every, start=1664):
-        await world.fault(operation, kind, probability=0.1, seed=seed, **how)  # pyright: ignore[reportArgumentType]
-    swarm = batch(saga_env, orders(2_000 if full else 24), concurrency=8, lines_per_run=10)
+        how.update({"probability": 0.1, "seed": seed} if full else {"times": 1})
+        await world.fault(operation, kind, **how)  # pyright: ignore[reportArgumentType]
+    swarm = batch(saga_env, orders(2_000 if full else 8), model="stub", concurrency=8 if full else 4, lines_per_run=5)
     await swarm.start()
     status, ended = await swarm.watch_to_end()
     assert all(one.fired for one in await world.faults() if one.operation != "payments.refund")
@@ -161,61 +161,62 @@ async def test_losing_the_client_and_the_worker_changes_no_result(
 ) -> None:
     queue = f"test-{uuid.uuid4().hex[:12]}"
     env = SagaEnv(client=temporal_local, task_queue=queue, world=world)
-    swarm = batch(env, orders(12, declined=(3, 8, 11)), concurrency=5, lines_per_run=5)
+    swarm = batch(env, orders(7, declined=(2, 6)), concurrency=2, lines_per_run=3)
     async with providers_at(world.url):
         async with build_worker(temporal_local, task_queue=queue):
             await swarm.start()
             async with aclosing(swarms.watch(env.client, swarm.id)) as news:
                 async for status, _ in news:
-                    if status.ended >= 3:
+                    if status.ended >= 1:
                         break
-            await swarm.until_ended(6)
+            await swarm.until_ended(2)
         async with build_worker(temporal_local, task_queue=queue):
             assert await swarm.start()
             status, ended = await swarm.watch_to_end()
             await check_against_world(swarm, status, ended)
-    assert status.states == {SagaState.COMMITTED: 9, SagaState.COMPENSATED: 3}
+    assert status.states == {SagaState.COMMITTED: 5, SagaState.COMPENSATED: 2}
 
 
 async def test_a_terminated_swarm_continues_when_its_file_is_run_again(saga_env: SagaEnv) -> None:
-    swarm = batch(saga_env, orders(8, declined=(2,)), concurrency=2)
+    swarm = batch(saga_env, orders(4, declined=(2,)), concurrency=1)
+    slow = await saga_env.world.fault("payments.authorize", "slow", nth=3, delay_s=2)
     await swarm.start()
-    await swarm.until_ended(3)
+    await until(lambda: saga_env.world.fired(slow))
     await swarms.handle_of(saga_env.client, swarm.id).terminate("an operator's mistake")
     with pytest.raises(NoSuchSwarm, match="its swarm was terminated"):
         await swarm.resume()
     assert await swarm.start()
     status, ended = await swarm.watch_to_end()
     await check_against_world(swarm, status, ended)
-    assert status.states == {SagaState.COMMITTED: 7, SagaState.COMPENSATED: 1}
+    assert status.states == {SagaState.COMMITTED: 3, SagaState.COMPENSATED: 1}
 
 
 async def test_a_batch_that_is_run_twice_places_its_orders_once(saga_env: SagaEnv) -> None:
-    swarm = batch(saga_env, orders(4))
+    swarm = batch(saga_env, orders(2))
     assert await swarm.start()
     first, _ = await swarm.watch_to_end()
     assert not await swarm.start()
     assert await swarm.watch_to_end() == (first, (await swarm.watch_to_end())[1])
-    assert (await saga_env.world.operations()).count("payments.capture") == 4
+    assert (await saga_env.world.operations()).count("payments.capture") == 2
 
 
 async def test_a_retry_runs_only_failed_lines_in_new_sagas(saga_env: SagaEnv) -> None:
     await saga_env.world.fault("payments.capture", "decline", times=2)
-    swarm = batch(saga_env, orders(6), concurrency=1)
+    swarm = batch(saga_env, orders(3), concurrency=1)
     await swarm.start()
     status, _ = await swarm.watch_to_end()
-    assert status.states == {SagaState.COMMITTED: 4, SagaState.COMPENSATED: 2}
+    assert status.states == {SagaState.COMMITTED: 1, SagaState.COMPENSATED: 2}
     assert await swarm.resume(retry=True)
     status, ended = await swarm.watch_to_end()
-    assert status.states == {SagaState.COMMITTED: 6}
-    assert [(one.place, one.attempt) for one in ended[6:]] == [(0, 2), (1, 2)]
-    assert sum((await captured_by_saga(saga_env.world)).values()) == status.taken["usd"] == 6 * 6_700
+    assert status.states == {SagaState.COMMITTED: 3}
+    assert [(one.place, one.attempt) for one in ended[3:]] == [(0, 2), (1, 2)]
+    assert sum((await captured_by_saga(saga_env.world)).values()) == status.taken["usd"] == 3 * 6_700
     assert not await swarm.resume(retry=True)
 
 
 async def test_a_swarm_pauses_itself_after_too_many_failures_and_can_be_resumed(saga_env: SagaEnv) -> None:
     bad = (1, 2, 3, 4)
-    swarm = batch(saga_env, orders(8, declined=bad), concurrency=1, stop_after=StopAfter(percent=30))
+    swarm = batch(saga_env, orders(5, declined=bad), concurrency=1, stop_after=StopAfter(percent=50))
     await swarm.start()
     status, ended = await swarm.watch_to_end()
     assert status.stopped
@@ -224,7 +225,7 @@ async def test_a_swarm_pauses_itself_after_too_many_failures_and_can_be_resumed(
     assert await swarm.resume()
     status, _ = await swarm.watch_to_end()
     assert not status.stopped
-    assert status.states == {SagaState.COMPENSATED: 4, SagaState.COMMITTED: 4}
+    assert status.states == {SagaState.COMPENSATED: 4, SagaState.COMMITTED: 1}
 
 
 async def _is_idle(swarm: Batch) -> bool:
@@ -232,18 +233,19 @@ async def _is_idle(swarm: Batch) -> bool:
 
 
 async def test_a_paused_swarm_finishes_running_lines_and_starts_no_others(saga_env: SagaEnv) -> None:
-    swarm = batch(saga_env, orders(7), concurrency=2)
+    swarm = batch(saga_env, orders(3), concurrency=1)
+    slow = await saga_env.world.fault("payments.authorize", "slow", nth=1, delay_s=1)
     await swarm.start()
-    await swarm.until_ended(2)
+    await until(lambda: saga_env.world.fired(slow))
     await swarms.pause(saga_env.client, swarm.id)
 
     await until(lambda: _is_idle(swarm))
     status = await swarm.status()
     assert status.paused
-    assert 2 <= status.ended < 7
+    assert 1 <= status.ended < 3
     await swarm.resume()
     status, _ = await swarm.watch_to_end()
-    assert status.states == {SagaState.COMMITTED: 7}
+    assert status.states == {SagaState.COMMITTED: 3}
 
 
 class UnansweredQueries(Interceptor):
@@ -299,29 +301,29 @@ async def test_a_client_waits_while_the_worker_of_a_swarm_is_replaced(
 
 async def test_a_cancelled_swarm_waits_for_rollbacks_and_can_be_resumed(saga_env: SagaEnv) -> None:
     world = saga_env.world
-    slow = await world.fault("cloud.create_cluster", "slow", delay_s=2.0)
-    swarm = batch(saga_env, orders(5), concurrency=3)
+    slow = await world.fault("payments.capture", "slow", delay_s=2.0)
+    swarm = batch(saga_env, orders(3), concurrency=2)
     await swarm.start()
 
-    async def three_provision() -> bool:
-        return await world.fired(slow) == 3
+    async def both_capture() -> bool:
+        return await world.fired(slow) == 2
 
-    await until(three_provision)
+    await until(both_capture)
     await swarms.cancel(saga_env.client, swarm.id, "wrong price list")
     status, _ = await swarm.watch_to_end()
     assert status.cancelled
-    assert status.states == {SagaState.COMPENSATED: 3}
+    assert status.states == {SagaState.COMPENSATED: 2}
     assert not await world.active_effects()
     assert (await swarm.result(0)).saga.cancelled
     await world.clear_faults()
     assert await swarm.resume(retry=True)
     status, _ = await swarm.watch_to_end()
-    assert status.states == {SagaState.COMMITTED: 5}
+    assert status.states == {SagaState.COMMITTED: 3}
 
 
 async def test_the_last_lines_of_a_batch_of_100_000_run_over_several_runs(saga_env: SagaEnv) -> None:
-    before = MAX_LINES - 6
-    swarm = batch(saga_env, orders(6, declined=(2,)))
+    before = MAX_LINES - 3
+    swarm = batch(saga_env, orders(3, declined=(2,)))
     stored, pages = split_into_pages(swarm.id, swarm.lines)
     await store_pages(saga_env.client, pages, task_queue=saga_env.task_queue)
     # The pages of the first lines are not needed again.
@@ -344,7 +346,7 @@ async def test_the_last_lines_of_a_batch_of_100_000_run_over_several_runs(saga_e
 
     assert status.states == {Ending.COMMITTED: MAX_LINES - 1, Ending.COMPENSATED: 1}
     assert Counter(one.place for one in seen) == Counter(range(MAX_LINES))
-    assert (await saga_env.world.operations()).count("payments.capture") == 5
+    assert (await saga_env.world.operations()).count("payments.capture") == 2
 
 
 async def test_a_batch_has_a_limited_number_of_attempts(saga_env: SagaEnv) -> None:

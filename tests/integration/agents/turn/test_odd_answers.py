@@ -105,6 +105,7 @@ async def test_a_result_that_can_not_be_kept_is_undone(saga_env: SagaEnv, script
     assert (result.saga.state, PAYMENTS) == (SagaState.COMPENSATED, {})
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("levels", [63, 64, 120, 160, 200, 240, 900])
 async def test_deeply_nested_arguments_are_refused_and_earlier_effects_are_kept(
     saga_env: SagaEnv, script: Script, levels: int
@@ -116,6 +117,7 @@ async def test_deeply_nested_arguments_are_refused_and_earlier_effects_are_kept(
     assert (result.saga.state, list(PAYMENTS.values())) == (SagaState.COMMITTED, [100])
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("name", ["wire money!", "", "x" * 90, "functions.pay_out", "pay_out ", "9"])
 async def test_a_tool_name_that_providers_reject_is_refused_and_not_sent_back(
     saga_env: SagaEnv, script: Script, name: str
@@ -234,7 +236,7 @@ _STEPS = st.one_of(
 )
 
 
-@settings(max_examples=15)
+@settings(max_examples=settings().max_examples // 10)
 @given(st.lists(st.lists(_STEPS, min_size=1, max_size=4), min_size=1, max_size=2))
 async def test_a_turn_ends_and_the_next_request_is_valid(
     saga_env: SagaEnv, script: Script, turns: list[list[ScriptStep]]

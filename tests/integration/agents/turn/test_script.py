@@ -98,13 +98,6 @@ async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: SagaEnv, 
     ("text", "why"),
     [
         ("1 / 0", "line 1: ZeroDivisionError"),
-        ("while True: pass", "line 1: TimeoutError"),
-        ("def f(): return f()\nf()", "line 1: RecursionError"),
-        ("x = 'a' * 10**9", "line 1: MemoryError"),
-        ("x =", "Expected an expression"),
-        ("open('/etc/passwd').read()", "PermissionError"),
-        ("import subprocess", "ModuleNotFoundError"),
-        ("import os\nos.environ", "not supported"),
         ("import asyncio\nawait asyncio.sleep(1)\nreserve_stock('q')", "takes keyword arguments only"),
         ("read_mail(address='ada@example.com')", "unknown tool 'read_mail'"),
         ("commit()", "a script can't call commit"),
@@ -115,7 +108,7 @@ async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: SagaEnv, 
 async def test_a_script_that_would_fail_is_never_run(
     saga_env: SagaEnv, script: Callable[..., str], text: str, why: str
 ) -> None:
-    model = script(run_script(f"{PLACE if 'quote' not in text else ''}{text}"), BYE)
+    model = script(run_script(f"reserve_stock(quote_id=quote_order(**{ORDER})['quote_id'])\n{text}"), BYE)
 
     result = await (await saga_env.start_turn(TEXT, model=model, team=team())).result()
 

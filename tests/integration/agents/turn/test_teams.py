@@ -99,6 +99,7 @@ async def test_an_agent_can_not_call_another_agents_tools(saga_env: SagaEnv, scr
     assert await saga_env.world.ledger() == []
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("team", [ORDER_TEAM, FOUR_AGENTS], ids=["one", "four"])
 @pytest.mark.parametrize("persona", ["careless", "twice"])
 async def test_models_that_make_mistakes_place_exactly_one_order(saga_env: SagaEnv, persona: str, team: Team) -> None:
@@ -108,6 +109,7 @@ async def test_models_that_make_mistakes_place_exactly_one_order(saga_env: SagaE
     assert await active_kinds(saga_env) == KINDS
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("team", [ORDER_TEAM, FOUR_AGENTS], ids=["one", "four"])
 async def test_a_model_that_keeps_quoting_places_no_order(saga_env: SagaEnv, team: Team) -> None:
     result = await saga_env.chat(model="stub:looping", team=team).say(TEXT, confirmed=True)
@@ -117,6 +119,7 @@ async def test_a_model_that_keeps_quoting_places_no_order(saga_env: SagaEnv, tea
     assert await saga_env.world.ledger() == []
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("team", [ORDER_TEAM, FOUR_AGENTS], ids=["one", "four"])
 async def test_an_uncommitted_order_is_kept_after_an_irreversible_step(saga_env: SagaEnv, team: Team) -> None:
     result = await saga_env.chat(model="stub:forgetful", team=team).say(TEXT, confirmed=True)
@@ -127,6 +130,7 @@ async def test_an_uncommitted_order_is_kept_after_an_irreversible_step(saga_env:
     assert await active_kinds(saga_env) == KINDS
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("team", [ORDER_TEAM, FOUR_AGENTS], ids=["one", "four"])
 async def test_an_uncommitted_order_is_undone(saga_env: SagaEnv, team: Team) -> None:
     await saga_env.world.fault("mail.send", "http_503")

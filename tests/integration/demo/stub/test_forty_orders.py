@@ -39,8 +39,8 @@ def placed(state: State, saga_id: str) -> QuoteOrder | None:
 
 
 async def test_three_of_four_orders_are_placed_and_none_incorrectly(saga_env: SagaEnv, full: bool) -> None:
-    """Every third of the forty orders by default."""
-    orders = FORTY if full else FORTY[::3]
+    """Every thirteenth of the forty orders by default."""
+    orders = FORTY if full else FORTY[::13]
     await saga_env.world.seed(stock={"small": 100, "medium": 100, "large": 100})
     free = asyncio.Semaphore(MAX_CONCURRENT)
 

@@ -52,7 +52,9 @@ def assert_verified(folder: Path) -> None:
     assert checked.ok, checked
 
 
-async def test_every_decision_and_effect_of_an_agents_order_is_in_the_log(audited: SagaEnv, folder: Path) -> None:
+async def test_every_decision_and_effect_of_an_agents_order_is_in_the_log_without_its_secrets(
+    audited: SagaEnv, folder: Path
+) -> None:
     result = await (await audited.start_turn(ORDER_TEXT)).result()
 
     entries = await in_the_log(folder, result.saga.id, SagaState.COMMITTED)
@@ -65,6 +67,10 @@ async def test_every_decision_and_effect_of_an_agents_order_is_in_the_log(audite
     assert len([entry for entry in entries if entry.kind == "outcome"]) == len(steps)
     assert all(entry.actor == "agent:order" for entry in entries if entry.kind == "decision")
     assert_verified(folder)
+    for file in (LOG_FILE, HEADS_FILE):
+        content = (folder / file).read_bytes()
+        assert b"ada@example.com" not in content
+        assert b"tok_visa" not in content
 
 
 async def test_a_refused_call_is_in_the_log_with_its_rule_and_without_an_invented_tool_name(
@@ -128,7 +134,7 @@ async def test_an_operators_decision_and_a_revocation_are_in_the_log_with_the_op
     audited: SagaEnv, folder: Path
 ) -> None:
     await audited.world.fault("payments.capture", "decline")
-    await audited.world.fault("dns.unregister", "http_503")
+    await audited.world.fault("dns.unregister", "decline")
     left = await audited.run_plan(*ORDER_PLAN)
     await audited.world.clear_faults()
     await decide(audited.client, left.id, Decision(step_no=ROUTE, choice=Choice.RETRY, by="grace"))
@@ -186,7 +192,7 @@ async def test_an_unavailable_log_delays_no_saga_and_loses_no_entry(audited: Sag
     (folder / SALTS_FILE).rename(away)
     (folder / SALTS_FILE).mkdir()
 
-    report = await audited.run_plan(*ORDER_PLAN)
+    report = await audited.run_plan(*ORDER_PLAN[:2])
     (folder / SALTS_FILE).rmdir()
     away.rename(folder / SALTS_FILE)
 
@@ -199,9 +205,9 @@ async def test_an_unavailable_log_delays_no_saga_and_loses_no_entry(audited: Sag
 async def test_a_saga_that_is_in_temporal_but_not_in_the_log_is_reported(
     audited: SagaEnv, saga_env: SagaEnv, folder: Path
 ) -> None:
-    known = await audited.run_plan(*ORDER_PLAN)
+    known = await audited.run_plan(*ORDER_PLAN[:2])
     await in_the_log(folder, known.id, SagaState.COMMITTED)
-    missing = await saga_env.run_plan(*ORDER_PLAN)
+    missing = await saga_env.run_plan(*ORDER_PLAN[:2])
 
     async def listed() -> bool:
         return {known.id, missing.id} <= {saga_id for saga_id, _ in await final_states(audited.client)}
@@ -214,21 +220,11 @@ async def test_a_saga_that_is_in_temporal_but_not_in_the_log_is_reported(
     assert [missing.id in str(finding) for finding in findings] == [True]
 
 
-async def test_the_log_contains_no_secret_and_no_email_address_in_plain_text(audited: SagaEnv, folder: Path) -> None:
-    result = await (await audited.start_turn(ORDER_TEXT)).result()
-    await in_the_log(folder, result.saga.id, SagaState.COMMITTED)
-
-    for file in (LOG_FILE, HEADS_FILE):
-        content = (folder / file).read_bytes()
-        assert b"ada@example.com" not in content
-        assert b"tok_visa" not in content
-
-
 async def test_a_chat_is_audited_without_asking_for_it_and_replays_without_a_log(
     audited: SagaEnv, folder: Path
 ) -> None:
     chat = Chat(
-        client=audited.client, task_queue=audited.task_queue, session=audited.new_id(), model="stub", team=ORDER_TEAM
+        client=audited.client, task_queue=audited.task_queue, session=audited.new_id(), model="cashier", team=ORDER_TEAM
     )
     result = await Talk(chat).say(ORDER_TEXT, confirmed=True)
 

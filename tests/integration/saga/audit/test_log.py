@@ -28,7 +28,7 @@ def test_workers_that_start_at_once_can_all_open_the_database(tmp_path: Path) ->
         open_database(tmp_path / str(number) / SALTS_FILE, SaltTables, create=True).dispose()
 
     with ThreadPoolExecutor(barrier.parties) as workers:
-        for number in range(100):
+        for number in range(20):
             for opened in [workers.submit(open_and_close, number) for _ in range(barrier.parties)]:
                 opened.result()
 

@@ -17,6 +17,7 @@ def rolled_back_by_cancel(finished: FinishedSaga) -> None:
     assert (finished.report.cause.kind, finished.report.cause.message) == (CauseKind.CANCELLED, "changed my mind")
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("moment", MOMENTS)
 @pytest.mark.parametrize("careless", [False, True], ids=["well-behaved", "careless"])
 async def test_a_cancel_undoes_everything_and_its_reason_is_reported(

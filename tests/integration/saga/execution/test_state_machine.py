@@ -16,8 +16,11 @@ IN_TIME: list[CallFault] = [fault for fault in ALL if fault != "late"]
 WITHOUT_TIMEOUT: list[CallFault] = [fault for fault in IN_TIME if not fault.startswith("hangs")]
 PROBE: list[CallFault] = ["none", "lost_before", "refused"]
 
-CONCURRENT = 10
+CONCURRENT = 4
 """Sagas that run at the same time in one example."""
+
+EXAMPLES = 1_250 if settings.get_current_profile_name() == "full" else 3
+"""Few by default: the simulation tries such faults at a fraction of the cost."""
 
 
 def faults(kinds: list[CallFault]) -> st.SearchStrategy[tuple[CallFault, ...]]:
@@ -61,7 +64,7 @@ Scenario = tuple[list[Action], bool, tuple[int, ...]]
 scenarios: st.SearchStrategy[Scenario] = st.tuples(plans(), st.booleans(), cancels)
 
 
-@settings(max_examples=settings().max_examples // CONCURRENT)
+@settings(max_examples=EXAMPLES)
 @given(scripts=st.lists(scenarios, min_size=CONCURRENT, max_size=CONCURRENT))
 async def test_every_saga_ends_whole_whatever_happens(runner: SagaRunner, scripts: list[Scenario]) -> None:
     await runner.world.reset()
@@ -81,7 +84,7 @@ def local_plans(draw: st.DrawFn) -> list[Call | tuple[Call, ...]]:
     return found
 
 
-@settings(max_examples=settings().max_examples // CONCURRENT)
+@settings(max_examples=EXAMPLES)
 @given(scripts=st.lists(st.tuples(local_plans(), cancels), min_size=CONCURRENT, max_size=CONCURRENT))
 async def test_every_plan_with_local_calls_ends_whole(
     runner: SagaRunner, scripts: list[tuple[list[Call | tuple[Call, ...]], tuple[int, ...]]]

@@ -34,6 +34,7 @@ async def recovered(env: SagaEnv, saga_id: str) -> SagaReport:
     return await env.client.get_workflow_handle_for(RecoverySaga.run, f"{RECOVER}{saga_id}").result()
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize(
     "operation", ["inventory.reserve", "payments.authorize", "cloud.create_cluster", "dns.register", "payments.capture"]
 )

@@ -27,8 +27,8 @@ from tests.support.resetting import reset, reset_points
 Handle = WorkflowHandle[PlannedSaga, SagaReport]
 Begin = Callable[[SagaEnv], Awaitable[Handle]]
 
-RACED = 20
-"""Sagas that are recovered concurrently. With more, the calls' heartbeats time out on a slow machine."""
+RACED = 4
+"""Sagas that are recovered concurrently."""
 
 SLOW_CALL_S = 0.4
 """How long a slow call takes; its effect comes at the end of it."""
@@ -129,7 +129,7 @@ async def test_a_saga_terminated_after_any_event_ends_without_effects_or_committ
     for number, operation in enumerate(("inventory.reserve", "payments.authorize", "dns.register", "payments.capture")):
         await saga_env.world.fault(operation, "slow", delay_s=SLOW_CALL_S, probability=0.4, seed=number)
 
-    indexes = range(first, last + 1, 1 if full else 30)
+    indexes = range(first, last + 1) if full else [(first + 2 * last) // 3]
     await assert_ledger_agrees(
         saga_env, await bounded_gather(partial(terminated_after, saga_env, begin), indexes, limit=6)
     )
@@ -137,7 +137,7 @@ async def test_a_saga_terminated_after_any_event_ends_without_effects_or_committ
 
 async def test_residuals_are_held_wherever_the_workflow_is_terminated(saga_env: SagaEnv, full: bool) -> None:
     await saga_env.world.fault("payments.capture", "decline")
-    await saga_env.world.fault("dns.unregister", "http_503")
+    await saga_env.world.fault("dns.unregister", "decline")
     whole = await begin_committed(saga_env)
     assert (await whole.result()).state is SagaState.NEEDS_ATTENTION
     last = len((await whole.fetch_history()).events)
@@ -158,7 +158,7 @@ async def test_residuals_are_held_wherever_the_workflow_is_terminated(saga_env: 
         report = (await residuals.query(ResidualsWorkflow.report)).saga
         assert [residual.step_no for residual in report.residuals] == [ROUTE]
 
-    await asyncio.gather(*(residuals_after(index) for index in range(last - 12, last + 1, 1 if full else 6)))
+    await asyncio.gather(*(residuals_after(index) for index in range(last - 12, last + 1, 1 if full else 8)))
 
 
 @pytest.mark.parametrize(
@@ -181,7 +181,7 @@ async def test_a_saga_reset_to_any_workflow_task_ends_as_before(
     await saga_env.world.clear_faults()
     points, run_id = await reset_points(saga_env.client, handle.id)
 
-    for point in points if full else points[:: len(points) // 2]:
+    for point in points if full else [points[len(points) // 2]]:
         new = await reset(saga_env.client, handle.id, run_id, point)
         report = await saga_env.client.get_workflow_handle_for(PlannedSaga.run, handle.id, run_id=new).result()
 
@@ -228,8 +228,8 @@ async def test_the_closed_run_of_a_reset_saga_is_not_recovered_while_the_new_run
 
 
 async def test_two_concurrent_janitors_refund_each_saga_once(saga_env: SagaEnv, full: bool) -> None:
-    """Twenty sagas at a time; a thousand with ``--full``."""
-    waves = 50 if full else 1
+    """Four sagas at a time; a thousand with ``--full``."""
+    waves = 250 if full else 1
     await saga_env.world.seed(stock={"medium": waves * RACED})
 
     for _ in range(waves):

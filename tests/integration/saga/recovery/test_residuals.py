@@ -24,10 +24,10 @@ from countermand.testing.worlds import WorldUnderTest
 from tests.support.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds
 
 
-async def failed_undo_of_route(env: SagaEnv) -> SagaReport:
+async def failed_undo_of_route(env: SagaEnv, fault: str = "decline") -> SagaReport:
     """An order that fails at its capture while the DNS route can't be undone."""
     await env.world.fault("payments.capture", "decline")
-    await env.world.fault("dns.unregister", "http_503")
+    await env.world.fault("dns.unregister", fault)
     return await env.run_plan(*ORDER_PLAN)
 
 
@@ -41,7 +41,7 @@ async def is_listed(env: SagaEnv, saga_id: str, state: SagaState) -> bool:
 
 
 async def test_an_undo_that_keeps_failing_blocks_no_other_and_is_the_only_residual(saga_env: SagaEnv) -> None:
-    report = await failed_undo_of_route(saga_env)
+    report = await failed_undo_of_route(saga_env, "http_503")
 
     assert report.state is SagaState.NEEDS_ATTENTION
     assert [residual.step_no for residual in report.residuals] == [ROUTE]
@@ -96,7 +96,7 @@ async def test_giving_up_needs_a_reason_and_leaves_the_saga_in_need_of_attention
 
 async def failed_undo_of_route_and_hold(env: SagaEnv) -> SagaReport:
     """As ``failed_undo_of_route``, but the hold on the card can't be undone either."""
-    await env.world.fault("payments.void", "http_503")
+    await env.world.fault("payments.void", "decline")
     return await failed_undo_of_route(env)
 
 
@@ -166,7 +166,7 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: Sa
     alice, mallory = (LocalSigner(Ed25519PrivateKey.generate()) for _ in range(2))
     options = saga_env.options.model_copy(update={"approver": base64.b64encode(alice.public).decode()})
     plan, saga_id = Plan(steps=ORDER_PLAN, options=options), saga_env.new_id()
-    await saga_env.world.fault("dns.unregister", "http_503")
+    await saga_env.world.fault("dns.unregister", "decline")
     if not revoked:
         await saga_env.world.fault("payments.capture", "decline")
     await saga_env.client.execute_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=saga_env.task_queue)

@@ -1,11 +1,10 @@
 """Bundles run again offline, with the recorded responses and optionally with additional faults."""
 
-import asyncio
 import dataclasses
 import json
-import os
-import sys
 from collections.abc import Awaitable, Callable
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 
@@ -19,16 +18,15 @@ from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, recor
 from countermand.testing.replay.check import check
 from countermand.testing.replay.run import RerunResult, run
 from tests.integration.testing.replay.make_bundles import FOLDER
+from tests.support.commands import Commands
 from tests.support.planned_orders import ORDER_PLAN
 from tests.support.toolset import SHARED
 
 STATES = {
     "refused": SagaState.COMPENSATED,
     "unavailable": SagaState.COMPENSATED,
-    "lost-answer": SagaState.COMPENSATED,
     "cancelled": SagaState.COMPENSATED,
     "needs-attention": SagaState.NEEDS_ATTENTION,
-    "revoked": SagaState.COMMITTED,
 }
 
 
@@ -45,16 +43,19 @@ async def test_a_rerun_ends_in_the_recorded_state(name: str) -> None:
 
 
 async def test_a_bundle_always_gives_the_same_ledger() -> None:
-    first, second = await rerun("committed"), await rerun("committed")
+    first, second = await rerun("revoked"), await rerun("revoked")
 
     assert first.saga.state is SagaState.COMMITTED
-    assert [line.operation for line in first.ledger][-1] == "mail.send"
+    assert [line.operation for line in first.ledger][-1] == "payments.capture"
+    assert not first.differences
     assert first.ledger == second.ledger
 
 
 async def test_a_lost_response_is_lost_again_after_the_effect() -> None:
     result = await rerun("lost-answer")
 
+    assert result.saga.state is SagaState.COMPENSATED
+    assert not result.differences
     assert [line.step_no for line in result.ledger if line.direction == "do"] == [2, 3]
     assert [line.step_no for line in result.ledger if line.direction == "undo"] == [3, 2]
 
@@ -157,16 +158,13 @@ async def test_a_custom_tool_does_not_run_without_the_option() -> None:
 
 
 @pytest.mark.parametrize("use", [run, check])
-async def test_a_missing_tool_is_named(use: Callable[[Bundle], Awaitable[object]]) -> None:
+async def test_a_missing_tool_is_named(use: Callable[[Bundle, Pack], Awaitable[object]]) -> None:
 
     with pytest.raises(ToolMissing, match=r"unknown tool 'reserve_elsewhere': .* COUNTERMAND_TOOLS="):
-        await use(calling("reserve_elsewhere"))
+        await use(calling("reserve_elsewhere"), SHARED)
 
 
 async def command(*arguments: str) -> tuple[int, str, str]:
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "countermand", "replay", *arguments,
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE, env={**os.environ},
-    )  # fmt: skip
-    out, err = await process.communicate()
-    return process.returncode or 0, out.decode(), err.decode()
+    with TemporaryDirectory() as folder:
+        ran = await Commands(Path(folder) / "state").run("replay", *arguments)
+    return ran.code or 0, ran.out, ran.err

@@ -1,5 +1,7 @@
 """The interpreter repeats a script exactly, and gives it nothing but its answers."""
 
+import pytest
+
 from countermand.tools.scripts.interpreter import run_to_next_call
 from countermand.tools.scripts.progress import AnsweredCall, HostCall, ScriptProgress
 
@@ -34,3 +36,19 @@ def test_a_script_that_makes_another_call_than_before_ends() -> None:
     earlier = AnsweredCall(call=HostCall(tool="reserve", args={}), result=1)
 
     assert run_to_next_call("pay()", [earlier]).error == "it called pay where it had called reserve before"
+
+
+@pytest.mark.parametrize(
+    ("script", "error"),
+    [
+        ("while True: pass", "TimeoutError"),
+        ("def f(): return f()\nf()", "RecursionError"),
+        ("x = 'a' * 10**9", "MemoryError"),
+        ("x =", "Expected an expression"),
+        ("open('/etc/passwd').read()", "PermissionError"),
+        ("import subprocess", "ModuleNotFoundError"),
+        ("import os\nos.environ", "not supported"),
+    ],
+)
+def test_a_script_is_limited_and_reaches_nothing_outside(script: str, error: str) -> None:
+    assert error in str(run_to_next_call(script).error)

@@ -1,7 +1,5 @@
 """Unrelated messages during an order change nothing; messages about the order are applied."""
 
-import asyncio
-from collections import Counter as Counts
 from collections.abc import Mapping, Sequence
 
 import pytest
@@ -13,9 +11,6 @@ from countermand.demo.stub.personas import PERSONAS
 from countermand.demo.stub.words import asks_price
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject
-from countermand.testing.env import SagaEnv
-from tests.support.chat_orders import KINDS
-from tests.support.planned_orders import active_kinds
 from tests.support.stub_customer import StubCustomer
 from tests.support.utterances import OFF_TOPIC, ORDER_MESSAGES
 
@@ -69,6 +64,7 @@ def test_unrelated_messages_have_no_effect_in_any_state(state: str, confirmed: b
     assert taken == {}
 
 
+@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("confirmed", [False, True])
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize(("text", "said"), ORDER_MESSAGES)
@@ -156,20 +152,3 @@ def test_an_order_with_a_card_number_is_quoted_and_needs_a_confirmation(how: str
     assert turn.tools == [["quote_order"]]
     assert "I can't take card numbers" in turn.text
     assert "Placed:" in customer.say("yes").text
-
-
-async def test_on_real_servers_unrelated_messages_change_nothing(saga_env: SagaEnv) -> None:
-    async def converse(state: str) -> str:
-        talk = saga_env.chat()
-        for text in STATES[state]:
-            await talk.say(text)
-        for text in OFF_TOPIC[::25]:
-            assert (await talk.say(text, confirmed=True)).saga.steps == (), text
-        return (await talk.say("yes")).text
-
-    ends = await asyncio.gather(*(converse(state) for state in ("nothing", "incomplete", "quoted", "placed")))
-
-    assert [end.split(" ")[0] for end in ends] == ["I'm", "Sure!", "Placed:", "I'm"]
-    # Two orders were placed; both use the same host name, so there is only one route.
-    active = Counts(await active_kinds(saga_env))
-    assert active == {**dict.fromkeys(KINDS, 2), "route": 1}

@@ -1,81 +1,29 @@
-"""compose.yaml is valid and safe, and its processes place an order although a worker is lost."""
+"""The services of compose.yaml, run as processes of this machine."""
 
 import asyncio
 import json
 import os
-import re
 import signal
 import subprocess
 import sys
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack
-from importlib.resources import files
 from pathlib import Path
 
 import httpx2
 import psycopg
 import pytest
-import yaml
-from jsonschema import Draft202012Validator
 from psycopg import sql
 from temporalio.client import Client
 
-from countermand.cli.main import app
-from countermand.runtime.embedded.servers import LOW_LATENCY
 from countermand.testing.waiting import until
 from countermand.testing.worlds import WorldUnderTest
-from tests.support.compose_services import METRICS_PORT, ROOT, Machine, read_composition
+from tests.support.compose_services import METRICS_PORT, ROOT, Machine
 from tests.support.postgres import USER, dsn, postgresql_program, serve_postgresql
 from tests.support.redis_servers import RedisServer, free_port, valkey_program
+from tests.unit.deploy.test_compose import COMPOSITION, SERVICES, metrics_of_the_dashboard
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
-COMPOSITION = read_composition()
-SERVICES = COMPOSITION.services
-
-
-def test_it_follows_the_compose_specification() -> None:
-    schema = files("check_jsonschema").joinpath("builtin_schemas/vendor/compose-spec.json").read_text("utf-8")
-    composition = yaml.safe_load((ROOT / "compose.yaml").read_text("utf-8"))
-
-    assert [error.message for error in Draft202012Validator(json.loads(schema)).iter_errors(composition)] == []
-
-
-@pytest.mark.parametrize("name", SERVICES)
-def test_a_service_has_least_authority(name: str) -> None:
-    service = SERVICES[name]
-
-    assert service.cap_drop == ("ALL",)
-    assert service.mem_limit
-    assert service.read_only or name == "temporal-ui"
-    assert all(port.startswith("127.0.0.1:") for port in service.ports)
-    # The official images of these two start as root by default; all others have a user.
-    assert service.user is not None or not service.image.startswith(("postgres:", "redis:"))
-    secret = [variable for variable in service.environment if re.search("PASSWORD|PWD|TOKEN|KEY", variable)]
-    assert [variable for variable in secret if not variable.endswith("_FILE")] == []
-
-
-def test_our_services_run_commands_that_exist() -> None:
-    ours = [service.command for service in SERVICES.values() if service.image == "countermand:latest"]
-
-    assert len(ours) > 5
-    for command in ours:
-        app.parse_args(command, exit_on_error=False, print_error=False)
-
-
-def test_every_mounted_file_exists() -> None:
-    mounted = [volume.split(":")[0] for service in SERVICES.values() for volume in service.volumes]
-    paths = [ROOT / path for path in mounted if path.startswith("./")]
-
-    assert len(paths) > 5
-    assert [path for path in paths if not path.is_file()] == []
-
-
-def test_temporal_has_the_settings_of_the_embedded_server() -> None:
-    dynamic = yaml.safe_load((ROOT / "deploy" / "temporal.yaml").read_text("utf-8"))
-    embedded = [setting.replace('"', "") for setting in LOW_LATENCY if "=" in setting]
-
-    assert len(embedded) == len(LOW_LATENCY) / 2
-    assert {f"{name}={values[0]['value']}" for name, values in dynamic.items()} >= set(embedded)
 
 
 def create_secrets(folder: Path) -> None:
@@ -184,15 +132,3 @@ async def worker_of_the_order(client: Client) -> int:
 async def sagas_in_the_log(url: str) -> list[str]:
     async with await psycopg.AsyncConnection.connect(url.replace("+psycopg", "")) as log:
         return [saga for (saga,) in await (await log.execute("SELECT saga FROM audit_receipts")).fetchall()]
-
-
-def metrics_of_the_dashboard(prefix: str) -> set[str]:
-    dashboard = (ROOT / "deploy" / "observe" / "dashboard.json").read_text("utf-8")
-    return {name.removesuffix("_bucket") for name in re.findall(rf"\b{prefix}_\w+", dashboard)}
-
-
-def test_the_dashboard_shows_documented_metrics() -> None:
-    documented = re.findall(r"`(countermand_\w+)`", (ROOT / "docs" / "telemetry.md").read_text("utf-8"))
-
-    assert len(metrics_of_the_dashboard("countermand")) > 5
-    assert metrics_of_the_dashboard("countermand") <= set(documented)

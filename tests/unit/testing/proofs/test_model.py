@@ -1,0 +1,24 @@
+"""The model of the saga protocol, within its smallest bounds. The system tests search larger ones."""
+
+from importlib import import_module
+from operator import attrgetter
+
+import pytest
+
+from countermand.testing.proofs.rules import Rule
+from countermand.testing.proofs.search import Bounds
+from countermand.testing.proofs.tables import check
+
+
+@pytest.mark.parametrize("rule", Rule, ids=attrgetter("name"))
+def test_a_rule_names_the_function_that_enforces_it(rule: Rule) -> None:
+    module, _, name = rule.function.partition(":")
+
+    assert attrgetter(name)(import_module(f"countermand.{module}"))
+
+
+def test_no_state_of_one_step_with_one_fault_violates_an_invariant() -> None:
+    result = check(Bounds(steps=1, faults=1))
+
+    assert result.states > 100
+    assert not result.violated
