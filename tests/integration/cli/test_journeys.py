@@ -39,7 +39,7 @@ async def test_a_chat_places_an_order_that_is_shown_and_audited(commands: Comman
     assert (chat.code, chat.err) == (0, "")
     assert sorted(effect.kind for effect in await world.active_effects()) == sorted(EFFECTS)
     saga_id = json.loads(chat.out.splitlines()[-1])["saga"]["id"]
-    assert "capture_payment" in (await commands.run("saga", "show", saga_id)).out
+    assert "capture_payment" in (await commands.run("saga", "show", saga_id, "--json")).out
 
     async def audited() -> bool:
         return "capture_payment" in (await commands.run("audit", "show", saga_id, "--json")).out
