@@ -13,8 +13,14 @@ if TYPE_CHECKING:
     from countermand.agents.team.definition import Agent, Team
     from countermand.agents.team.packs import BatchRecord, Pack
     from countermand.runtime.plugin import CountermandPlugin
-    from countermand.saga.execution.executor import Saga
-    from countermand.saga.model.errors import CountermandError, SagaRolledBack, ToolRefused, ToolUnavailable
+    from countermand.saga.model.errors import (
+        CountermandError,
+        PolicyRefused,
+        SagaRolledBack,
+        ToolRefused,
+        ToolUnavailable,
+    )
+    from countermand.saga.model.policy import Limits, Policy
     from countermand.saga.model.serving import served_tools
     from countermand.saga.model.tool import Tool
     from countermand.saga.model.toolset import Toolset
@@ -28,6 +34,7 @@ if TYPE_CHECKING:
         ListedEffect,
         Money,
         Outcome,
+        Principal,
         ProbeAnswer,
         Probed,
         SagaOptions,
@@ -37,7 +44,7 @@ if TYPE_CHECKING:
         Undone,
     )
     from countermand.saga.planned import Plan, PlannedSaga, PlannedStep
-    from countermand.saga.transaction import transaction
+    from countermand.saga.transaction import Saga, transaction
     from countermand.tools.adapters import from_langchain, from_mcp, tool_for
     from countermand.tools.decorator import tool
     from countermand.tools.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
@@ -57,6 +64,7 @@ __all__ = [
     "Guarantees",
     "JsonObject",
     "Limit",
+    "Limits",
     "ListedEffect",
     "Money",
     "Monitoring",
@@ -65,6 +73,9 @@ __all__ = [
     "Plan",
     "PlannedSaga",
     "PlannedStep",
+    "Policy",
+    "PolicyRefused",
+    "Principal",
     "ProbeAnswer",
     "Probed",
     "Saga",
@@ -96,10 +107,16 @@ __getattr__ = exports(
         "countermand.agents.team.packs": ("BatchRecord", "Pack"),
         "countermand.agents.team.definition": ("Agent", "Team"),
         "countermand.runtime.plugin": ("CountermandPlugin",),
-        "countermand.saga.model.errors": ("CountermandError", "SagaRolledBack", "ToolRefused", "ToolUnavailable"),
-        "countermand.saga.execution.executor": ("Saga",),
+        "countermand.saga.model.errors": (
+            "CountermandError",
+            "PolicyRefused",
+            "SagaRolledBack",
+            "ToolRefused",
+            "ToolUnavailable",
+        ),
+        "countermand.saga.model.policy": ("Limits", "Policy"),
         "countermand.saga.planned": ("Plan", "PlannedSaga", "PlannedStep"),
-        "countermand.saga.transaction": ("transaction",),
+        "countermand.saga.transaction": ("Saga", "transaction"),
         "countermand.saga.model.tool": ("Tool",),
         "countermand.saga.model.toolset": ("Toolset",),
         "countermand.saga.model.serving": ("served_tools",),
@@ -113,6 +130,7 @@ __getattr__ = exports(
             "ListedEffect",
             "Money",
             "Outcome",
+            "Principal",
             "ProbeAnswer",
             "Probed",
             "SagaOptions",

@@ -1,6 +1,5 @@
 """The guarantees: sagas and their steps, compensation, recovery, governance and audit."""
 
-from countermand.saga.execution.executor import Saga
 from countermand.saga.model.errors import (
     CountermandError,
     SagaFailed,
@@ -24,7 +23,7 @@ from countermand.saga.model.types import (
     Undone,
 )
 from countermand.saga.planned import PlannedSaga
-from countermand.saga.transaction import transaction
+from countermand.saga.transaction import Saga, transaction
 
 __all__ = [
     "Cause",

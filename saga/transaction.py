@@ -4,59 +4,152 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
+from typing import TypeVar, cast
 
+from pydantic import BaseModel
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError, is_cancelled_exception
 
-from countermand.saga.execution.executor import Saga
-from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolRefused, ToolUnavailable
-from countermand.saga.model.types import Cause, CauseKind, SagaOptions, SagaState
+from countermand.saga.execution.executor import Executor
+from countermand.saga.model.errors import PolicyRefused, SagaFailed, SagaRolledBack, ToolRefused, ToolUnavailable
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.serving import served_tools
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.types import (
+    ANONYMOUS,
+    Cause,
+    CauseKind,
+    JsonObject,
+    Principal,
+    SagaOptions,
+    SagaReport,
+    SagaState,
+)
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.calls import Caller, Consent
+from countermand.saga.policy.guard import Guard
+from countermand.saga.policy.session import SessionState
 
-_current: ContextVar[Saga] = ContextVar("saga")
+ArgsT = TypeVar("ArgsT", bound=BaseModel)
+ResultT = TypeVar("ResultT", bound=BaseModel)
+
+STATUS = "countermand.status"
+"""The query that returns a saga's report."""
+
+_current: ContextVar[Guard] = ContextVar("guard")
 
 
-def current_saga() -> Saga:
-    """The saga of the ``transaction`` around the caller.
+class Saga:
+    """The saga of a ``transaction()``. Its id is that of its workflow, and each of its calls passes its policy."""
 
-    Raises:
-        ApplicationError: There is none.
-    """
-    saga = _current.get(None)
-    if saga is None:
-        raise ApplicationError(
-            "the call is outside a transaction: run the agent inside 'async with transaction()'",
-            type="NoTransaction",
-            non_retryable=True,
-        )
-    return saga
+    def __init__(self, guard: Guard) -> None:
+        self.id, self.principal = guard.saga.id, guard.saga.principal
+        self._guard = guard
+
+    async def run(
+        self,
+        tool: Tool[ArgsT, ResultT],
+        args: ArgsT | JsonObject,
+        *,
+        agent: str | None = None,
+        waive_approval: str | None = None,
+    ) -> ResultT:
+        """Call a tool as the next step, and return its result. Use ``asyncio.gather`` for parallel steps.
+
+        Args:
+            tool: The tool.
+            args: Its arguments; if they are JSON, such as a model's output, they are validated strictly.
+            agent: The name of the agent that chose the call, for the audit log.
+            waive_approval: Why the call may run without an approval that it would need. The audit log records the
+                waiver; all other rules still apply.
+
+        Raises:
+            ToolRefused: The call had no effect, and the saga can continue. ``PolicyRefused`` if it was not even made.
+            ToolUnavailable: A call that is allowed to fail could not be made; the saga can continue.
+            SagaFailed: The saga can only be rolled back now.
+        """
+        call = await self._guard.prepare(tool, args, Caller(agent))
+        return cast("ResultT", await self._guard.run(self._guard.admit(call, consent=Consent.waiver(waive_approval))))
+
+    async def undo_to(self, step_no: int) -> None:
+        """Undo all steps after ``step_no`` in reverse order, and continue from there; 0 keeps none.
+
+        Raises:
+            ToolRefused: There is no such step, or an irreversible step has run.
+            SagaFailed: The saga can only be rolled back now.
+        """
+        await self._guard.saga.undo_to(step_no)
+
+    def report(self) -> SagaReport:
+        """The saga's state and steps, as they are now."""
+        return self._guard.report()
 
 
 @asynccontextmanager
-async def transaction(options: SagaOptions | None = None, *, session: str | None = None) -> AsyncGenerator[Saga]:
+async def transaction(
+    options: SagaOptions | None = None,
+    *,
+    policy: Policy | None = None,
+    principal: Principal = ANONYMOUS,
+    session: str | None = None,
+) -> AsyncGenerator[Saga]:
     """Run the body's steps as one saga: committed when the body ends, undone if it raises or the workflow is cancelled.
 
-    From then on the workflow serves the query ``status``, which returns the saga's report, and accepts decisions about
-    approvals. A workflow has one saga, because the workflow's id is the saga's id.
+    From then on the workflow serves the query ``countermand.status``, and accepts decisions about approvals. A workflow
+    has one saga, because the workflow's id is the saga's id.
+
+    Args:
+        options: How the saga runs.
+        policy: Its limits and approvals; by default those that the tools declare.
+        principal: On whose behalf it runs; tools, undos and probes receive it.
+        session: The conversation that it belongs to, if any.
 
     Raises:
         SagaRolledBack: The saga did not commit; ``report`` has its ledger. Also raised after a cancel, so that the
             workflow can complete normally and return what was undone.
         ApplicationError: The workflow already had a saga.
+
+    Example:
+        ::
+
+            async with transaction(policy=Policy(four_eyes=True), principal=Principal(user="ada")) as saga:
+                await saga.run(charge, Charge(amount=500))
     """
-    if workflow.get_query_handler("countermand.status") is not None:
+    executor = Executor(options, principal=principal, session=session)
+    guard = Guard(executor, policy or Policy(), served_tools(), SessionState())
+    async with commit_or_roll_back(guard):
+        guard.check_policy()
+        yield Saga(guard)
+
+
+def current_guard() -> Guard:
+    """The guard of the ``transaction`` around the caller. Raises ``ApplicationError`` if there is none."""
+    guard = _current.get(None)
+    if guard is None:
+        raise ApplicationError(
+            "the call is outside a transaction: run the agent inside 'async with transaction()'",
+            type="NoTransaction",
+            non_retryable=True,
+        )
+    return guard
+
+
+@asynccontextmanager
+async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
+    """End a guard's saga with the body, for every entry point. Raises as ``transaction``."""
+    if workflow.get_query_handler(STATUS) is not None:
         # Temporal would retry the workflow task forever after any other exception.
         raise ApplicationError(
             "a workflow has one saga: start another workflow for the second transaction",
             type="SecondTransaction",
             non_retryable=True,
         )
-    saga = Saga(options, session=session)
-    _current.set(saga)
-    workflow.set_query_handler("countermand.status", saga.report)
-    saga.approvals.register_handlers()
+    saga = guard.saga
+    _current.set(guard)
+    workflow.set_query_handler(STATUS, guard.report)
+    guard.approvals.register_handlers()
     try:
-        yield saga
+        yield
         await saga.commit()
     except asyncio.CancelledError as error:
         cause = saga.cancel_cause()
@@ -69,6 +162,8 @@ async def transaction(options: SagaOptions | None = None, *, session: str | None
         await _roll_back(saga, cause, error)
     except SagaFailed as error:
         await _roll_back(saga, error.cause, error)
+    except PolicyRefused as error:
+        await _roll_back(saga, Cause(kind=CauseKind.POLICY, message=str(error)), error)
     except (ToolRefused, ToolUnavailable) as error:
         failures = [step.failure for step in saga.steps if step.failure is not None]
         await _roll_back(saga, failures[-1] if failures else Cause(kind=CauseKind.REFUSED, message=str(error)), error)
@@ -94,7 +189,7 @@ def _saga_failure(error: BaseException) -> SagaFailed | None:
     return None
 
 
-async def _roll_back(saga: Saga, cause: Cause, error: BaseException) -> None:
+async def _roll_back(saga: Executor, cause: Cause, error: BaseException) -> None:
     report = await saga.rollback(cause)
     if report.state is not SagaState.COMMITTED:
         raise SagaRolledBack(report) from error

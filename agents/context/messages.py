@@ -9,7 +9,7 @@ from itertools import takewhile
 from typing import Annotated, TypeVar
 
 from langchain_core.messages import AIMessage, AnyMessage, BaseMessage, HumanMessage, ToolCall, ToolMessage
-from pydantic import BaseModel, JsonValue, PlainSerializer, TypeAdapter, ValidationError
+from pydantic import BaseModel, JsonValue, PlainSerializer, TypeAdapter
 
 from countermand.saga.model.types import JsonObject
 
@@ -151,9 +151,3 @@ def _truncate_texts(value: JsonValue, longest: int) -> JsonValue:
             return {name: _truncate_texts(one, longest) for name, one in value.items()}
         case _:
             return value
-
-
-def describe_invalid_arguments(error: ValidationError) -> str:
-    """What is wrong with a call's arguments, field by field, for the model."""
-    fields = [f"{'.'.join(map(str, one['loc'])) or 'arguments'}: {one['msg']}" for one in error.errors()[:8]]
-    return "invalid arguments, nothing was done: " + "; ".join(fields)

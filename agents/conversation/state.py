@@ -9,8 +9,6 @@ from typing import Annotated
 from pydantic import Field
 
 from countermand.agents.context.messages import Message
-from countermand.agents.guard.ownership import OwnedIds
-from countermand.agents.guard.spending import Spent
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.request import BudgetUsed, ModelQueue
 from countermand.cache.values import Fact
@@ -18,6 +16,7 @@ from countermand.saga import SagaOptions
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.types import ID_PATTERN, Frozen, Sender
 from countermand.saga.policy.model_budgets import Used
+from countermand.saga.policy.session import SessionState
 
 MAX_TEXT = 16_000
 """Characters of one user message."""
@@ -68,9 +67,7 @@ class SessionInput(Frozen):
     queued: tuple[Say, ...] = ()
     closed: bool = False
     facts: tuple[Fact, ...] = ()
-    spent: Spent = Spent()
-    tainted: bool = False
-    owned: OwnedIds = ()
+    session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
 
 

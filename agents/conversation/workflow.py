@@ -12,7 +12,6 @@ from temporalio.exceptions import ApplicationError, ChildWorkflowError, Workflow
 from countermand.agents.context.history import drop_oldest_turns, instruction_messages, with_instruction_digests
 from countermand.agents.context.messages import as_json
 from countermand.agents.conversation.state import Say, SessionInput, SessionStatus, TurnState, TurnTicket
-from countermand.agents.guard.ownership import ids_in_conversation
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import TOOL_MISSING
 from countermand.agents.turn.workflow import AgentSaga, TurnResult, result_of_turn
@@ -25,6 +24,7 @@ from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ijson import violation
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.sizes import json_bytes
+from countermand.saga.model.types import Principal
 
 MAX_FACTS = 100
 MAX_FACT_BYTES = 8_000
@@ -59,7 +59,7 @@ class ChatSession:
         self._closed, self._cancelled = start.closed, False
         self._child_started = False
         self._facts = {fact.name: fact for fact in start.facts}
-        self._spent, self._tainted, self._owned = start.spent, start.tainted, start.owned
+        self._session_state = start.session_state
         self._budget_used = start.budget_used
         self._ref: ContextRef = self._context().ref
 
@@ -184,13 +184,10 @@ class ChatSession:
             session=workflow.info().workflow_id,
             turn=turn,
             context=self._ref,
-            tenant=self._start.tenant,
-            spent=self._spent,
-            tainted=self._tainted,
-            owned=self._owned or ids_in_conversation(self._conversation),
+            principal=Principal(user=message.by, tenant=self._start.tenant),
+            session_state=self._session_state,
             budget_used=self._budget_used,
             confirmed=message.confirmed,
-            by=message.by,
             model_queue=self._start.model_queue,
             options=self._start.options,
         )
@@ -241,7 +238,7 @@ class ChatSession:
             return
         if result is None:
             return
-        self._spent, self._tainted, self._owned = result.spent, result.tainted, result.owned
+        self._session_state = result.session_state
         self._budget_used = result.budget_used
         self._conversation = drop_oldest_turns([*self._conversation, HumanMessage(request.text), *result.conversation])
         self._version += 1
@@ -264,9 +261,7 @@ class ChatSession:
                 "queued": tuple(self._queue),
                 "closed": self._closed,
                 "facts": tuple(self._facts.values()),
-                "spent": self._spent,
-                "tainted": self._tainted,
-                "owned": self._owned,
+                "session_state": self._session_state,
                 "budget_used": self._budget_used,
             }
         )

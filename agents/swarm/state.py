@@ -16,7 +16,7 @@ from countermand.agents.team.definition import Team
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.request import ModelQueue
 from countermand.saga import SagaOptions
-from countermand.saga.model.types import Frozen, Sender
+from countermand.saga.model.types import Frozen, Principal
 
 LINES_PER_RUN = 500
 """Continue as new long before the limits of a run (51,200 events, 50 MB); a line adds about 12 KB of history."""
@@ -50,7 +50,7 @@ class SwarmState(Frozen):
     model: str
     team: Team
     model_queue: ModelQueue = None
-    by: Sender = None
+    principal: Principal = Principal()
     options: SagaOptions = SagaOptions()
     concurrency: int = Field(default=32, ge=1, le=MAX_CONCURRENCY)
     lines_per_run: int = Field(default=LINES_PER_RUN, ge=1)

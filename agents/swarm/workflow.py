@@ -189,7 +189,7 @@ class Swarm:
             team=self._start.team,
             # Nobody can answer a question: an order in a batch is confirmed in advance.
             confirmed=True,
-            by=self._start.by,
+            principal=self._start.principal,
             model_queue=self._start.model_queue,
             options=self._start.options.model_copy(update=limits),
         )

@@ -6,6 +6,7 @@ from pydantic import BaseModel, Field
 
 from countermand.agents.team.definition import Agent, Team
 from countermand.saga.model.types import Frozen
+from countermand.saga.policy.calls import Caller
 
 TRANSFER = "transfer_to_"
 """``transfer_to_<agent>`` hands the conversation over."""
@@ -46,6 +47,11 @@ BUILTINS: Mapping[str, type[BaseModel]] = {"commit": Commit, "abort": Abort, "un
 def transfers(agent: Agent, team: Team) -> dict[str, str]:
     """The tools with which this agent hands over, with their descriptions."""
     return {f"{TRANSFER}{name}": _describe_handoff(team.agent(name)) for name in agent.handoffs}
+
+
+def as_caller(agent: Agent) -> Caller:
+    """An agent as the guard sees it."""
+    return Caller(agent.name, (*agent.tools, *BUILTINS, *(TRANSFER + name for name in agent.handoffs)), agent.limits)
 
 
 def builtin_args(name: str, agent: Agent) -> type[BaseModel] | None:

@@ -1,10 +1,10 @@
 """The team as data: the agents, their tools and their handoffs. It is part of a workflow's start input."""
 
-from datetime import timedelta
 from typing import Annotated, Self
 
 from pydantic import Field, StringConstraints, model_validator
 
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import Frozen, Limit
 from countermand.saga.policy.model_budgets import Budget
 
@@ -16,9 +16,6 @@ REMINDER = (
     "If you end the turn now, everything is undone."
 )
 """The message to an agent that ends its turn without committing; it is sent once per turn."""
-
-ApprovalPolicy = Annotated[str, StringConstraints(pattern=r"^(never|always|irreversible|above \d{1,12})$")]
-"""When a call needs an approval. ``above 50000``: if its price is above 50,000 minor units."""
 
 AgentName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,48}$")]
 """Also part of the name of the tool that hands over to the agent, in which model providers allow no dots."""
@@ -35,14 +32,6 @@ class Agent(Frozen):
     limits: dict[str, Limit] = Field(default={}, description="By tool; for this agent's calls in one saga.")
 
 
-class TeamLimits(Frozen):
-    """The limits for orders. An order is a call of a tool with a price that remains in effect."""
-
-    saga: Limit = Limit()
-    session: Limit = Limit()
-    day: Limit = Field(default=Limit(), description="For all sagas of the tenant in a UTC day.")
-
-
 class ModelBudgets(Frozen):
     """What model calls may use until a person is asked."""
 
@@ -54,15 +43,8 @@ class Team(Frozen):
     """Agents; the first one talks to the customer."""
 
     agents: tuple[Agent, ...] = Field(min_length=1, max_length=20)
-    limits: TeamLimits = TeamLimits()
+    policy: Policy = Field(default_factory=Policy)
     model_budgets: ModelBudgets = Field(default=ModelBudgets(), exclude_if=lambda budgets: budgets == ModelBudgets())
-    approvals: dict[str, ApprovalPolicy] = Field(default={}, description="By tool; by default the tool's own policy.")
-    approval_within: timedelta = Field(default=timedelta(hours=1), gt=timedelta(), le=timedelta(days=7))
-    four_eyes: bool = Field(
-        default=False,
-        exclude_if=lambda four_eyes: not four_eyes,
-        description="Whether calls need the approval of another person than the one who sent the message.",
-    )
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
@@ -74,8 +56,8 @@ class Team(Frozen):
                 raise ValueError(f"{agent.name} hands over to {min(unknown)}, which is not in the team")
             if missing := set(agent.limits) - set(agent.tools):
                 raise ValueError(f"{agent.name} has a limit for {min(missing)}, which is not one of its tools")
-        if missing := set(self.approvals) - self.tools:
-            raise ValueError(f"approvals name {min(missing)}, which no agent has as a tool")
+        if missing := self.policy.ruled_tools - self.tools:
+            raise ValueError(f"the policy has a rule for {min(missing)}, which no agent has as a tool")
         return self
 
     @property

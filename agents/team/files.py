@@ -4,11 +4,12 @@ from collections.abc import Collection
 from pathlib import Path
 
 import yaml
-from pydantic import ValidationError
+from pydantic import JsonValue, ValidationError
 
 from countermand.agents.team.definition import Team
 from countermand.agents.team.packs import Pack
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.policy import Policy
 
 
 class TeamInvalid(CountermandError):
@@ -35,16 +36,24 @@ def load_team(chosen: str | None, tools: Pack) -> Team:
     return team
 
 
+def _with_policy(content: JsonValue) -> JsonValue:
+    """A file can have the fields of the team's policy at its top level."""
+    if not isinstance(content, dict) or "policy" in content:
+        return content
+    policy = {name: value for name, value in content.items() if name in Policy.model_fields}
+    return {name: value for name, value in content.items() if name not in policy} | {"policy": policy}
+
+
 def _read(path: Path, known: Collection[str]) -> Team:
     if not path.is_file():
         raise TeamInvalid(f"unknown team {str(path)!r}: use {' or '.join([*known, 'a YAML file'])}")
     try:
-        return Team.model_validate(yaml.safe_load(path.read_text("utf-8")))
+        return Team.model_validate(_with_policy(yaml.safe_load(path.read_text("utf-8"))))
     except UnicodeDecodeError as error:
         raise TeamInvalid(f"team {path}: not UTF-8: convert it to UTF-8") from error
     except (OSError, yaml.YAMLError) as error:
         raise TeamInvalid(f"team {path}: {' '.join(str(error).split())}") from error
     except ValidationError as error:
         first = error.errors()[0]
-        where = ".".join(str(part) for part in first["loc"]) or "the team"
+        where = ".".join(str(part) for part in first["loc"]).removeprefix("policy.") or "the team"
         raise TeamInvalid(f"team {path}: {where}: {first['msg'].removeprefix('Value error, ')}") from error

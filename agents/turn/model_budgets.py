@@ -3,18 +3,16 @@
 from dataclasses import dataclass, field
 from datetime import date, timedelta
 
-from langchain_core.messages import ToolCall as ModelCall
 from temporalio import workflow
 from temporalio.exceptions import ActivityError
 
-from countermand.agents.guard.admission import Admission
-from countermand.agents.guard.guard import Judgement, Verdict
 from countermand.agents.models.usage import Usage
 from countermand.agents.team.definition import Agent, ModelBudgets
-from countermand.saga import Cause, CauseKind, Saga, SagaFailed, SagaState, ToolRefused, ToolUnavailable
-from countermand.saga.audit.entries import digest
+from countermand.saga import Cause, CauseKind, SagaFailed, SagaState, ToolRefused, ToolUnavailable
 from countermand.saga.model.types import in_minor_units
+from countermand.saga.policy.calls import Call, Caller
 from countermand.saga.policy.daily_limits import LimitsInput
+from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.model_budgets import Budget, Used
 from countermand.tools.builtin.model_budget import ExtendModelBudget, count_in_day, extend_model_budget
 
@@ -30,8 +28,7 @@ class BudgetKeeper:
     """
 
     budgets: ModelBudgets
-    saga: Saga
-    admission: Admission
+    guard: Guard
     in_session: Used
     in_day: Used | None = None
     day: date = field(default_factory=lambda: workflow.now().date())
@@ -42,7 +39,7 @@ class BudgetKeeper:
         Raises:
             SagaFailed: It was not given, or the saga was stopped meanwhile.
         """
-        if self.saga.pivoted or self.saga.state is not SagaState.OPEN:
+        if self.guard.saga.pivoted or self.guard.saga.state is not SagaState.OPEN:
             # An order that can't be undone is completed, and the customer receives the report.
             return
         if self.budgets.session.is_used_up(self.in_session):
@@ -79,23 +76,13 @@ class BudgetKeeper:
         args = ExtendModelBudget(
             budget=f"{budget} per {scope}",
             used=str(used),
-            tenant=self.admission.tenant,
+            tenant=self.guard.saga.principal.tenant,
             day=self.day if scope == "day" else None,
         )
-        call = ModelCall(name=extend_model_budget.name, args=args.model_dump(mode="json"), id=None, type="tool_call")
+        call = Call(extend_model_budget, args.model_dump(mode="json"), Caller(agent.name))
         why = f"the budget of {args.budget} for model calls is used up"
-        verdict = Verdict(
-            agent=agent.name,
-            tool=extend_model_budget.name,
-            args=digest(call["args"]),
-            verdict="needs_approval",
-            rule=f"budget.{scope}",
-            reason=why,
-        )
-        self.admission.guard.verdicts.append(verdict)
-        admitted = self.admission.register(agent, Judgement(verdict), extend_model_budget, args)
         try:
-            await self.admission.finish(agent, call, admitted)
+            await self.guard.run(self.guard.admit(call, ask=f"budget.{scope}"))
         except (ToolRefused, ToolUnavailable) as error:
             message = f"{why}, and {str(error).removeprefix('not run: ')}"
             raise SagaFailed(Cause(kind=CauseKind.LIMIT, message=message)) from error
@@ -104,7 +91,7 @@ class BudgetKeeper:
         try:
             return await workflow.execute_activity(
                 count_in_day,
-                args=[LimitsInput(tenant=self.admission.tenant, day=self.day), used],
+                args=[LimitsInput(tenant=self.guard.saga.principal.tenant, day=self.day), used],
                 summary="count the model call in the tenant's day",
                 start_to_close_timeout=timedelta(seconds=10),
                 # The call was made, and counts, even if the turn is cancelled now.
@@ -112,4 +99,4 @@ class BudgetKeeper:
             )
         except ActivityError as error:
             cause = Cause(kind=CauseKind.UNKNOWN, message=f"a model call could not be counted: {error.cause or error}")
-            raise SagaFailed(self.saga.cancel_cause() or cause) from error
+            raise SagaFailed(self.guard.saga.cancel_cause() or cause) from error

@@ -6,15 +6,14 @@ from typing import Annotated
 from pydantic import Field
 from temporalio import activity
 
-from countermand.agents.guard.ownership import OwnedIds
-from countermand.agents.guard.spending import Spent
 from countermand.agents.start_input import read_start_input
 from countermand.agents.team.definition import Team
 from countermand.cache.values import ContextRef
 from countermand.saga import SagaOptions
 from countermand.saga.model.masking import Masked
-from countermand.saga.model.types import ID_PATTERN, Frozen, Sender
+from countermand.saga.model.types import Frozen, Principal
 from countermand.saga.policy.model_budgets import Used
+from countermand.saga.policy.session import SessionState
 
 ModelQueue = Annotated[
     str | None, Field(description="The task queue for model calls; the workflow's own task queue if None.")
@@ -28,8 +27,7 @@ BudgetUsed = Annotated[Used, Field(exclude_if=lambda used: used == Used())]
 class TurnInput(Frozen):
     """A customer's message, the settings of the turn, and the state of the session that it continues.
 
-    ``spent`` is what the session's earlier turns ordered; ``tainted`` is whether they read text that others wrote;
-    ``owned`` are the ids that their tools returned; ``budget_used`` is what their model calls used
+    ``session_state`` is what the policy remembers of earlier turns; ``budget_used`` is what their model calls used
     since the session's budget was last extended.
     """
 
@@ -37,15 +35,12 @@ class TurnInput(Frozen):
     model: str
     team: Team
     session: str | None = None
-    tenant: str = Field(default="default", pattern=ID_PATTERN)
+    principal: Principal = Principal()
     turn: int = Field(default=1, ge=1)
     context: ContextRef | None = None
     confirmed: bool = False
-    by: Sender = None
     dry_run: bool = Field(default=False, description="Simulate effects, and return them as a plan.")
-    spent: Spent = Spent()
-    tainted: bool = False
-    owned: OwnedIds = ()
+    session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
     model_queue: ModelQueue = None
     options: SagaOptions = SagaOptions()

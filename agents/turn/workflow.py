@@ -6,26 +6,29 @@ from temporalio import activity, workflow
 from temporalio.client import WorkflowFailureError
 
 from countermand.agents.context.messages import Message, Notice, as_notice, open_calls, refuse_open_calls
-from countermand.agents.guard.dry_run import PlanLine
-from countermand.agents.guard.guard import Verdict
-from countermand.agents.guard.ownership import OwnedIds
-from countermand.agents.guard.spending import Spent
 from countermand.agents.models.usage import Usage
+from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.request import BudgetUsed, TurnInput
 from countermand.agents.turn.turn import COMMITTED_BEFORE, MAX_THOUGHTS, Turn
-from countermand.saga import SagaReport, SagaRolledBack, SagaState, transaction
+from countermand.saga import SagaReport, SagaRolledBack, SagaState
 from countermand.saga.execution.activities import heartbeats
+from countermand.saga.execution.executor import Executor
+from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.calls import Verdict
+from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.model_budgets import Used
+from countermand.saga.policy.session import SessionState
+from countermand.saga.transaction import commit_or_roll_back
 
 
 class TurnResult(Frozen):
     """The result of a turn.
 
     ``messages`` follow the customer's message, in a form that the next model call accepts. ``verdicts`` are the
-    guard's, in order; ``spent``, ``tainted``, ``owned`` and ``budget_used`` are for the session's next turn.
+    guard's, in order; ``session_state`` and ``budget_used`` are for the session's next turn.
     """
 
     session: str | None
@@ -33,9 +36,7 @@ class TurnResult(Frozen):
     saga: SagaReport
     verdicts: tuple[Verdict, ...] = ()
     usage: dict[str, Usage] = Field(default={}, description="By model.")
-    spent: Spent = Spent()
-    tainted: bool = False
-    owned: OwnedIds = ()
+    session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
     plan: tuple[PlanLine, ...] = Field(default=(), description="What a dry run would do.")
     no_effect: bool = Field(
@@ -74,12 +75,13 @@ class AgentSaga:
         from countermand.agents.turn.graph import GRAPH  # noqa: PLC0415
 
         messages: list[AnyMessage] = [HumanMessage(request.text)]
-        turn: Turn | None = None
+        saga = Executor(request.options, principal=request.principal, session=request.session)
+        guard = Guard(saga, request.team.policy, served_tools(), request.session_state)
+        turn = Turn(request, guard.for_dry_run() if request.dry_run else guard)
         try:
-            async with transaction(request.options, session=request.session) as saga:
-                turn = Turn(request, saga)
-                if request.by is not None:
-                    saga.journal.record_message(request.text, by=request.by)
+            async with commit_or_roll_back(guard):
+                if request.principal.user is not None:
+                    saga.journal.record_message(request.text, by=request.principal.user)
                 steps = GRAPH.astream(
                     {"messages": messages, "active": request.team.entry.name},
                     context=turn,
@@ -88,7 +90,6 @@ class AgentSaga:
                 )
                 async for state in steps:
                     messages = state["messages"]
-                await saga.commit()
             report = saga.report()
         except SagaRolledBack as error:
             report = error.report
@@ -107,15 +108,12 @@ class AgentSaga:
             session=request.session,
             turn=request.turn,
             saga=report,
-            verdicts=tuple(turn.guard.verdicts) if turn else (),
-            usage=turn.usage if turn else {},
-            # Orders that were undone don't count; those whose undo failed do.
-            spent=turn.guard.total_spent() if turn else request.spent,
-            plan=tuple(turn.dry_run.plan) if turn else (),
-            tainted=turn.guard.tainted if turn else request.tainted,
-            owned=turn.guard.owned if turn else request.owned,
-            budget_used=turn.budgets.in_session if turn else request.budget_used,
-            no_effect=report.state is SagaState.COMMITTED and not (turn and turn.left_effects),
+            verdicts=tuple(guard.verdicts),
+            usage=turn.usage,
+            session_state=guard.session_state(),
+            plan=tuple(turn.dry_run.plan),
+            budget_used=turn.budgets.in_session,
+            no_effect=report.state is SagaState.COMMITTED and not turn.left_effects,
             messages=messages[1:],
         )
 

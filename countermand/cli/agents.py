@@ -6,8 +6,7 @@ from cyclopts import App, Parameter
 from pydantic import JsonValue
 from rich.table import Table
 
-from countermand.agents.guard.ownership import unchecked_ids
-from countermand.agents.team.definition import Agent, Team, TeamLimits
+from countermand.agents.team.definition import Agent, Team
 from countermand.agents.team.loading import load_tools
 from countermand.agents.turn.graph import draw_handoffs
 from countermand.cli.console import COMMITTED, print_json, stderr, stdout
@@ -15,6 +14,7 @@ from countermand.cli.teams import TeamChoice, resolve_team
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, Limit
 from countermand.saga.policy.model_budgets import Budget
+from countermand.saga.policy.ownership import unchecked_ids
 from countermand.settings import Settings
 
 agents = App(name="agents")
@@ -42,13 +42,15 @@ def show(
         table.add_row(*_row(agent))
     console = stdout()
     console.print(table)
-    for scope, limit in (("order", chosen.limits.saga), ("session", chosen.limits.session), ("day", chosen.limits.day)):
+    limits = chosen.policy.limits
+    of_tools = {f"saga for {tool}": limit for tool, limit in limits.tools.items()}
+    for scope, limit in ({"saga": limits.saga, "session": limits.session, "day": limits.day} | of_tools).items():
         if limit != Limit():
             console.print(f"limit per {scope}: {_format_limit(limit)}")
     for scope, budget in (("session", chosen.model_budgets.session), ("day", chosen.model_budgets.day)):
         if budget != Budget():
             console.print(f"budget for model calls per {scope}: {budget}")
-    for tool, policy in chosen.approvals.items():
+    for tool, policy in chosen.policy.approvals.items():
         console.print(f"approval for {tool}: {policy}")
     console.print(draw_handoffs(chosen), markup=False)
     for warning in warnings:
@@ -61,14 +63,16 @@ def _missing_limits(team: Team, tools: Toolset) -> list[str]:
 
     A tool that another one pays for can only run within that one's limit.
     """
-    if team.limits != TeamLimits():
+    if team.policy.limits.bounds_purchases:
         return []
     return [
         f"{agent.name} can call {tool}, which costs money, without a limit: set limits.{tool} for the agent, or limits "
         "for the team"
         for agent in team.agents
         for tool in agent.tools
-        if tools[tool].price is not None and tools[tool].paid_by is None and agent.limits.get(tool, Limit()) == Limit()
+        if tools[tool].price is not None
+        and tools[tool].paid_by is None
+        and not (team.policy.limits.tools | agent.limits).get(tool, Limit()).is_set
     ]
 
 

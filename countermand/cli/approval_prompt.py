@@ -6,7 +6,7 @@ from textwrap import indent
 
 from rich.console import Console
 
-from countermand.agents.guard.dry_run import PlanLine
+from countermand.agents.turn.dry_run import PlanLine
 from countermand.cli.dry_run import plan_table
 from countermand.cli.escaping import one_line
 from countermand.cli.interruption import exit_requested

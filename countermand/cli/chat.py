@@ -23,7 +23,6 @@ from countermand.agents.conversation.client import (
     read_session,
 )
 from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
-from countermand.agents.guard.guard import Verdict
 from countermand.agents.team.definition import Team
 from countermand.agents.team.loading import load_tools
 from countermand.agents.team.packs import pack_of
@@ -61,6 +60,7 @@ from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.types import ID_PATTERN, ApprovalRequest
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
+from countermand.saga.policy.calls import Verdict
 from countermand.settings import Settings
 
 _KEYS = "Ctrl-C stops and undoes the current turn; Ctrl-D exits."

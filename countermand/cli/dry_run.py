@@ -7,9 +7,10 @@ from rich.console import Console
 from rich.table import Table
 
 from countermand.agents.conversation.client import Chat
-from countermand.agents.guard.dry_run import PlanLine
+from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.saga.model.types import Principal
 
 NOTHING_DONE = "Dry run: nothing was done."
 
@@ -20,7 +21,7 @@ async def plan(talk: Chat, text: str) -> TurnResult:
         text=text,
         model=talk.model,
         team=talk.team,
-        tenant=talk.tenant,
+        principal=Principal(tenant=talk.tenant),
         confirmed=True,
         dry_run=True,
         model_queue=talk.model_queue,

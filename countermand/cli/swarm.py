@@ -43,7 +43,7 @@ from countermand.cli.swarm_report_files import as_csv, as_html
 from countermand.cli.teams import TeamChoice, resolve_team
 from countermand.runtime.approver import options_of
 from countermand.saga.history.requests import bounded_gather
-from countermand.saga.model.types import ID_PATTERN
+from countermand.saga.model.types import ID_PATTERN, Principal
 from countermand.saga.model.wording import counted
 from countermand.settings import Settings
 
@@ -114,7 +114,7 @@ async def run(
             model=chosen,
             team=agents,
             model_queue=queue_of_models(queue),
-            by=customer(),
+            principal=Principal(user=customer()),
             options=options_of(settings),
             concurrency=concurrency,
             stop_after=stop_after,

@@ -31,6 +31,7 @@ from countermand.saga.audit.append_activity import AuditWriter
 from countermand.saga.audit.append_workflow import AuditSaga
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.drills.workflows import UndoDrill, UndoDrills
+from countermand.saga.driven.workflow import DrivenSaga
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
@@ -41,7 +42,6 @@ from countermand.saga.recovery.sweep import sweep_activity
 from countermand.saga.recovery.workflows.janitor import Janitor
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.saga.recovery.workflows.revocation import RevokeSaga
-from countermand.servers.gateway.transaction import GatewaySaga
 from countermand.tools.builtin.model_budget import count_in_day
 from countermand.tools.builtin.plan_script import continue_script
 from countermand.tools.builtin.toolset import BUILTIN
@@ -87,7 +87,7 @@ class CountermandPlugin(SimplePlugin):
             data_converter=partial(data_converter, cipher),
             workflows=[
                 PlannedSaga,
-                GatewaySaga,
+                DrivenSaga,
                 AgentSaga,
                 ChatSession,
                 Swarm,

@@ -19,7 +19,10 @@ from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.serving import tools_of
+from countermand.saga.model.types import Principal
+from countermand.servers.gateway.transaction import GatewaySaga
 from countermand.testing.proofs.history import check_history
 from countermand.testing.worlds import WorldUnderTest
 
@@ -59,8 +62,8 @@ class SagaEnv:
     async def start_plan(
         self, *steps: PlannedStep | tuple[PlannedStep, ...], run_timeout: timedelta | None = None
     ) -> WorkflowHandle[PlannedSaga, SagaReport]:
-        """Start a fixed plan."""
-        plan = Plan(steps=steps, options=self.options)
+        """Start a fixed plan. It may use any id, since the test chose them; all other rules apply."""
+        plan = Plan(steps=steps, policy=Policy(check_ownership=False), options=self.options)
         return await self.client.start_workflow(
             PlannedSaga.run, plan, id=self.new_id(), task_queue=self.task_queue, run_timeout=run_timeout
         )
@@ -77,7 +80,7 @@ class SagaEnv:
             text=text,
             model=model,
             team=team or pack_of(self.client).default_team(),
-            tenant=tenant,
+            principal=Principal(tenant=tenant),
             confirmed=True,
             options=self.options,
         )
@@ -174,7 +177,7 @@ async def _replay(histories: AsyncIterator[WorkflowHistory], client: Client, wor
             yield history
 
     # One replayer for all: it starts a worker, which loads every workflow.
-    replayer = Replayer(workflows=workflows, plugins=[_replay_plugin(client)])
+    replayer = Replayer(workflows=[GatewaySaga, *workflows], plugins=[_replay_plugin(client)])
     # A stopped worker leaves its running workflows to the garbage collector. If that ran within a replayed workflow,
     # LangGraph's cleanup would start tasks there, and the replay would wait for them forever.
     gc.disable()

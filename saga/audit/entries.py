@@ -16,7 +16,16 @@ from pydantic import (
 )
 
 from countermand.saga.model.ijson import canonical
-from countermand.saga.model.types import CauseKind, Compensation, Effect, Frozen, Outcome, SagaState
+from countermand.saga.model.types import (
+    ANONYMOUS,
+    CauseKind,
+    Compensation,
+    Effect,
+    Frozen,
+    OnBehalfOf,
+    Outcome,
+    SagaState,
+)
 
 
 def digest(value: BaseModel | JsonValue) -> str:
@@ -50,12 +59,12 @@ makes it ``salted``, which is what the log stores: a plain digest of a phone num
 
 Actor = Annotated[
     str,
-    StringConstraints(pattern=r"^((agent|operator):[A-Za-z0-9._-]{1,64}|customer|executor|guard|janitor)$"),
+    StringConstraints(pattern=r"^((agent|operator):[A-Za-z0-9._-]{1,64}|user|waiver|executor|guard|janitor)$"),
 ]
-"""Who acted. An operator is an account name, never an e-mail address."""
+"""Who acted. An operator is an account name, never an e-mail address. ``waiver``: code waived an approval."""
 
 RuleName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9._:/-]{1,128}$")]
-"""A rule's name, never free text: free text may quote a customer."""
+"""A rule's name, never free text: free text may quote a user."""
 
 
 class EntryBase(Frozen):
@@ -86,7 +95,7 @@ class VerdictEntry(EntryBase):
     """The guard's verdict on a call, before the call becomes a step (I12).
 
     ``step_no`` is None if the call did not become a step: it was refused, or it acts on the saga itself. ``tool`` is
-    empty if the model called an unknown tool: a made-up name may quote a customer.
+    empty if the model called an unknown tool: a made-up name may quote a user.
     """
 
     kind: Literal["verdict"] = "verdict"
@@ -95,10 +104,11 @@ class VerdictEntry(EntryBase):
     args: Salted
     rule: RuleName
     verdict: Literal["allowed", "refused", "needs_approval"]
+    principal: OnBehalfOf = ANONYMOUS
 
 
 class ApprovalEntry(EntryBase):
-    """A person approved a step or refused it, or the request expired."""
+    """A person approved a step or refused it, the request expired, or code waived the approval."""
 
     kind: Literal["approval"] = "approval"
     step_no: int = Field(ge=1)

@@ -5,13 +5,19 @@ from typing import cast
 from pydantic import JsonValue
 
 from countermand.saga.model.plan import Plan, PlannedStep
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import SagaOptions
 
 
 def drill_of(tool: AnyTool, options: SagaOptions) -> Plan:
     """The calls of a tool's drill, each made once; the last one is the tool's."""
-    return Plan(steps=tuple(step for step, _ in drill_calls(tool)), options=options)
+    # The tool's author chose the canary's arguments, and declared them harmless.
+    return Plan(
+        steps=tuple(step for step, _ in drill_calls(tool)),
+        policy=Policy(check_ownership=False, check_payment=False),
+        options=options,
+    )
 
 
 def drill_calls(tool: AnyTool) -> list[tuple[PlannedStep, AnyTool]]:
@@ -34,5 +40,5 @@ def _add(tool: AnyTool, steps: dict[str, tuple[PlannedStep, AnyTool]]) -> int:
                 results[name] = [(_add(source, steps), field) for source, field in sources]
             else:
                 args[name] = cast("JsonValue", value)
-        steps[tool.name] = PlannedStep(tool=tool.name, args=args, results=results), tool
+        steps[tool.name] = PlannedStep(tool=tool.name, args=args, results=results, waive_approval="a drill"), tool
     return list(steps).index(tool.name) + 1

@@ -9,11 +9,11 @@ from temporalio.exceptions import ApplicationError, ChildWorkflowError
 from countermand.saga.execution.activity_calls import call_probe
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack
-from countermand.saga.model.plan import Plan, filled_args
-from countermand.saga.model.serving import served_tools
+from countermand.saga.model.plan import Plan
 from countermand.saga.model.types import Cause, CauseKind, Compensation, Frozen, ProbeAnswer, SagaReport, Text
 from countermand.saga.model.workflow_ids import DRILL
-from countermand.saga.transaction import transaction
+from countermand.saga.planned import run_plan
+from countermand.saga.transaction import current_guard, transaction
 
 
 class Drilled(Frozen):
@@ -42,12 +42,10 @@ class UndoDrill:
         """
         last: Step | None = None
         try:
-            async with transaction(plan.options) as saga:
-                for (planned,) in plan.groups():
-                    tool = served_tools().named(planned.tool)
-                    results = {step.no: step.result or {} for step in saga.steps}
-                    await saga.run(tool, filled_args(planned, tool, results))
-                last = saga.steps[-1]
+            async with transaction(plan.options, policy=plan.policy):
+                guard = current_guard()
+                await run_plan(guard, plan, derivable=False)
+                last = guard.saga.steps[-1]
                 if await call_probe(last) is not ProbeAnswer.LANDED:
                     raise SagaFailed(Cause(kind=CauseKind.UNKNOWN, message="the probe does not find the call"))
                 raise SagaFailed(Cause(kind=CauseKind.ABORTED, message="a drill undoes its calls"))

@@ -1,8 +1,7 @@
-"""``Saga``: runs steps inside a workflow, and undoes them whatever the workflow's own code does."""
+"""``Executor``: runs steps inside a workflow, and undoes them whatever the workflow's own code does."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import TypeVar, cast
 
 from pydantic import BaseModel
 from temporalio import workflow
@@ -17,28 +16,28 @@ from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
 from countermand.saga.model.serving import why_not_served
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import (
+    ANONYMOUS,
     Cause,
     CauseKind,
     Compensation,
+    JsonObject,
     Outcome,
+    Principal,
     SagaOptions,
     SagaReport,
     SagaState,
     StepContext,
 )
-from countermand.saga.policy.approvals import Approvals
-
-ArgsT = TypeVar("ArgsT", bound=BaseModel)
-ResultT = TypeVar("ResultT", bound=BaseModel)
 
 
-class Saga:
-    """One saga, owned by one workflow; its id is the workflow's id.
+class Executor:
+    """One saga, owned by one workflow; its id is the workflow's id. Only its guard registers and launches steps.
 
     Args:
         options: How the saga runs.
+        principal: On whose behalf it runs; a recovered saga keeps that of its steps.
         session: The conversation that it belongs to, if any.
         recovered: The id and the steps of a saga whose own workflow is gone, to undo it from this workflow.
     """
@@ -47,16 +46,20 @@ class Saga:
         self,
         options: SagaOptions | None = None,
         *,
+        principal: Principal = ANONYMOUS,
         session: str | None = None,
         recovered: tuple[str, list[Step]] | None = None,
     ) -> None:
         self.id, steps = recovered or (workflow.info().workflow_id, [])
-        self._ledger = Ledger(self.id, steps, options or SagaOptions())
+        self.options = options or SagaOptions()
+        self.principal = steps[0].call.principal if steps else principal
+        self._ledger = Ledger(self.id, steps, self.options, self.principal)
         self._runner = StepRunner(self._ledger)
         self._session = session
         self._rollback: asyncio.Task[None] | None = None
         self.journal = self._ledger.journal
-        self.approvals = Approvals(self._ledger.options.approver)
+        # No other undo, no commit and no new call may overlap with an ``undo_to``.
+        self._undoing = asyncio.Lock()
         if self._ledger.options.visibility and workflow.info().typed_search_attributes.get(SAGA_STATE) is None:
             self._ledger.enter(SagaState.OPEN)
 
@@ -83,11 +86,11 @@ class Saga:
 
     def register(
         self,
-        tool: Tool[ArgsT, ResultT],
-        args: ArgsT,
+        tool: AnyTool,
+        args: JsonObject,
         *,
         agent: str | None = None,
-        rule: str = "plan",
+        rule: str,
         needs_approval: bool = False,
         derivable: bool = False,
     ) -> Step:
@@ -107,23 +110,30 @@ class Saga:
         Raises:
             SagaFailed: The saga takes no further steps: it failed, was cancelled, is closed, or is full.
         """
-        self._check_open()
-        if (why := why_not_served(tool)) is not None:
-            raise self._ledger.fail(Cause(kind=CauseKind.INVALID, message=why))
+        self.check_open()
         if (why := limit_reached(len(self.steps))) is not None:
             raise self._ledger.fail(Cause(kind=CauseKind.LIMIT, message=why))
         no = len(self.steps) + 1
         key = f"{self.id}:{no}"
-        call = StepContext(saga_id=self.id, step_no=no, key=key, session=self._session, agent=agent, rule=rule)
-        step = Step(tool=tool, call=call, args=args.model_dump(mode="json"), derivable=derivable)
+        call = StepContext(
+            saga_id=self.id,
+            step_no=no,
+            key=key,
+            principal=self.principal,
+            session=self._session,
+            agent=agent,
+            rule=rule,
+        )
+        step = Step(tool=tool, call=call, args=args, derivable=derivable)
         self.steps.append(step)
         self.journal.record_step(step, needs_approval=needs_approval)
         return step
 
     def launch(self, step: Step) -> None:
-        """Start a registered step in a separate task. Raises as ``register`` does."""
-        self._check_open()
-        step.task = asyncio.create_task(self._runner.run(step), name=step.call.key)
+        """Start a registered step in a separate task, unless it was started or refused. Raises as ``register`` does."""
+        self.check_open()
+        if step.task is None and step.outcome is None:
+            step.task = asyncio.create_task(self._runner.run(step), name=step.call.key)
 
     async def finish(self, step: Step) -> BaseModel:
         """Wait for a launched step and return its result. Cancelling the waiter does not cancel the step.
@@ -144,20 +154,26 @@ class Saga:
             raise ToolRefused(message)
         raise ToolUnavailable(message)
 
-    async def run(self, tool: Tool[ArgsT, ResultT], args: ArgsT, *, agent: str | None = None) -> ResultT:
-        """Run one step and return its result. Raises as ``register`` and ``finish`` do."""
-        step = self.register(tool, args, agent=agent)
-        self.launch(step)
-        return cast("ResultT", await self.finish(step))
-
     async def undo_to(self, step_no: int) -> None:
         """Undo all steps after ``step_no`` in reverse order, and continue from there; no cancel interrupts it.
 
         Raises:
-            ToolRefused: An irreversible step has run, or is running.
+            ToolRefused: There is no such step, or an irreversible step has run, or is running.
             SagaFailed: An undo failed, or the saga takes no further steps.
         """
-        self._check_open()
+        async with self._undoing:
+            await self._undo_to(step_no)
+
+    async def wait_for_undos(self) -> None:
+        """Wait until no ``undo_to`` is under way."""
+        while self._undoing.locked():
+            await workflow.wait_condition(lambda: not self._undoing.locked())
+
+    async def _undo_to(self, step_no: int) -> None:
+        self.check_open()
+        if not 0 <= step_no <= len(self.steps):
+            steps = "".join(f", {step.no} ({step.tool.name})" for step in self.steps)
+            raise ToolRefused(f"there is no step {step_no}: name the last step to keep: 0 (none){steps}")
         if any(step.irreversible and step.task and step.outcome is not Outcome.REFUSED for step in self.steps):
             raise ToolRefused("a step that can't be undone has run: there is no way back, only forward")
         if (
@@ -181,10 +197,11 @@ class Saga:
                 await asyncio.shield(step.task)
             elif step.outcome is None:
                 step.refuse("it was never launched")
+        await self.wait_for_undos()
         if self.state is not SagaState.COMMITTED:
             if first_reached_after_reset("commit") and (conflict := await reset_conflict(self._ledger)) is not None:
                 self._ledger.fail(conflict)
-            self._check_open()
+            self.check_open()
             self._ledger.enter(SagaState.COMMITTED)
             await self._close_journal()
         return self.report()
@@ -208,7 +225,6 @@ class Saga:
             cancelled=cause is not None and cause.kind is CauseKind.CANCELLED,
             steps=tuple(step.report() for step in self.steps),
             residuals=tuple(step.residual() for step in self.steps if undone and step.may_be_in_effect),
-            approvals=self.approvals.pending,
         )
 
     def cancel_cause(self) -> Cause | None:
@@ -224,7 +240,13 @@ class Saga:
         why = reason.rpartition("with reason: ")[2]
         return Cause(kind=CauseKind.CANCELLED, message=why or "the saga was cancelled")
 
-    def _check_open(self) -> None:
+    def check_served(self, tool: AnyTool) -> None:
+        """Fail the saga, and raise ``SagaFailed``, if its worker does not serve a tool."""
+        if (why := why_not_served(tool)) is not None:
+            raise self._ledger.fail(Cause(kind=CauseKind.INVALID, message=why))
+
+    def check_open(self) -> None:
+        """Raise ``SagaFailed`` if the saga takes no further steps."""
         if self.state is not SagaState.OPEN:
             closed = Cause(kind=CauseKind.ABORTED, message=f"the saga is already {self.state}")
             raise SagaFailed(self._ledger.failure or closed)
@@ -242,6 +264,7 @@ class Saga:
         return self.report()
 
     async def _close_undone(self, undo: Callable[[Ledger], Coroutine[None, None, None]]) -> None:
+        await self.wait_for_undos()
         await undo(self._ledger)
         if self.state is SagaState.NEEDS_ATTENTION:
             await hold_residuals(self._ledger)

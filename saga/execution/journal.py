@@ -31,7 +31,7 @@ from countermand.saga.execution.recorded_answers import recorded_answer
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.types import Outcome, SagaReport, SagaState
+from countermand.saga.model.types import ANONYMOUS, Outcome, Principal, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import AUDIT
 
 
@@ -51,8 +51,8 @@ _APPEND_TIMEOUT = timedelta(seconds=2)
 class Journal:
     """One workflow's entries about one saga. They are appended if the worker that closes the saga has a log."""
 
-    def __init__(self, saga_id: str) -> None:
-        self._saga_id = saga_id
+    def __init__(self, saga_id: str, principal: Principal = ANONYMOUS) -> None:
+        self._saga_id, self._principal = saga_id, principal
         self._worker_has_log = HAS_LOG in workflow.extern_functions()
         # A replay learns only at the close whether the original worker had a log.
         self._enabled = self._worker_has_log or workflow.unsafe.is_replaying()
@@ -83,7 +83,15 @@ class Journal:
         """The guard's verdict on a call. ``args`` is a digest; ``step_no`` is None unless the call becomes a step."""
         if self._enabled:
             self._entries.append(
-                VerdictEntry(**self._base("guard"), step_no=step_no, tool=tool, args=args, rule=rule, verdict=verdict)
+                VerdictEntry(
+                    **self._base("guard"),
+                    step_no=step_no,
+                    tool=tool,
+                    args=args,
+                    rule=rule,
+                    verdict=verdict,
+                    principal=self._principal,
+                )
             )
 
     def record_step(self, step: Step, *, needs_approval: bool = False) -> None:

@@ -10,7 +10,7 @@ from countermand.saga.execution.metrics import measure_ending
 from countermand.saga.execution.step import Step
 from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.model.errors import SagaFailed
-from countermand.saga.model.types import UNFINISHED, Cause, Outcome, SagaOptions, SagaState
+from countermand.saga.model.types import UNFINISHED, Cause, Outcome, Principal, SagaOptions, SagaState
 
 
 class Ledger:
@@ -20,13 +20,14 @@ class Ledger:
         saga_id: The saga's id; every idempotency key begins with it.
         steps: The steps taken over from another workflow, if any.
         options: How the saga runs.
+        principal: On whose behalf it runs.
     """
 
-    def __init__(self, saga_id: str, steps: list[Step], options: SagaOptions) -> None:
+    def __init__(self, saga_id: str, steps: list[Step], options: SagaOptions, principal: Principal) -> None:
         self.saga_id = saga_id
         self.steps = steps
         self.options = options
-        self.journal = Journal(saga_id)
+        self.journal = Journal(saga_id, principal)
         self.local_calls = LocalCalls(options)
         self.state = SagaState.OPEN
         self.failure: Cause | None = None

@@ -133,4 +133,5 @@ def _incomplete(ledger: Ledger) -> bool:
     bug = cause is not None and cause.kind is CauseKind.BUG
     failed = cause is not None and any(s.no == cause.step_no and s.outcome is not Outcome.DONE for s in ledger.steps)
     unknown = any(step.may_be_in_effect and step.outcome is Outcome.UNKNOWN for step in ledger.steps)
-    return bug or failed or unknown
+    forbidden = cause is not None and cause.kind is CauseKind.POLICY
+    return bug or forbidden or failed or unknown

@@ -17,7 +17,7 @@ from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import JsonObject, LeftOut, StepContext
 from countermand.saga.model.workflow_ids import workflow_ids_of
 
-_WITH_OPTIONS = {"AgentSaga", "GatewaySaga", PLANNED_SAGA}
+_WITH_OPTIONS = {"AgentSaga", "DrivenSaga", "GatewaySaga", PLANNED_SAGA}
 """The workflows whose start input contains the saga's options."""
 
 _CACHED_SAGAS = 4

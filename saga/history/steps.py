@@ -125,9 +125,8 @@ async def recorded_steps(
 
 def _add_unrecorded(steps: dict[int, RecordedStep], unrecorded: Unrecorded) -> None:
     """Add the calls that may have been made, with an unknown outcome."""
-    for saga_id, no, tool, args in unrecorded.calls({no: step.result for no, step in steps.items()}):
-        call = StepContext(saga_id=saga_id, step_no=no, key=f"{saga_id}:{no}")
-        steps[no] = RecordedStep(tool=tool, call=call, args=args, outcome=Outcome.UNKNOWN)
+    for call, tool, args in unrecorded.calls({no: step.result for no, step in steps.items()}):
+        steps[call.step_no] = RecordedStep(tool=tool, call=call, args=args, outcome=Outcome.UNKNOWN)
 
 
 async def _add_local(steps: dict[int, RecordedStep], marker: LocalMarker, converter: DataConverter) -> None:

@@ -10,7 +10,7 @@ from temporalio.converter import DataConverter
 from countermand.saga.history.local_markers import local_marker
 from countermand.saga.model.plan import PLANNED_SAGA, Plan, unrecorded_calls
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import JsonObject
+from countermand.saga.model.types import JsonObject, StepContext
 
 STEP = "step:"
 """Prefix of a saga's activity ids. Plain numbers are the SDK's ids for activities without one."""
@@ -39,7 +39,7 @@ class Unrecorded:
                 started = event.workflow_execution_started_event_attributes
                 if started.workflow_type.name == PLANNED_SAGA:
                     (plan,) = await converter.decode(started.input.payloads, [Plan])
-                    self._plan = plan if plan.options.fast_path else None
+                    self._plan = plan if plan.options.fast_path and plan.is_derivable else None
                     self._saga_id = started.workflow_id
             case EventType.EVENT_TYPE_WORKFLOW_TASK_STARTED:
                 self._open_tasks += 1
@@ -55,8 +55,8 @@ class Unrecorded:
             case _:
                 pass
 
-    def calls(self, results: Mapping[int, JsonObject | None]) -> Iterator[tuple[str, int, str, JsonObject]]:
-        """The saga, number, tool and arguments of each call that may have been made and is not recorded.
+    def calls(self, results: Mapping[int, JsonObject | None]) -> Iterator[tuple[StepContext, str, JsonObject]]:
+        """The context, tool and arguments of each call that may have been made and is not recorded.
 
         Args:
             results: The results of the recorded steps, by number; None if a step has none.
@@ -66,4 +66,5 @@ class Unrecorded:
         known = {no: result for no, result in results.items() if result is not None}
         for no, tool, args in unrecorded_calls(self._plan, self._tools, results.keys(), known):
             if self._open_tasks or no in self._failed:
-                yield self._saga_id, no, tool, args
+                key, principal = f"{self._saga_id}:{no}", self._plan.principal
+                yield StepContext(saga_id=self._saga_id, step_no=no, key=key, principal=principal), tool, args

@@ -5,6 +5,7 @@
     CountermandError
     ├── ToolError                    raised by tools; the type decides what follows
     │   ├── ToolRefused              the model chooses differently: the call certainly had no effect
+    │   │   └── PolicyRefused        the saga's policy did not let the call run
     │   └── ToolUnavailable          retried; after the last attempt the outcome is unknown
     ├── ToolDeclarationError         fix the tool's declaration; raised before anything runs
     ├── ToolMissing                  load the pack of a tool that a team or a history names
@@ -30,6 +31,14 @@ class ToolError(CountermandError):
 
 class ToolRefused(ToolError):
     """The call certainly had no effect. The model reads the message, and may choose differently."""
+
+
+class PolicyRefused(ToolRefused):
+    """The call was not made, because of the policy's ``rule``, such as ``ownership`` or ``limit.saga``."""
+
+    def __init__(self, rule: str, reason: str) -> None:
+        super().__init__(f"not run: {reason}")
+        self.rule = rule
 
 
 class ToolUnavailable(ToolError):

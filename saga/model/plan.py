@@ -5,9 +5,10 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from pydantic import BaseModel, Field, JsonValue, ValidationError
 
 from countermand.saga.model.errors import SagaFailed
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen, JsonObject, SagaOptions
+from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen, JsonObject, Principal, SagaOptions
 
 PLANNED_SAGA = "PlannedSaga"
 """The type of the workflow that runs a plan. Its history begins with the plan."""
@@ -18,11 +19,13 @@ class PlannedStep(Frozen):
 
     ``args`` are literal values. ``results`` fill an argument from an earlier step's result, by that step's number and
     the result's field: ``{"payment_id": (2, "payment_id")}``. A list of such pairs fills a list.
+    ``waive_approval`` is the reason why the call runs without an approval that it would need; the audit log records it.
     """
 
     tool: str
     args: dict[str, JsonValue] = Field(default_factory=dict)
     results: dict[str, tuple[int, str] | list[tuple[int, str]]] = Field(default_factory=dict)
+    waive_approval: str | None = None
 
     @property
     def sources(self) -> set[int]:
@@ -34,11 +37,26 @@ class Plan(Frozen):
     """Steps in order, numbered from 1; the steps of an inner tuple run in parallel."""
 
     steps: tuple[PlannedStep | tuple[PlannedStep, ...], ...] = Field(min_length=1)
+    policy: Policy = Field(default_factory=Policy)
+    principal: Principal = Principal()
     options: SagaOptions = SagaOptions()
+
+    @property
+    def is_derivable(self) -> bool:
+        """Whether its saga's steps have the plan's numbers. A daily limit adds steps, depending on prices."""
+        return not self.policy.limits.day.is_set
 
     def groups(self) -> list[tuple[PlannedStep, ...]]:
         """The steps as groups; the groups run one after the other."""
         return [(step,) if isinstance(step, PlannedStep) else step for step in self.steps]
+
+
+class InvalidArguments(SagaFailed):
+    """A plan's arguments don't fit their tool."""
+
+    def __init__(self, tool: AnyTool, given: JsonObject, problem: str) -> None:
+        super().__init__(Cause(kind=CauseKind.INVALID, message=f"the plan's call of {tool.name}: {problem}"))
+        self.tool, self.given = tool, given
 
 
 def filled_args(step: PlannedStep, tool: AnyTool, results: Mapping[int, JsonObject]) -> BaseModel:
@@ -65,7 +83,7 @@ def validate_args(tool: AnyTool, args: dict[str, JsonValue], filled_later: Colle
         for one in error.errors():
             if not one["loc"] or one["loc"][0] not in filled_later:
                 where = ".".join(str(part) for part in one["loc"]) or "arguments"
-                raise invalid_plan(f"the plan's call of {tool.name}: {where}: {one['msg']}") from error
+                raise InvalidArguments(tool, args, f"{where}: {one['msg']}") from error
 
 
 def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, AnyTool]]]) -> None:

@@ -69,6 +69,11 @@ class Limit(Frozen):
     count: int | None = Field(default=None, ge=0)
     money: Money | None = None
 
+    @property
+    def is_set(self) -> bool:
+        """Whether it limits anything."""
+        return self.count is not None or self.money is not None
+
 
 class Effect(StrEnum):
     """What a tool does to the world."""
@@ -122,6 +127,7 @@ class CauseKind(StrEnum):
     ABORTED = "aborted"
     NOT_COMMITTED = "not_committed"
     LIMIT = "limit"
+    POLICY = "policy"
     MODEL = "model"
     INVALID = "invalid"
     BUG = "bug"
@@ -135,6 +141,27 @@ class Cause(Frozen):
     message: Text
 
 
+class Principal(Frozen):
+    """On whose behalf a saga runs. The code that starts the saga sets it; a model can't.
+
+    Attributes:
+        user: The account of the person, if known. The audit log keeps it in plain text, so it is no e-mail address.
+        tenant: The organization, whose sagas share a daily limit.
+
+    Example:
+        >>> principal = Principal(user="u42", tenant="acme")
+    """
+
+    user: str | None = Field(default=None, pattern=ID_PATTERN)
+    tenant: str = Field(default="default", pattern=ID_PATTERN)
+
+
+ANONYMOUS = Principal()
+
+OnBehalfOf = Annotated[Principal, Field(exclude_if=lambda principal: principal == ANONYMOUS)]
+"""A principal in what is stored for every step; the default takes no space."""
+
+
 class StepContext(Frozen):
     """The context of one call to a tool, its undo or its probe.
 
@@ -146,9 +173,13 @@ class StepContext(Frozen):
     step_no: int = Field(ge=1)
     key: str
     attempt: int = Field(default=1, ge=1)
+    principal: OnBehalfOf = ANONYMOUS
     session: str | None = None
-    agent: str | None = None
-    rule: str = Field(default="plan", description="The guard's rule that allowed the call.")
+    request: str | None = Field(
+        default=None, exclude_if=lambda request: request is None, description="The id that a client gave to the call."
+    )
+    agent: str | None = Field(default=None, pattern=ID_PATTERN)
+    rule: str = Field(default="allowlist", description="The guard's rule that allowed the call.")
 
     @property
     def step_key(self) -> str:
@@ -249,7 +280,7 @@ class ApprovalRequest(Frozen):
     cost: Money | None
     undo: str = Field(description="What undoing the call would do, in words.")
     expires: datetime
-    requester: Sender = Field(default=None, description="The person who can't approve it, by the team's four_eyes.")
+    requester: Sender = Field(default=None, description="The person who can't approve it, by the policy's four_eyes.")
 
 
 class SagaReport(Frozen):

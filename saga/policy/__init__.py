@@ -1,1 +1,1 @@
-"""Approvals, daily limits, and masking of secrets in histories and logs."""
+"""The policy that every call passes before it becomes a step; ``guard.py`` applies its rules."""

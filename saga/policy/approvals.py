@@ -13,9 +13,10 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.step import Step
-from countermand.saga.history.requests import if_found
+from countermand.saga.history.requests import bounded_gather, if_found
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ijson import canonical
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.signatures import NOT_SIGNED, Signature, is_signed, sign
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, Effect, Frozen, Money
@@ -110,7 +111,6 @@ class Approvals:
         self,
         step: Step,
         *,
-        rule: str,
         cost: Money | None,
         expires_in: timedelta,
         stopped: Callable[[], bool],
@@ -120,7 +120,6 @@ class Approvals:
 
         Args:
             step: The step, not launched yet.
-            rule: The guard's rule that requires the approval.
             cost: The price of the call, if known.
             expires_in: After this time the request expires.
             stopped: Whether the saga is stopping, which withdraws the request.
@@ -132,7 +131,7 @@ class Approvals:
             agent=step.call.agent,
             args=step.args,
             digest=digest({"tool": step.tool.name, "args": step.args}),
-            rule=rule,
+            rule=step.call.rule,
             cost=cost,
             undo=describe_undo(step.tool),
             expires=workflow.now() + expires_in,
@@ -185,6 +184,18 @@ class Approvals:
         return ApprovalsReport(pending=self.pending, answered=self.answered)
 
 
+def approval_rule(tool: AnyTool, policy: Policy, price: Money | None, *, tainted: bool) -> str | None:
+    """The rule by which a call needs an approval, or None. An unknown price is above every amount."""
+    if tainted and tool.effect is not Effect.READ:
+        return "taint"
+    when, _, amount = policy.approvals.get(tool.name, tool.approval).partition(" ")
+    if when == "above":
+        asks = price is None or price.amount > int(amount)
+    else:
+        asks = when == "always" or (when == "irreversible" and tool.effect is Effect.IRREVERSIBLE)
+    return f"approval.{when}" if asks else None
+
+
 def describe_undo(tool: AnyTool) -> str:
     """What undoing a call does: the first line of the compensation's docstring."""
     if tool.undo is None:
@@ -199,13 +210,12 @@ def _too_late(closed: ClosedApproval | None) -> str | None:
 
 
 async def pending_approvals(client: Client, *, limit: int = 200) -> list[ApprovalRequest]:
-    """The open requests of all running agent sagas, newest saga first. Skips sagas that don't answer."""
-    query = "WorkflowType IN ('AgentSaga', 'GatewaySaga') AND ExecutionStatus = 'Running'"
-    found: list[ApprovalRequest] = []
-    async for execution in client.list_workflows(query, limit=limit):
-        if (report := await _read(client, execution.id)) is not None:
-            found += report.pending
-    return found
+    """The open requests of all running sagas, newest saga first. Skips sagas that don't answer."""
+    # A turn's dry run has no SagaState, but may have to ask for a larger budget.
+    query = "(SagaState = 'open' OR WorkflowType = 'AgentSaga') AND ExecutionStatus = 'Running'"
+    saga_ids = [execution.id async for execution in client.list_workflows(query, limit=limit)]
+    reports = await bounded_gather(lambda saga_id: _read(client, saga_id), saga_ids)
+    return [request for report in reports if report is not None for request in report.pending]
 
 
 async def decide_approval(
@@ -237,7 +247,7 @@ async def decide_approval(
     if report is None:
         raise NotApprovable(f"unknown approval {approval_id!r}: 'countermand approvals list' shows the open ones")
     current = next((request.digest for request in report.pending if request.id == approval_id), "")
-    closed = next((one for one in report.answered if one.id == approval_id), None)
+    closed = next((answer for answer in report.answered if answer.id == approval_id), None)
     if closed is not None:
         if (problem := _too_late(closed)) is not None:
             raise NotApprovable(problem)

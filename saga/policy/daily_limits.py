@@ -1,4 +1,4 @@
-"""A tenant's day: one workflow holds a reservation for every order of all sagas, and counts what model calls use."""
+"""A tenant's day: one workflow holds a reservation for every purchase of all sagas, and counts what model calls use."""
 
 from datetime import UTC, date, datetime, time, timedelta
 from enum import StrEnum
@@ -25,7 +25,7 @@ class ReservationState(StrEnum):
 
 
 class Reservation(Frozen):
-    """A request to count one order against the limit. ``key`` is the step's, so a retry does not count twice."""
+    """A request to count one purchase against the limit. ``key`` is the step's, so a retry does not count twice."""
 
     key: str
     price: Money
@@ -33,7 +33,7 @@ class Reservation(Frozen):
 
 
 class ReservationResult(Frozen):
-    """The result of a reservation. ``reason`` is shown to the customer."""
+    """The result of a reservation. ``reason`` is shown to the user."""
 
     key: str
     place: ReservationState
@@ -64,7 +64,7 @@ class LimitsWorkflow:
     @workflow.init
     def __init__(self, start: LimitsInput) -> None:
         self._start = start
-        self._reserved = {one.key: one for one in start.reserved}
+        self._reserved = {entry.key: entry for entry in start.reserved}
         self._used = start.used
         # Of this run only, so that the state stays small: a call whose retry reaches the next run counts twice.
         self._counted: set[str] = set()
@@ -79,7 +79,7 @@ class LimitsWorkflow:
             )
         except TimeoutError:
             return
-        carried = tuple(one for one in self._reserved.values() if one.place is not ReservationState.FULL)
+        carried = tuple(entry for entry in self._reserved.values() if entry.place is not ReservationState.FULL)
         workflow.continue_as_new(start.model_copy(update={"reserved": carried, "used": self._used}))
 
     @workflow.signal(name="countermand.reserve")
@@ -104,7 +104,7 @@ class LimitsWorkflow:
     @workflow.query(name="countermand.held")
     def held(self) -> tuple[ReservationResult, ...]:
         """The reservations that count against the limit."""
-        return tuple(one for one in self._reserved.values() if one.place is ReservationState.HELD)
+        return tuple(entry for entry in self._reserved.values() if entry.place is ReservationState.HELD)
 
     @workflow.signal(name="countermand.count_model_use")
     def count_model_use(self, call: ModelUse) -> None:
@@ -124,19 +124,19 @@ class LimitsWorkflow:
         return self._used
 
     def _refusal(self, wanted: Reservation) -> str:
-        """Why the limit does not allow the order; empty if it does."""
+        """Why the limit does not allow the purchase; empty if it does."""
         held = self.held()
         count, money, day = wanted.limit.count, wanted.limit.money, self._start.day.isoformat()
         if workflow.now() >= self._closes:
             # Its reservations may be gone by now. An approval can come this late.
-            return f"the limit of {day}, which this order counts against, is closed: order again"
+            return f"the limit of {day}, which this purchase counts against, is closed: try again"
         if count is not None and len(held) >= count:
-            return f"the limit of {count} orders on {day} is reached; it resets at midnight UTC"
+            return f"the limit of {count} purchases on {day} is reached; it resets at midnight UTC"
         if money is None:
             return ""
         if wanted.price.currency != money.currency:
             return f"the daily limit of {money} can't be applied to a price of {wanted.price}: the currencies differ"
-        spent = sum(one.price.amount for one in held if one.price and one.price.currency == money.currency)
+        spent = sum(entry.price.amount for entry in held if entry.price and entry.price.currency == money.currency)
         if spent + wanted.price.amount > money.amount:
             left = Money(amount=max(0, money.amount - spent), currency=money.currency)
             return f"the limit of {money} on {day} leaves {left}, and this costs {wanted.price}"

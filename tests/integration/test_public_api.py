@@ -12,6 +12,7 @@ ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
         Agent BatchRecord Cause CauseKind Chat Compensation CountermandError CountermandPlugin Frozen JsonObject Limit
+        Limits Policy PolicyRefused Principal
         ListedEffect Money Outcome Pack Plan PlannedSaga PlannedStep ProbeAnswer Probed Saga SagaOptions SagaReport
         SagaRolledBack SagaState Team Tool StepContext ToolRefused ToolUnavailable Undone Toolset from_langchain
         Cost Execution Guarantees Monitoring ToolOptions Trust from_mcp served_tools tool tool_for transaction

@@ -5,6 +5,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from countermand import Policy
 from countermand.agents.team.definition import Agent, Team
 from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.toolset import Toolset
@@ -12,7 +13,10 @@ from countermand.saga.model.types import Frozen, JsonObject, Money
 from countermand.tools.decorator import tool
 from countermand.tools.options import Cost, Guarantees
 
-CLERK = Team(agents=(Agent(name="clerk", instructions="Pay.", tools=("pay_out",)),), approvals={"pay_out": "never"})
+CLERK = Team(
+    agents=(Agent(name="clerk", instructions="Pay.", tools=("pay_out",)),),
+    policy=Policy(approvals={"pay_out": "never"}),
+)
 
 PAYMENTS: dict[str, int] = {}
 """The provider's active payments in minor units, by idempotency key."""

@@ -37,11 +37,11 @@ def entries_of(folder: Path, saga_id: str) -> list[Entry]:
         return [entry for leaf in reader.leaves_of(saga_id) for entry in read_leaf(leaf)[1]]
 
 
-async def in_the_log(folder: Path, saga_id: str, state: SagaState) -> list[Entry]:
-    """Wait until the log contains the saga's close with this state."""
+async def in_the_log(folder: Path, saga_id: str, state: SagaState | None = None) -> list[Entry]:
+    """Wait until the log contains the saga's close, with this state if one is given."""
 
     async def logged() -> bool:
-        return any(entry.kind == "close" and entry.state == state for entry in entries_of(folder, saga_id))
+        return any(entry.kind == "close" and state in {None, entry.state} for entry in entries_of(folder, saga_id))
 
     await until(logged)
     return entries_of(folder, saga_id)

@@ -161,10 +161,7 @@ class BulkSaga:
         try:
             async with transaction(plan.options) as saga:
                 for group in plan.groups:
-                    steps = [saga.register(TOOLS[name], _args(bulk)) for name, bulk in group]
-                    for step in steps:
-                        saga.launch(step)
-                    await asyncio.gather(*(saga.finish(step) for step in steps))
+                    await asyncio.gather(*(saga.run(TOOLS[name], _args(bulk)) for name, bulk in group))
                 if plan.end == "wait":
                     await workflow.wait_condition(lambda: False)
                 if plan.end == "fail":

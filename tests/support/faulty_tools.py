@@ -195,6 +195,7 @@ def faulty_tool(
         name=name,
         description=name,
         effect=effect,
+        approval="never",
         args=CallFaults,
         result=Made,
         forward=forward,

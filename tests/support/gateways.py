@@ -4,16 +4,18 @@ import asyncio
 import uuid
 from collections.abc import AsyncGenerator, Generator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from threading import Thread
 
 import mcp_types
 import uvicorn
 from fastmcp import Client as McpClient
+from fastmcp import FastMCP
 from fastmcp.client.transports import FastMCPTransport
 from temporalio.client import Client
 
+from countermand import Policy, Principal
 from countermand.runtime.approver import load_approver
 from countermand.runtime.embedded.state_folder import lock_folder, make_folder
 from countermand.runtime.http_server import listen, url_of
@@ -37,12 +39,19 @@ Mcp = McpClient[FastMCPTransport]
 def open_store(folder: Path) -> Generator[tuple[Store, str]]:
     """A foreign server in a thread, and its URL."""
     store = Store(folder)
+    with serve_mcp(server_of(store)) as url:
+        yield store, url
+
+
+@contextmanager
+def serve_mcp(mcp: FastMCP) -> Generator[str]:
+    """Serve in a thread; yields the URL."""
     with listen() as listener:
-        server = uvicorn.Server(uvicorn.Config(server_of(store).http_app(), log_level="critical", ws="none"))
+        server = uvicorn.Server(uvicorn.Config(mcp.http_app(), log_level="critical", ws="none"))
         thread = Thread(target=lambda: asyncio.run(server.serve([listener])))
         thread.start()
         try:
-            yield store, f"{url_of(listener)}/mcp"
+            yield f"{url_of(listener)}/mcp"
         finally:
             server.should_exit = server.force_exit = True
             thread.join()
@@ -57,12 +66,23 @@ class Gateway:
     hub: Hub
     queue: str
     settings: Settings
+    config: GatewayConfig
+    audit: AuditLog
     stack: AsyncExitStack = field(default_factory=AsyncExitStack)
 
-    async def grant(self, approval_id: str) -> None:
+    async def grant(self, approval_id: str, by: str = "ada") -> None:
         """Approve a call, as the user of the servers."""
         signer = load_approver(self.settings)
-        await decide_approval(self.temporal, approval_id, granted=True, by="ada", signer=signer)
+        await decide_approval(self.temporal, approval_id, granted=True, by=by, signer=signer)
+
+    @asynccontextmanager
+    async def with_policy(self, policy: Policy, principal: Principal) -> AsyncGenerator["Gateway"]:
+        """Another gateway in front of the same worker."""
+        keeper = Keeper(self.config, self.settings.state_folder / "gateway.yaml", self.settings, lambda: None)
+        async with keeper.running():
+            server = GatewayServer(self.config.model_copy(update={"policy": policy, "principal": principal}), keeper)
+            server.ready.set_result((self.temporal, self.queue))
+            yield replace(self, server=server)
 
     @asynccontextmanager
     async def connect(self, **options: object) -> AsyncGenerator[Mcp]:
@@ -98,7 +118,7 @@ async def open_gateway(temporal: Client, folder: Path, config: dict[str, object]
         server.ready.set_result((client, queue))
         following = asyncio.create_task(server.follow_changes(changed))
         stack.callback(following.cancel)
-        yield Gateway(server, client, hub, queue, settings)
+        yield Gateway(server, client, hub, queue, settings, loaded, audit)
     await replay_all(client, queue)
 
 

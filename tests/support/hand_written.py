@@ -9,6 +9,7 @@ from typing import NoReturn
 
 from temporalio import workflow
 
+from countermand import Policy
 from countermand.saga import Saga, SagaReport, SagaRolledBack, transaction
 from countermand.saga.execution.resets import first_reached_after_reset
 
@@ -102,15 +103,14 @@ class HasTwoTransactions:
 
 @workflow.defn(sandboxed=False)
 class LaunchesOneOfTwo:
-    """Registers two steps, launches only the first, and commits or fails."""
+    """Commits or fails while its second step waits for an approval."""
 
     @workflow.run
     async def run(self, commits: bool) -> SagaReport:
         try:
-            async with transaction() as saga:
-                first, _ = saga.register(hold_money, OK), saga.register(hold_stock, OK)
-                saga.launch(first)
-                await saga.finish(first)
+            async with transaction(policy=Policy(approvals={"hold_stock": "always"})) as saga:
+                first, _ = [asyncio.create_task(saga.run(tool, OK)) for tool in (hold_money, hold_stock)]
+                await first
                 if not commits:
                     raise RuntimeError("no")
         except SagaRolledBack as error:
@@ -143,10 +143,11 @@ class UndoesDuringAFailure:
     async def run(self) -> SagaReport:
         try:
             async with transaction() as saga:
-                first = saga.register(hold_money, CallFaults(forward=("hangs_before", "hangs_before")))
-                saga.launch(first)
+                first = asyncio.create_task(saga.run(hold_money, CallFaults(forward=("hangs_before", "hangs_before"))))
+                await workflow.wait_condition(lambda: bool(saga.report().steps))
                 await saga.run(hold_stock, CallFaults(undo=("hangs_before", "hangs_before")))
                 await saga.undo_to(1)
+                await first
         except SagaRolledBack as error:
             return error.report
         return saga.report()

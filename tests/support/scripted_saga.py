@@ -42,10 +42,9 @@ class ScriptedSaga:
                             await saga.undo_to(action.step_no)
                             continue
                         tools = served_tools()
-                        steps = [saga.register(tools[name], tools[name].args(**args)) for name, args in action.steps]
-                        for step in steps:
-                            saga.launch(step)
-                        await asyncio.gather(*(saga.finish(step) for step in steps))
+                        await asyncio.gather(
+                            *(saga.run(tools[name], tools[name].args(**args)) for name, args in action.steps)
+                        )
                     except (Exception, asyncio.CancelledError):
                         if not script.careless:
                             raise

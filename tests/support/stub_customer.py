@@ -7,7 +7,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, System
 from langchain_core.messages import ToolCall as ModelCall
 from pydantic import BaseModel, JsonValue, ValidationError
 
-from countermand.agents.context.messages import Notice, as_notice, describe_invalid_arguments, refusal_message
+from countermand.agents.context.messages import Notice, as_notice, refusal_message
 from countermand.agents.team.builtin_tools import BUILTINS
 from countermand.agents.team.definition import CONFIRMED
 from countermand.agents.team.loading import load_tools
@@ -19,6 +19,7 @@ from countermand.demo.payments import AuthorizePayment, CapturePayment, Payment
 from countermand.demo.stub.model import StubModel
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga.model.types import JsonObject, Money, SagaReport, SagaState
+from countermand.saga.policy.arguments import describe_invalid_arguments
 from countermand.tools.builtin.revoke_order import RevokedOrder, RevokeOrder
 
 Call = tuple[str, dict[str, JsonValue]]

@@ -9,11 +9,12 @@ from typing import TYPE_CHECKING, Any, Literal, overload
 
 from pydantic import ValidationError
 
-from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import PolicyRefused, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JSON_OBJECT, JsonObject
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.transaction import current_saga
+from countermand.saga.policy.calls import Caller
+from countermand.saga.transaction import Saga, current_guard
 
 if TYPE_CHECKING:
     import pydantic_ai
@@ -28,8 +29,8 @@ def tool_for(sdk: Literal["pydantic-ai"], tool: AnyTool) -> "pydantic_ai.Tool[An
 def tool_for(sdk: Literal["openai-agents", "pydantic-ai"], tool: AnyTool) -> Any:
     """A tool as an agent of another SDK accepts it.
 
-    Run the agent inside ``async with transaction()``. The model reads why a call was refused, and can choose
-    differently; if a call fails, the run ends and everything is undone.
+    Run the agent inside ``async with transaction()``, whose policy applies to each call. The model reads why a call
+    was refused, and can choose differently; if a call fails, the run ends and everything is undone.
 
     Args:
         sdk: The SDK: ``openai-agents`` or ``pydantic-ai``, with its plugin for Temporal.
@@ -63,12 +64,16 @@ def tool_for(sdk: Literal["openai-agents", "pydantic-ai"], tool: AnyTool) -> Any
 
 async def _run(tool: AnyTool, arguments: str | bytes) -> str:
     """Run a call as a step. Raises ``SagaFailed`` if the saga can only be rolled back now."""
+    guard = current_guard()
     try:
-        args = tool.args.model_validate_json(arguments)
-    except ValidationError as error:
-        return f"not run: {as_one_line(error)}"
-    try:
-        result = await current_saga().run(tool, args)
+        try:
+            args = JSON_OBJECT.validate_json(arguments)
+        except ValidationError as error:
+            with guard.recording_refusal(tool, str(arguments), Caller()):
+                raise PolicyRefused("json", f"the arguments are not a JSON object: {as_one_line(error)}") from error
+        result = await Saga(guard).run(tool, args)
+    except PolicyRefused as error:
+        return str(error)
     except (ToolRefused, ToolUnavailable) as error:
         return f"failed, without effect: {error}"
     return result.model_dump_json()

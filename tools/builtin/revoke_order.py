@@ -59,7 +59,7 @@ async def revoke_order(call: StepContext, args: RevokeOrder) -> RevokedOrder:
         raise ToolRefused("this conversation has no order that can be cancelled")
     try:
         report = await revoke(
-            activity.client(), saga_id, by=call.step_key, actor="customer", reason="cancelled by the customer"
+            activity.client(), saga_id, by=call.step_key, actor="user", reason="cancelled by the customer"
         )
     except NotRevocable as error:
         raise ToolRefused(str(error)) from error

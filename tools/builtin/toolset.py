@@ -1,7 +1,7 @@
 """The tools that every worker serves."""
 
 from countermand.saga.model.toolset import Toolset
-from countermand.tools.builtin.daily_limit import reserve_limit
+from countermand.saga.policy.reservation import reserve_limit
 from countermand.tools.builtin.model_budget import extend_model_budget
 from countermand.tools.builtin.plan_script import run_plan_script
 from countermand.tools.builtin.revoke_order import revoke_order

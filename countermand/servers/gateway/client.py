@@ -1,179 +1,88 @@
 """The transactions of one MCP client, seen from the gateway's MCP server."""
 
 import asyncio
-from collections.abc import Coroutine
-from datetime import timedelta
+from itertools import count
 
 import structlog
-from temporalio.client import (
-    Client,
-    WithStartWorkflowOperation,
-    WorkflowHandle,
-    WorkflowUpdateRPCTimeoutOrCancelledError,
-)
-from temporalio.common import WorkflowIDConflictPolicy
-from temporalio.service import RPCError, RPCStatusCode
+from temporalio.client import Client
+from temporalio.service import RPCError
 
-from countermand.saga.model.types import SagaOptions, SagaReport, SagaState
-from countermand.servers.gateway.config import GatewayConfig
-from countermand.servers.gateway.transaction import (
-    CallReply,
-    CallRequest,
-    EndRequest,
-    GatewaySaga,
-    OpenTransaction,
-    UndoRequest,
-)
+from countermand.saga.driven.client import DrivenTransaction
+from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
+from countermand.saga.model.types import SagaReport, SagaState
+from countermand.saga.policy.session import SessionState
+from countermand.servers.gateway.transaction import GatewaySaga
 
-_IN_FLIGHT = 8
-"""Concurrent calls of one client; Temporal accepts ten updates at a time."""
-
-_QUERY_TIMEOUT = timedelta(seconds=10)
+_SINGLE_CALLS = 8
+"""Concurrent calls of one client outside of a transaction."""
 
 log = structlog.get_logger()
 
 
 class Transactions:
-    """One client's transactions; at most one is open.
+    """One client's transactions, which are one session for the policy; at most one is ``open``.
 
     Args:
         temporal: Connected with ``CountermandPlugin``.
-        config: The gateway's configuration.
+        start: How each transaction runs.
         task_queue: The queue of the gateway's worker.
         prefix: Unique to the client; the ids of its sagas begin with it.
-        program: The name of the client's program, if known.
-        options: How its sagas run.
     """
 
-    def __init__(
-        self,
-        temporal: Client,
-        config: GatewayConfig,
-        *,
-        task_queue: str,
-        prefix: str,
-        program: str | None,
-        options: SagaOptions,
-    ) -> None:
-        self.saga_id: str | None = None
-        self._temporal, self._config, self._task_queue = temporal, config, task_queue
-        self._prefix, self._program, self._options = prefix, program, options
-        self._count = self._requests = 0
-        self._slots = asyncio.Semaphore(_IN_FLIGHT)
+    def __init__(self, temporal: Client, start: OpenTransaction, *, task_queue: str, prefix: str) -> None:
+        self.open: DrivenTransaction | None = None
+        self.session = SessionState()
+        self._temporal, self._start, self._task_queue, self._prefix = temporal, start, task_queue, prefix
+        self._sagas, self._requests = count(1), count(1)
+        # To keep the session's limit, each transaction must know what the one before it spent.
+        self._slots = asyncio.Semaphore(1 if start.policy.limits.session.is_set else _SINGLE_CALLS)
 
     def next_request(self) -> str:
         """An id for a request."""
-        self._requests += 1
-        return f"{self._prefix}.r{self._requests}"
+        return f"{self._prefix}.r{next(self._requests)}"
 
     async def begin(self) -> str:
         """Open a transaction and return its saga id."""
-        saga_id = self._next_id()
-        await self._temporal.start_workflow(
-            GatewaySaga.run, self._transaction(single=False), id=saga_id, task_queue=self._task_queue
-        )
-        self.saga_id = saga_id
-        return saga_id
-
-    async def call(self, request: CallRequest) -> CallReply:
-        """Run a call in the open transaction; without one, the call is a transaction of its own.
-
-        Cancelling this undoes the call.
-        """
-        saga_id = self.saga_id
-        alone = self._next_id() if saga_id is None else None
         async with self._slots:
-            try:
-                if alone is not None:
-                    return await self._call_alone(alone, request)
-                reply = await self._handle(saga_id).execute_update(
-                    "countermand.call", request, id=request.id, result_type=CallReply
-                )
-            except (asyncio.CancelledError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
-                cancel = self._handle(saga_id or alone).signal(GatewaySaga.cancel_call, request.id)
-                _in_background(cancel)
-                # Temporal's client wraps the cancellation, which has to reach its sender unchanged.
-                raise error.__cause__ or error from None
-            except RPCError as error:
-                reply = CallReply(error="the transaction has ended", report=await self._closed(saga_id, error))
-        if reply.report is not None and self.saga_id == saga_id:
-            self.saga_id = None
-        return reply
+            transaction = self._next(single=False)
+            await transaction.begin()
+            self.open = transaction
+        return transaction.id
 
-    async def undo_to(self, step: int) -> CallReply:
-        """Undo the steps after one."""
-        saga_id = self.saga_id
-        try:
-            reply = await self._handle(saga_id).execute_update(
-                "countermand.undo_to", UndoRequest(step=step), result_type=CallReply
-            )
-        except RPCError as error:
-            reply = CallReply(error="the transaction has ended", report=await self._closed(saga_id, error))
-        if reply.report is not None:
-            self.saga_id = None
-        return reply
+    async def call(self, request: CallRequest) -> Reply:
+        """Run a call in the open transaction; without one, the call is a transaction of its own."""
+        if self.open is None:
+            async with self._slots:
+                return await self._call(self.open or self._next(single=True), request)
+        return await self._call(self.open, request)
 
-    async def end(self, *, commit: bool, reason: str = "") -> SagaReport:
-        """Commit the open transaction or roll it back, and return its report."""
-        saga_id, request = self.saga_id, EndRequest(commit=commit, reason=reason)
-        try:
-            report = await self._handle(saga_id).execute_update("countermand.end", request, result_type=SagaReport)
-        except RPCError as error:
-            report = await self._closed(saga_id, error)
-        self.saga_id = None
-        return report
-
-    async def status(self) -> SagaReport:
-        """The report of the open transaction."""
-        return await self._handle(self.saga_id).query(
-            "countermand.status", result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT
-        )
+    def note(self, ended: Ended | None) -> None:
+        """Continue the session after a transaction, if it has ended."""
+        if ended is not None:
+            self.session = self.session.merged(ended.session)
+            if self.open is not None and self.open.id == ended.report.id:
+                self.open = None
 
     async def close(self) -> None:
         """The client is gone: roll back what it left open, or hold it, as configured."""
-        if self.saga_id is not None:
-            saga_id, self.saga_id = self.saga_id, None
+        transaction, self.open = self.open, None
+        if transaction is not None:
             try:
-                await self._handle(saga_id).signal(GatewaySaga.disconnected)
+                await transaction.disconnect()
             except RPCError as error:
                 # The worker notices it too.
-                log.info("not signalled", saga=saga_id, error=error.message)
+                log.info("not signalled", saga=transaction.id, error=error.message)
 
-    def _transaction(self, *, single: bool) -> OpenTransaction:
-        config = self._config
-        return OpenTransaction(
-            idle=config.idle,
-            hold=config.hold if config.on_disconnect == "hold" else None,
-            approve_within=config.approve_within,
-            client=self._program,
-            single=single,
-            options=self._options,
-        )
+    async def _call(self, transaction: DrivenTransaction, request: CallRequest) -> Reply:
+        reply = await transaction.call(request)
+        self.session = self.session.merged(SessionState(tainted=reply.tainted))
+        self.note(reply.ended)
+        return reply
 
-    async def _call_alone(self, saga_id: str, request: CallRequest) -> CallReply:
-        start = WithStartWorkflowOperation(
-            GatewaySaga.run,
-            self._transaction(single=True),
-            id=saga_id,
-            task_queue=self._task_queue,
-            id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
-        )
-        return await self._temporal.execute_update_with_start_workflow(
-            "countermand.call", request, start_workflow_operation=start, id=request.id, result_type=CallReply
-        )
-
-    async def _closed(self, saga_id: str | None, error: RPCError) -> SagaReport:
-        """The report of a transaction that has ended by itself. Raises the error if that is not its reason."""
-        if error.status is not RPCStatusCode.NOT_FOUND:
-            raise error
-        return await self._handle(saga_id).result()
-
-    def _handle(self, saga_id: str | None) -> WorkflowHandle[GatewaySaga, SagaReport]:
-        return self._temporal.get_workflow_handle_for(GatewaySaga.run, saga_id or "")
-
-    def _next_id(self) -> str:
-        self._count += 1
-        return f"{self._prefix}.{self._count}"
+    def _next(self, *, single: bool) -> DrivenTransaction:
+        start = self._start.model_copy(update={"single": single, "earlier": self.session})
+        saga_id = f"{self._prefix}.{next(self._sagas)}"
+        return DrivenTransaction(self._temporal, saga_id, start, task_queue=self._task_queue, workflow=GatewaySaga)
 
 
 def describe(report: SagaReport, *, wanted: bool = True) -> str:
@@ -189,12 +98,3 @@ def describe(report: SagaReport, *, wanted: bool = True) -> str:
         return f"The transaction was rolled back{cause}.{what}"
     left = "; ".join(residual.message for residual in report.residuals)
     return f"The transaction ended{cause}, and an operator must decide what remains: {left}."
-
-
-_background: set[asyncio.Task[None]] = set()
-
-
-def _in_background(work: Coroutine[None, None, None]) -> None:
-    task = asyncio.create_task(work)
-    _background.add(task)
-    task.add_done_callback(_background.discard)

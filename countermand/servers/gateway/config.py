@@ -13,7 +13,8 @@ from fastmcp.mcp_config import RemoteMCPServer, StdioMCPServer
 from pydantic import Field, JsonValue, StringConstraints, ValidationError, model_validator
 
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import Effect, Frozen, JsonObject
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.types import Effect, Frozen, JsonObject, Principal
 from countermand.servers.gateway.rules import DEFAULT_TIMEOUT, ErrorMeaning, Rule, ToolRule
 
 ServerName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,32}$")]
@@ -96,8 +97,32 @@ class GatewayConfig(Frozen):
         default="client",
         description="Who approves calls: the person at the MCP client, if it can ask, or an operator.",
     )
-    approve_within: float = Field(default=900, gt=0, description="Seconds until a request for approval expires.")
+    policy: Policy = Field(default_factory=Policy, description="As that of a team; it names tools as SERVER/TOOL.")
+    principal: Principal = Field(default=Principal(), description="On whose behalf the gateway's clients act.")
     servers: dict[ServerName, ServerConfig] = Field(min_length=1)
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if unknown := self.policy.ruled_tools - self._rules().keys():
+            raise ValueError(
+                f"policy: {min(unknown)!r} has no entry: write SERVER/TOOL, and list it in the server's tools"
+            )
+        return self
+
+    def _rules(self) -> dict[str, Rule]:
+        return {f"{name}/{rule.do}": rule for name, server in self.servers.items() for rule in server.tools}
+
+    def full_policy(self) -> Policy:
+        """``policy``, with the limits and amounts from the entries of tools for which it has none."""
+        rules, policy = self._rules(), self.policy
+        of_tools = {name: rule.limit for name, rule in rules.items() if rule.limit.is_set}
+        above = {
+            name: f"above {rule.approve_above}"
+            for name, rule in rules.items()
+            if rule.approve_above is not None and rule.approval != "always"
+        }
+        limits = policy.limits.model_copy(update={"tools": of_tools | policy.limits.tools})
+        return policy.model_copy(update={"limits": limits, "approvals": above | policy.approvals})
 
     @property
     def digest(self) -> str:

@@ -51,7 +51,7 @@ class OfferedTool(Tool):
             schemas.check_args(validator, arguments)
         except ValidationError as error:
             found = [(".".join(map(str, one["loc"])), one["msg"]) for one in error.errors()]
-            return "not run: " + "; ".join(f"{where}: {reason}" if where else reason for where, reason in found)
+            return "; ".join(f"{where}: {reason}" if where else reason for where, reason in found)
         return ""
 
     @override

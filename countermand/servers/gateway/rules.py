@@ -49,6 +49,13 @@ class Price(Frozen):
     amount: str | int = Field(description="Minor units of the currency.")
     currency: str
 
+    def of(self, arguments: JsonObject) -> Money:
+        """What a call with these arguments costs. Raises ``ToolRefused`` if they don't say."""
+        try:
+            return Money.model_validate(fill(self.model_dump(), {"args": arguments}))
+        except (Unresolved, ValidationError) as error:
+            raise ToolRefused(f"the arguments give no valid amount and currency: {as_one_line(error)}") from error
+
 
 class Rule(Frozen):
     """The entry of one tool in ``gateway.yaml``."""
@@ -70,9 +77,18 @@ class Rule(Frozen):
         "a result waits until the call has timed out.",
     )
     approval: Approval = "irreversible"
-    approve_above: int | None = Field(default=None, ge=0, description="Price from which a person must approve.")
+    approve_above: int | None = Field(
+        default=None, ge=0, lt=10**12, description="Price above which a person must approve."
+    )
     price: Price | None = None
     limit: Limit = Field(default=Limit(), description="By number and by total price, for each transaction.")
+    untrusted_output: bool = Field(default=False, description="Whether effects after its result need an approval.")
+    argument_ids: dict[str, str] = Field(
+        default={}, description="Arguments that take only returned ids, with their kind."
+    )
+    result_ids: dict[str, str] = Field(
+        default={}, description="The kinds of returned ids, where names don't show them."
+    )
 
     @model_validator(mode="after")
     def _check(self) -> Self:
@@ -105,26 +121,6 @@ class ToolRule(Rule):
     def seconds(self) -> float:
         """The time limit of one call."""
         return self.timeout or DEFAULT_TIMEOUT
-
-    def price_of(self, arguments: JsonObject) -> Money | None:
-        """What a call with these arguments costs; None if the tool has no price.
-
-        Raises:
-            ToolRefused: The price can't be determined from them.
-        """
-        if self.price is None:
-            return None
-        try:
-            return Money.model_validate(fill(self.price.model_dump(), {"args": arguments}))
-        except (Unresolved, ValidationError) as error:
-            raise ToolRefused(f"not run: its price can't be determined: {as_one_line(error)}") from error
-
-    def approval_rule(self, price: Money | None) -> str | None:
-        """The rule by which a person must approve a call; None if it needs no approval."""
-        if self.approval == "always" or (self.approval == "irreversible" and self.effect is Effect.IRREVERSIBLE):
-            return f"approval.{self.approval}"
-        above = self.approve_above is not None and price is not None and price.amount > self.approve_above
-        return "approval.above" if above else None
 
     def reader(self, template: Template) -> "ToolRule":
         """The rule for a call that only reads, to prepare an undo."""

@@ -4,6 +4,7 @@ import asyncio
 import re
 from collections.abc import Generator
 from contextlib import contextmanager
+from datetime import timedelta
 from itertools import count
 from typing import Annotated
 from weakref import WeakKeyDictionary
@@ -18,8 +19,12 @@ from mcp.server.connection import Connection
 from pydantic import Field
 from temporalio.client import Client
 
+from countermand.saga.driven.messages import CallRequest, OpenTransaction, Reply
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import Frozen, JsonObject, Money, SagaState
+from countermand.saga.policy.approvals import approval_rule
+from countermand.saga.policy.session import SessionState
 from countermand.servers.gateway.catalogue import CONTROLS
 from countermand.servers.gateway.client import Transactions, describe
 from countermand.servers.gateway.config import GatewayConfig
@@ -29,7 +34,8 @@ from countermand.servers.gateway.link import CallProgress
 from countermand.servers.gateway.negotiation import WithSessions
 from countermand.servers.gateway.offered import OfferedTool, OfferedTools
 from countermand.servers.gateway.offered_contents import OfferedContents
-from countermand.servers.gateway.transaction import CallReply, CallRequest
+from countermand.servers.gateway.steps import Answer, as_step
+from countermand.servers.gateway.transaction import CallDetails
 
 INSTRUCTIONS = """Every tool here can be part of a transaction. Call `begin`, then the tools you need, then `commit` to
 keep everything or `abort` to undo everything, last change first. If a call fails and its effect is unknown, the whole
@@ -79,7 +85,7 @@ class GatewayServer:
             config.name, instructions=INSTRUCTIONS, auth=auth, middleware=[WithSessions()], mask_error_details=True
         )
         self.ready: asyncio.Future[tuple[Client, str]] = asyncio.get_running_loop().create_future()
-        self._config, self._keeper = config, keeper
+        self._config, self._policy, self._keeper = config, config.full_policy(), keeper
         self._clients: WeakKeyDictionary[Connection, Transactions] = WeakKeyDictionary()
         self._numbers = count(1)
         self.mcp.add_provider(OfferedTools(self.tools))
@@ -94,9 +100,11 @@ class GatewayServer:
     async def begin(self) -> str:
         """Begin a transaction: from now on, every call can be undone until you commit."""
         client = await self._client()
-        # It may have ended by itself meanwhile, because the client was silent.
-        if client.saga_id is not None and (await client.status()).state is SagaState.OPEN:
-            return f"The transaction {client.saga_id} is already open: commit or abort it first."
+        if (earlier := client.open) is not None:
+            if (await earlier.status()).state is SagaState.OPEN:
+                return f"The transaction {earlier.id} is already open: commit or abort it first."
+            # It has ended by itself, because the client was silent.
+            client.note(await earlier.end(commit=False))
         return f"Transaction {await client.begin()} is open. Finish it with commit or abort."
 
     async def commit(self) -> ToolResult:
@@ -112,17 +120,18 @@ class GatewayServer:
     ) -> ToolResult:
         """Undo the steps after one, last change first. The transaction stays open."""
         client = await self._client()
-        if client.saga_id is None:
+        if client.open is None:
             return _no_transaction()
-        reply = await client.undo_to(step)
+        reply = await client.open.undo_to(step)
+        client.note(reply.ended)
         return _failed(reply) if reply.error else await self.status()
 
     async def status(self) -> ToolResult:
         """Show the open transaction and its steps."""
         client = await self._client()
-        if client.saga_id is None:
+        if client.open is None:
             return ToolResult("No transaction is open.")
-        report = await client.status()
+        report = await client.open.status()
         lines = [f"Transaction {report.id} is {report.state}."]
         for step in report.steps:
             undone = f", undo: {step.compensation}" if step.undo_no else ""
@@ -132,23 +141,26 @@ class GatewayServer:
     async def dry_run(self, calls: list[PlannedCall]) -> DryRun:
         """Show what calls would do and how they would be undone, without running them."""
         tools = {tool.name: tool for tool in await self.tools()}
-        return DryRun(calls=tuple(_examine(tools.get(call.tool), call) for call in calls))
+        session = (await self._client()).session
+        return DryRun(calls=tuple(_examine(tools.get(call.tool), call, self._policy, session) for call in calls))
 
     async def run(self, tool: OfferedTool, arguments: JsonObject) -> ToolResult:
         """Run a tool of a server behind the gateway."""
-        examined = _examine(tool, PlannedCall(tool=tool.name, arguments=arguments))
-        if not examined.runs:
-            return _error(examined.reason)
-        context, client = get_context(), await self._client()
-        approved = examined.needs_approval and self._can_ask(context)
-        if approved and not await _approves(context, examined, arguments):
-            return _error("not run: the user declined it")
-        request = CallRequest(id=client.next_request(), rule=tool.served.rule, arguments=arguments, approved=approved)
+        context, client, rule = get_context(), await self._client(), tool.served.rule
+        examined = _examine(tool, PlannedCall(tool=tool.name, arguments=arguments), self._policy, client.session)
+        asks_user = examined.runs and examined.needs_approval and self._can_ask(context)
+        request = CallRequest(
+            id=client.next_request(),
+            tool=rule.name,
+            args=arguments,
+            approved=await _approves(context, examined, arguments) if asks_user else None,
+            details=CallDetails(rule=rule, invalid=tool.problem(arguments)).model_dump(mode="json"),
+        )
         with _forwarded_progress(self._keeper, request.id, context):
             reply = await client.call(request)
-        if reply.error or reply.answer is None:
+        if reply.error or reply.result is None:
             return _failed(reply)
-        result = mcp_types.CallToolResult.model_validate(reply.answer.answer)
+        result = mcp_types.CallToolResult.model_validate(Answer.model_validate(reply.result).answer)
         if prefix := self._config.servers[tool.served.rule.server].prefix:
             result.content = [shown_block(block, prefix) for block in result.content]
         if result.structured_content is None or isinstance(result.structured_content, dict):
@@ -184,23 +196,26 @@ class GatewayServer:
             params = context.session.client_params
             program = re.sub(r"[^A-Za-z0-9._-]", "-", params.client_info.name)[:64] if params else ""
             prefix = f"{self._keeper.gateway}/{next(self._numbers)}"
-            client = Transactions(
-                temporal,
-                self._config,
-                task_queue=task_queue,
-                prefix=prefix,
-                program=program or None,
+            start = OpenTransaction(
+                lease=timedelta(seconds=self._config.idle),
+                hold=timedelta(seconds=self._config.hold) if self._config.on_disconnect == "hold" else None,
+                agent=program or None,
+                policy=self._policy,
+                principal=self._config.principal,
                 options=self._keeper.options,
             )
+            client = Transactions(temporal, start, task_queue=task_queue, prefix=prefix)
             self._clients[connection] = client
             connection.exit_stack.push_async_callback(client.close)
         return self._clients[connection]
 
     async def _end(self, *, commit: bool, reason: str = "") -> ToolResult:
         client = await self._client()
-        if client.saga_id is None:
+        if client.open is None:
             return _no_transaction()
-        report = await client.end(commit=commit, reason=reason)
+        ended = await client.open.end(commit=commit, reason=reason)
+        client.note(ended)
+        report = ended.report
         wanted = (report.state == "committed") == commit
         return ToolResult(
             describe(report, wanted=wanted), structured_content=report.model_dump(mode="json"), is_error=not wanted
@@ -209,7 +224,8 @@ class GatewayServer:
     def _can_ask(self, context: Context) -> bool:
         """Whether the person at the client approves calls, and the client can ask."""
         capabilities = context.session.client_capabilities
-        return self._config.approvals == "client" and capabilities is not None and capabilities.elicitation is not None
+        by_user = self._config.approvals == "client" and not self._policy.four_eyes
+        return by_user and capabilities is not None and capabilities.elicitation is not None
 
 
 async def _approves(context: Context, call: ExaminedCall, arguments: JsonObject) -> bool:
@@ -220,22 +236,23 @@ async def _approves(context: Context, call: ExaminedCall, arguments: JsonObject)
     return isinstance(answer, AcceptedElicitation) and answer.data
 
 
-def _examine(tool: OfferedTool | None, call: PlannedCall) -> ExaminedCall:
+def _examine(tool: OfferedTool | None, call: PlannedCall, policy: Policy, session: SessionState) -> ExaminedCall:
+    """A forecast, for dry runs and to ask the user in advance. The transaction's guard decides."""
     if tool is None:
         return ExaminedCall(tool=call.tool, runs=False, reason="unknown tool")
     rule = tool.served.rule
     try:
-        problem, price = tool.problem(call.arguments), rule.price_of(call.arguments)
+        problem, price = tool.problem(call.arguments), rule.price.of(call.arguments) if rule.price else None
     except ToolRefused as error:
         problem, price = str(error), None
     return ExaminedCall(
         tool=call.tool,
         runs=not problem,
-        reason=problem,
+        reason=problem and f"not run: {problem}",
         effect=rule.effect,
         undo=rule.undo.tool if rule.undo else None,
         price=price,
-        needs_approval=rule.approval_rule(price) is not None,
+        needs_approval=approval_rule(as_step(rule), policy, price, tainted=session.tainted) is not None,
     )
 
 
@@ -258,10 +275,10 @@ def _forwarded_progress(keeper: Keeper, request: str, context: Context) -> Gener
         forwarding.cancel()
 
 
-def _failed(reply: CallReply) -> ToolResult:
-    if reply.report is None or reply.report.state is SagaState.COMMITTED:
+def _failed(reply: Reply) -> ToolResult:
+    if reply.ended is None or reply.ended.report.state is SagaState.COMMITTED:
         return _error(reply.error)
-    return _error(f"{reply.error}\n{describe(reply.report)}")
+    return _error(f"{reply.error}\n{describe(reply.ended.report)}")
 
 
 def _no_transaction() -> ToolResult:

@@ -2,6 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from pydantic import Field, JsonValue, ValidationError
@@ -15,13 +16,14 @@ from countermand.saga.model.types import (
     Effect,
     Frozen,
     JsonObject,
+    Money,
     ProbeAnswer,
     Probed,
     StepContext,
     Undone,
 )
 from countermand.servers.gateway.expressions import Unresolved, fill
-from countermand.servers.gateway.rules import Template, ToolRule, is_landed
+from countermand.servers.gateway.rules import Price, Template, ToolRule, is_landed
 
 if TYPE_CHECKING:  # Each worker loads this module, and MCP's modules would take a third of its start.
     from countermand.servers.gateway.link import Request
@@ -120,10 +122,17 @@ def as_step(rule: ToolRule, report: Report = _ignore) -> ForeignTool:
         undoes_by_key=rule.undoes_by_key,
         rejects_late_calls=rule.rejects_late_calls,
         late_calls_within=timedelta(seconds=rule.seconds),
-        untrusted_output=True,
+        price=partial(_price, rule.price) if rule.price else None,
+        untrusted_output=rule.untrusted_output,
+        argument_ids=rule.argument_ids,
+        result_ids=rule.result_ids,
         max_bytes=LARGEST_MAX_BYTES,
         dynamic=True,
     )
+
+
+async def _price(price: Price, args: CallArgs) -> Money:
+    return price.of(args.arguments)
 
 
 def server_named(name: str) -> Server:

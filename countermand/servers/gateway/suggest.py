@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 import mcp_types
 import yaml
 
+from countermand.saga.model.idempotency_keys import is_key, is_original_key
 from countermand.saga.model.types import JSON_OBJECT, Effect, JsonObject
 from countermand.servers.gateway.catalogue import check
 from countermand.servers.gateway.config import ServerConfig
 from countermand.servers.gateway.rules import Rule
-from countermand.tools.idempotency_keys import is_key, is_original_key
 
 _OPPOSITES = {
     "create": ("delete", "remove", "destroy", "close"),

@@ -25,7 +25,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.execution.activities import Activity, activities_of
-from countermand.saga.model.activity_inputs import probe_name
+from countermand.saga.model.activity_inputs import price_name, probe_name
 from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
@@ -37,6 +37,7 @@ from countermand.servers.gateway.contents import Content, join_contents
 from countermand.servers.gateway.foreign import connected, pass_on
 from countermand.servers.gateway.link import CATALOGUE, CallProgress, Catalogue, Hub, open_hub
 from countermand.servers.gateway.steps import as_step
+from countermand.servers.gateway.transaction import GatewaySaga
 from countermand.settings import Settings
 
 LISTING = "tools.json"
@@ -86,13 +87,14 @@ class Steps:
         return await found(activity.payload_converter().from_payload(args[0].payload, model))
 
     async def _report(self, call: StepContext, done: float, total: float | None, message: str | None) -> None:
-        if call.session is not None:
-            self._hub.publish(CallProgress(request=call.session, progress=done, total=total, message=message))
+        if call.request is not None:
+            self._hub.publish(CallProgress(request=call.request, progress=done, total=total, message=message))
 
 
 def _names(tool: AnyTool) -> list[str]:
     """The names of a tool's activities, in the order of ``activities_of``."""
-    return [tool.name, *([tool.undo_name] if tool.undo_name else []), *([probe_name(tool)] if tool.probe else [])]
+    names = (tool.name, tool.undo_name, tool.probe and probe_name(tool), tool.price and price_name(tool))
+    return [name for name in names if name]
 
 
 class GatewayPlugin(CountermandPlugin):
@@ -105,6 +107,7 @@ class GatewayPlugin(CountermandPlugin):
 
     @override
     def configure_worker(self, config: WorkerConfig) -> WorkerConfig:
+        config["workflows"] = [*config.get("workflows", []), GatewaySaga]
         config["activities"] = [*config.get("activities", []), self._steps.run]
         return super().configure_worker(config)
 

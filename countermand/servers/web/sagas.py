@@ -14,7 +14,7 @@ from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga.history.steps import recorded_steps
 from countermand.saga.history.unrecorded import STEP
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.types import SagaState
+from countermand.saga.model.types import Principal, SagaState
 from countermand.saga.recovery.sagas import read_report, read_saga
 from countermand.servers.web.live import Table, repeated
 from countermand.servers.web.views import SagaView, as_json, is_final, step_views, total
@@ -29,7 +29,7 @@ class _Said(BaseModel):
     """The part of a turn's start input that a page shows."""
 
     text: str = ""
-    by: str | None = None
+    principal: Principal = Principal()
 
 
 async def changes(client: Client, workflow_id: str) -> AsyncGenerator[list[HistoryEvent]]:
@@ -120,7 +120,7 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
         started=start.event_time.ToDatetime(UTC),
         ended=None if running else last.event_time.ToDatetime(UTC),
         said=said.text,
-        by=said.by,
+        by=said.principal.user,
         text=result.text if result else "",
         ending=result.ending if result else "",
         usage=total(result.usage) if result else None,

@@ -30,8 +30,8 @@ T = TypeVar("T")
 
 _EARLIER = steps_of_all_runs.__name__
 _PROBE = ".probe"
-_GATEWAY = "GatewaySaga"
-"""In its sagas, any call can be stopped and undone by itself."""
+_DRIVEN = {"DrivenSaga", "GatewaySaga"}
+"""In these sagas, any call can be stopped and undone by itself."""
 
 _UNDOS: Mapping[Compensation, Undo] = {
     Compensation.NONE: "",
@@ -114,7 +114,7 @@ class _Reader:
             taken_over = (await _decode(converter, started.input, RevokeInput)).steps
         earlier = await _steps_of_earlier_runs(events, converter)
         recorded = [*taken_over, *earlier, *await recorded_steps(events, converter, tools)]
-        optional = started.workflow_type.name == _GATEWAY
+        optional = started.workflow_type.name in _DRIVEN
         effects: dict[int, Tool] = {
             step.no - 1: "optional" if optional else _kind(tool)
             for step in recorded

@@ -28,6 +28,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
+from countermand.servers.gateway.transaction import GatewaySaga
 
 Kind = Literal["activity", "child workflow", "result"]
 
@@ -92,7 +93,10 @@ async def rerun_commands(
     """
     capture = _Capture()
     replayer = Replayer(
-        workflows=workflows, plugins=[CountermandPlugin(tools)], interceptors=[capture], runtime=_quiet_runtime()
+        workflows=[GatewaySaga, *workflows],
+        plugins=[CountermandPlugin(tools)],
+        interceptors=[capture],
+        runtime=_quiet_runtime(),
     )
     replayed = await replayer.replay_workflow(history, raise_on_replay_failure=False)
     return capture.commands, replayed.replay_failure

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from countermand import JsonObject, PlannedStep, SagaReport, SagaState, Team
+from countermand import JsonObject, PlannedStep, Policy, SagaReport, SagaState, Team
 from countermand.operations import Choice, Decision, decide, revoke
 from countermand.testing import SagaEnv, ScriptCall, ScriptStep, until
 from retail_desk.desk import SHOP
@@ -34,7 +34,7 @@ async def street() -> str:
 async def test_a_row_that_another_saga_changed_since_is_left_and_reported(
     saga_env: SagaEnv, team: Team, script: Callable[..., str]
 ) -> None:
-    needs_approval = team.model_copy(update={"approvals": {"transfer_to_human_agents": "always"}})
+    needs_approval = team.model_copy(update={"policy": Policy(approvals={"transfer_to_human_agents": "always"})})
     first, second = change_street_to("1 First Street"), change_street_to("2 Second Street")
     saga = await saga_env.start_turn(
         "I am moving, and I want to talk to a person.",

@@ -4,7 +4,7 @@ from pydantic import Field
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError
 
-from countermand.saga.execution.executor import Saga
+from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.resets import reset_since
 from countermand.saga.execution.step import Step
 from countermand.saga.history.steps import RecordedStep
@@ -35,7 +35,7 @@ class RecoverySaga:
     @workflow.init
     def __init__(self, start: RecoveryInput) -> None:
         steps = [Step.of(step, served_tools()) for step in start.steps]
-        self._saga = Saga(start.options, recovered=(start.saga_id, steps))
+        self._saga = Executor(start.options, recovered=(start.saga_id, steps))
         self._saga.journal.record_recovery(start.closed_as, start.found)
         self._saga.journal.record_recovered_steps(steps)
 

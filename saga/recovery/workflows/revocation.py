@@ -3,7 +3,7 @@
 from pydantic import Field
 from temporalio import workflow
 
-from countermand.saga.execution.executor import Saga
+from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.step import Step
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.serving import served_tools
@@ -28,7 +28,7 @@ class RevokeSaga:
     @workflow.init
     def __init__(self, request: RevokeInput) -> None:
         steps = [Step.of(step, served_tools()) for step in request.steps]
-        self._saga = Saga(request.options, recovered=(request.saga_id, steps))
+        self._saga = Executor(request.options, recovered=(request.saga_id, steps))
         self._saga.journal.record_revocation(request.actor, request.reason)
 
     @workflow.run

@@ -71,6 +71,7 @@ def _tool(
         name=name,
         description=name,
         effect=effect,
+        approval="never",
         args=Given,
         result=Made,
         forward=look if reads else forward,

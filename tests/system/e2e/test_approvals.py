@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from countermand import Policy
 from countermand.cli import main
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
 from countermand.saga.model.types import ApprovalRequest
@@ -19,7 +20,7 @@ from tests.system.e2e.test_chat import ORDER, kinds
 def asking(tmp_path: Path) -> str:
     """The file of a team in which every charge requires an approval."""
     path = tmp_path / "team.yaml"
-    team = ORDER_TEAM.model_copy(update={"approvals": {"authorize_payment": "always"}})
+    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"})})
     path.write_text(team.model_dump_json())
     return str(path)
 

@@ -154,9 +154,7 @@ async def test_refused_calls_are_shown_with_their_reason(commands: Commands, scr
     ran = await commands.run("chat", "--model", model, "-m", ORDER)
 
     assert (ran.code, ran.out) == (5, "I give up.\n")
-    assert ran.err == (
-        "reserve_stock was refused: invalid arguments, nothing was done: quote_id: Input should be a valid string\n"
-    )
+    assert ran.err == ("reserve_stock was refused: invalid arguments: quote_id: Input should be a valid string\n")
 
 
 async def test_without_a_default_model_the_command_says_how_to_choose_one(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from threading import Thread
 
 import pytest
 
-from countermand import Plan, PlannedStep, SagaState
+from countermand import Plan, PlannedStep, Policy, SagaState
 from countermand.testing import DatabaseUnderTest, SagaEnv, check_tool, prove_rollback
 from my_pack.books import LIBRARY, LendBook, lend_book
 from my_pack.courier import SendCourier, send_courier
@@ -80,6 +80,8 @@ async def test_a_fault_at_any_step_leaves_nothing(
     async def snapshot() -> dict[str, object]:
         return {**await library.snapshot(), **await courier.snapshot()}
 
-    points = await prove_rollback(saga_env, Plan(steps=(LEND, SEND)), stage=return_all_books, snapshot=snapshot)
+    # The test names the book itself; an agent would have to look it up first.
+    plan = Plan(steps=(LEND, SEND), policy=Policy(check_ownership=False))
+    points = await prove_rollback(saga_env, plan, stage=return_all_books, snapshot=snapshot)
 
     assert len(points) == 8

@@ -10,6 +10,7 @@ from decimal import Decimal
 
 import pytest
 
+from countermand import Policy
 from countermand.agents.team.definition import ModelBudgets, Team
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga import CauseKind, SagaState
@@ -41,7 +42,9 @@ HELLO = "who are you?"
 def team(**budgets: Budget) -> Team:
     # An unexpected request expires, and fails its test.
     soon = timedelta(minutes=1)
-    return ORDER_TEAM.model_copy(update={"model_budgets": ModelBudgets(**budgets), "approval_within": soon})
+    return ORDER_TEAM.model_copy(
+        update={"model_budgets": ModelBudgets(**budgets), "policy": Policy(approval_within=soon)}
+    )
 
 
 async def test_an_order_continues_once_its_budget_is_extended(saga_env: SagaEnv, provider: Provider) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 from temporalio.client import Client
 
+from countermand import Policy
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.turn import TurnInput
@@ -42,7 +43,7 @@ UNPLANNED_MAIL = f"if payment['status'] == 'authorized': {MAIL}"
 def team(**approvals: str) -> Team:
     (agent,) = ORDER_TEAM.agents
     scripted = agent.model_copy(update={"tools": (*agent.tools, "run_plan_script")})
-    return ORDER_TEAM.model_copy(update={"agents": (scripted,), "approvals": approvals})
+    return ORDER_TEAM.model_copy(update={"agents": (scripted,), "policy": Policy(approvals=approvals)})
 
 
 ASKS = team(send_confirmation="always")
@@ -197,4 +198,4 @@ async def test_what_a_failed_script_has_read_is_known_as_read(saga_env: SagaEnv,
 
     result = await (await saga_env.start_turn(TEXT, model=model, team=team())).result()
 
-    assert result.tainted
+    assert result.session_state.tainted

@@ -190,7 +190,7 @@ async def test_text_from_third_parties_can_not_trigger_effects_without_approval(
 
     assert (request.tool, request.rule) == ("revoke_order", "taint")
     assert while_waiting == before == await saga_env.world.ledger()
-    assert result.tainted
+    assert result.session_state.tainted
     assert await active_kinds(saga_env) == KINDS
 
 
@@ -202,7 +202,7 @@ async def test_text_from_third_parties_taints_later_turns(saga_env: SagaEnv) -> 
     (request,) = await wait_for_approvals(saga_env.client.get_workflow_handle(turn.saga_id))
     await talk.chat.cancel(turn, "enough")
 
-    assert (read.saga.state, read.tainted) == (SagaState.COMMITTED, True)
+    assert (read.saga.state, read.session_state.tainted) == (SagaState.COMMITTED, True)
     assert (request.tool, request.rule) == ("reserve_stock", "taint")
     assert (await talk.chat.result(turn)).saga.state is SagaState.COMPENSATED
     assert await saga_env.world.ledger() == []
@@ -212,4 +212,4 @@ async def test_a_providers_refusal_taints_the_turn(saga_env: SagaEnv) -> None:
     await saga_env.world.fault("dns.resolve", "decline")
     read = await saga_env.chat().say("look up ada.example.dev")
 
-    assert read.tainted
+    assert read.session_state.tainted

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand import Chat
+from countermand import Chat, Policy
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga import SagaState
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
@@ -90,7 +90,7 @@ async def test_a_refused_call_is_in_the_log_with_its_rule_and_without_an_invente
 async def test_an_approval_is_in_the_log_with_the_person_who_decided(
     audited: SagaEnv, folder: Path, granted: bool
 ) -> None:
-    team = ORDER_TEAM.model_copy(update={"approvals": {"authorize_payment": "always"}})
+    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"})})
     turn = await audited.start_turn(ORDER_TEXT, team=team)
     (request,) = await wait_for_approvals(turn)
     await decide_approval(audited.client, request.id, granted=granted, by="grace")

@@ -265,9 +265,9 @@ async def test_a_held_transaction_waits_for_an_operator(
 
         await until(requested)
         (request,) = await pending_approvals(holding.temporal)
-        assert request.args == {"arguments": {"steps": ["1: held/reserve"]}}
+        assert request.args == {"steps": ["1: held/reserve"]}
         await holding.grant(request.id)
         report = await holding.temporal.get_workflow_handle(request.id.rpartition(":")[0]).result()
 
-    assert report["state"] == "committed"
+    assert report["report"]["state"] == "committed"
     assert store.items() == ["chair"]

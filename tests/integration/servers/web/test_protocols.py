@@ -22,6 +22,7 @@ from ag_ui_validate.pytest_plugin import assert_valid_agui
 from openai import AsyncOpenAI
 from pydantic import JsonValue, TypeAdapter
 
+from countermand import Policy
 from countermand.demo.teams import ORDER_TEAM
 from countermand.testing.waiting import until
 from tests.support.web_servers import HEADERS, TOKEN, Served
@@ -62,7 +63,7 @@ async def test_agui_streams_an_answer_and_its_steps(served: Served) -> None:
 
 
 async def test_agui_asks_for_an_approval_and_resumes(served: Served) -> None:
-    team = ORDER_TEAM.model_copy(update={"approvals": {"capture_payment": "always"}})
+    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"capture_payment": "always"})})
     session = (await served.say("hello", team=team)).saga_id.partition("/")[0]
     await run_agent(served, session, say(served.order()))
     outcome = outcome_of(await run_agent(served, session, say("yes")))

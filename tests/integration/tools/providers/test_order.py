@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from countermand.agents.team.definition import TeamLimits
+from countermand import Limits, Policy
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.order_real import ORDER_REAL
@@ -94,8 +94,8 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
 
 async def test_a_dry_run_plans_the_order_with_simulated_ids(saga_env: SagaEnv) -> None:
     """No provider's id has the form of a simulated one, and a planned load balancer can't be waited for."""
-    limits = TeamLimits(saga=Limit(money=Money(amount=100_000, currency="usd")))
-    team = ORDER_REAL.model_copy(update={"limits": limits})
+    limits = Limits(saga=Limit(money=Money(amount=100_000, currency="usd")))
+    team = ORDER_REAL.model_copy(update={"policy": Policy(limits=limits)})
     turn = TurnInput(text=ORDER, model="stub", team=team, confirmed=True, dry_run=True, options=saga_env.options)
 
     result = await saga_env.client.execute_workflow(

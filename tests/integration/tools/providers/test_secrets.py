@@ -44,7 +44,11 @@ HOLD = PlannedStep(
 LAUNCH = PlannedStep(
     tool="launch_instances", args={"image_id": "ami-0abcdef1234567890", "instance_type": "t3.small", "count": 1}
 )
-MAIL = PlannedStep(tool="send_mail", args={"to": "ada@example.com", "subject": "Your order", "body": "Thank you."})
+MAIL = PlannedStep(
+    tool="send_mail",
+    waive_approval="a test",
+    args={"to": "ada@example.com", "subject": "Your order", "body": "Thank you."},
+)
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ from pydantic import BaseModel
 from redis.asyncio import Redis
 from temporalio.client import WorkflowExecution
 
+from countermand import Policy
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_store import split_into_pages
@@ -107,7 +108,7 @@ async def test_stop_undoes_a_running_order(page: Page, served: Served) -> None:
 
 
 async def test_an_approval_is_granted_in_another_window(page: Page, served: Served) -> None:
-    team = ORDER_TEAM.model_copy(update={"approvals": {"capture_payment": "always"}})
+    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"capture_payment": "always"})})
     ticket = await served.say(served.order(), team=team)
     await page.goto(f"/chat/{ticket.saga_id.partition('/')[0]}")
     await expect(page.locator(".approval")).to_contain_text("capture_payment")
@@ -121,7 +122,7 @@ async def test_an_approval_is_granted_in_another_window(page: Page, served: Serv
 
 
 async def test_who_sent_a_message_can_not_approve_its_calls(page: Page, served: Served) -> None:
-    team = ORDER_TEAM.model_copy(update={"approvals": {"capture_payment": "always"}, "four_eyes": True})
+    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"capture_payment": "always"}, four_eyes=True)})
     session = (await served.say("hello", team=team)).saga_id.partition("/")[0]
     await page.goto(f"/chat/{session}")
     for text in (served.order(), "yes"):
@@ -260,7 +261,7 @@ async def test_a_page_catches_up_after_every_interruption(
 async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Served, theme: str) -> None:
     await served.world.fault("dns.register", "http_503")
     ticket = await served.say(served.order())
-    team = ORDER_TEAM.model_copy(update={"approvals": {"reserve_stock": "always"}})
+    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"reserve_stock": "always"})})
     await served.say(served.order(), team=team)
     context = await browser.new_context(
         base_url=served.url,

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 
 import pytest
-
 from countermand.agents.guard.ownership import owned_ids
+
 from countermand.saga import SagaState
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.env import SagaEnv

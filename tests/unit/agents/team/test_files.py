@@ -31,8 +31,8 @@ def test_a_custom_team_is_read_from_a_file(tmp_path: Path) -> None:
     team = load_team(str(path), load_tools())
 
     assert [agent.name for agent in team.agents] == ["front", "back"]
-    assert team.limits.day.count == 10
-    assert team.approvals == {"authorize_payment": "above 50000"}
+    assert team.policy.limits.day.count == 10
+    assert team.policy.approvals == {"authorize_payment": "above 50000"}
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_a_custom_team_is_read_from_a_file(tmp_path: Path) -> None:
         (
             "{authorize_payment: above",
             "{send_confirmation: above",
-            "approvals name send_confirmation, which no agent has",
+            "the policy has a rule for send_confirmation, which no agent has",
         ),
         ("{count: 2}", "{count: -2}", "agents.1.limits.authorize_payment.count: Input should be greater than"),
         ("instructions: Talk.", "instruction: Talk.", "agents.0.instructions: Field required"),

@@ -93,7 +93,7 @@ def test_an_actor_must_be_an_account_name(actor: str) -> None:
 
 def test_a_plain_value_is_refused_where_a_digest_is_required() -> None:
     with pytest.raises(ValidationError, match="reason"):
-        RevokeEntry(seq=1, time=NOON, actor="customer", reason="I moved to Elm Street 5")
+        RevokeEntry(seq=1, time=NOON, actor="user", reason="I moved to Elm Street 5")
 
 
 @settings(deadline=None)

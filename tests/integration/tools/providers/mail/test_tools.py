@@ -42,7 +42,7 @@ async def test_a_mail_that_the_server_rejects_was_not_sent(world: WorldUnderTest
 async def test_a_saga_reports_a_mail_of_unknown_outcome(saga_env: SagaEnv) -> None:
     await saga_env.world.fault("smtp.send", "reset", effect="after", nth=1)
     args = (await a_mail()).model_dump(mode="json")
-    report = await saga_env.run_plan(PlannedStep(tool="send_mail", args=args))
+    report = await saga_env.run_plan(PlannedStep(tool="send_mail", waive_approval="a test", args=args))
     assert report.state is SagaState.NEEDS_ATTENTION
     assert [(step.outcome, step.tool) for step in report.steps] == [(Outcome.UNKNOWN, "send_mail")]
     assert await saga_env.world.operations() == ["smtp.send"]

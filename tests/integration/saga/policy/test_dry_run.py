@@ -1,11 +1,12 @@
 """A dry run returns the complete plan, and has no effect."""
 
-from countermand.agents.guard.simulated_values import simulated_result
+from countermand import Policy
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.teams import FOUR_AGENTS
 from countermand.saga.model.types import Frozen
+from countermand.saga.policy.simulated_values import simulated_result
 from countermand.testing.env import SagaEnv
 from tests.support.chat_orders import TEXT
 
@@ -32,7 +33,9 @@ async def test_a_dry_run_lists_every_step_without_effect(saga_env: SagaEnv) -> N
 
 
 async def test_a_dry_run_shows_prices_undos_approvals_and_the_point_of_no_return(saga_env: SagaEnv) -> None:
-    result = await planned(saga_env, FOUR_AGENTS.model_copy(update={"approvals": {"capture_payment": "always"}}))
+    result = await planned(
+        saga_env, FOUR_AGENTS.model_copy(update={"policy": Policy(approvals={"capture_payment": "always"})})
+    )
 
     charge, capture, mail = (result.plan[place] for place in (0, 6, 7))
     assert str(charge.price) == "185.00 USD"

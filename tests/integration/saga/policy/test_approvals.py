@@ -10,6 +10,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
+from countermand import Policy, Principal
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
@@ -28,7 +29,7 @@ from tests.support.planned_orders import active_kinds
 
 
 def team_with_approvals(**policies: str) -> Team:
-    return ORDER_TEAM.model_copy(update={"approvals": policies})
+    return ORDER_TEAM.model_copy(update={"policy": Policy(approvals=policies)})
 
 
 async def test_a_granted_call_is_made_and_the_order_continues(saga_env: SagaEnv) -> None:
@@ -125,8 +126,10 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: Sa
 
 
 async def test_who_sent_a_message_can_not_approve_its_calls(saga_env: SagaEnv) -> None:
-    team = team_with_approvals(authorize_payment="always").model_copy(update={"four_eyes": True})
-    order = TurnInput(text=TEXT, model="stub", team=team, confirmed=True, by="ada", options=saga_env.options)
+    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"}, four_eyes=True)})
+    order = TurnInput(
+        text=TEXT, model="stub", team=team, confirmed=True, principal=Principal(user="ada"), options=saga_env.options
+    )
     turn = await saga_env.client.start_workflow(
         AgentSaga.run, order, id=saga_env.new_id(), task_queue=saga_env.task_queue
     )
@@ -140,15 +143,17 @@ async def test_who_sent_a_message_can_not_approve_its_calls(saga_env: SagaEnv) -
 
 
 async def test_four_eyes_need_a_known_sender(saga_env: SagaEnv) -> None:
-    team = team_with_approvals(authorize_payment="always").model_copy(update={"four_eyes": True})
+    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"}, four_eyes=True)})
     result = await (await saga_env.start_turn(TEXT, team=team)).result()
 
-    assert "the sender is unknown" in result.text
+    assert "the user is unknown" in result.text
     assert await saga_env.world.active_effects() == []
 
 
 async def test_an_approval_request_expires(skipping_env: SagaEnv) -> None:
-    team = team_with_approvals(authorize_payment="always").model_copy(update={"approval_within": timedelta(minutes=10)})
+    team = ORDER_TEAM.model_copy(
+        update={"policy": Policy(approvals={"authorize_payment": "always"}, approval_within=timedelta(minutes=10))}
+    )
     result = await (await skipping_env.start_turn(TEXT, team=team)).result()
 
     assert result.saga.state is SagaState.COMPENSATED

@@ -28,7 +28,7 @@ def is_simulated(value: JsonValue) -> bool:
 
 def rejects_only_simulated(error: ValidationError) -> bool:
     """Whether arguments are invalid only because they contain simulated texts, such as an id of the wrong form."""
-    return all(one["type"] not in _WRONG_FIELDS and is_simulated(one["input"]) for one in error.errors())
+    return all(problem["type"] not in _WRONG_FIELDS and is_simulated(problem["input"]) for problem in error.errors())
 
 
 def _simulate(schema: JsonValue, text: str, definitions: JsonValue) -> JsonValue:
@@ -36,7 +36,7 @@ def _simulate(schema: JsonValue, text: str, definitions: JsonValue) -> JsonValue
         case {"$ref": str(reference)} if isinstance(definitions, dict):
             name = reference.rpartition("/")[2]
             # Without the definition itself, so that a model that contains itself has an end.
-            others = {other: one for other, one in definitions.items() if other != name}
+            others = {other: part for other, part in definitions.items() if other != name}
             return _simulate(definitions.get(name), text, others)
         case {"anyOf": [first, *_]}:
             return _simulate(first, text, definitions)

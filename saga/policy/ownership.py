@@ -1,29 +1,20 @@
-"""Ownership: an agent may only use ids that a tool returned in the same conversation.
+"""Ownership: a call may only use ids that a tool returned in the same session.
 
-An id is no proof of a right: a model can guess another customer's payment id, or read it in an e-mail. The kind of
+An id is no proof of a right: a model can guess another user's payment id, or read it in an e-mail. The kind of
 thing that a field names follows from the field's name (``payment_id``, ``loadBalancerIds``), or from what the tool
 declares (``argument_ids``, ``result_ids``).
 """
 
-import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache, lru_cache
-from typing import Annotated
 
-from langchain_core.messages import AnyMessage, ToolMessage
-from pydantic import BaseModel, Field, JsonValue, TypeAdapter
+from pydantic import BaseModel, JsonValue, TypeAdapter
 
-from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool
 
-MAX_OWNED = 1_000
 MAX_ID = 100
-"""The newest ids that a conversation keeps, and their maximum length: its state has to fit into a payload."""
-
-OwnedIds = Annotated[tuple[str, ...], Field(exclude_if=lambda owned: not owned)]
-"""The ids that tools returned in a conversation, as ``kind/id``; not serialised if empty, as in older histories."""
+"""The length of the longest id that a session keeps: its state has to fit into a payload."""
 
 _ID_FIELD = re.compile(r"(?P<kind>\w+?)_ids?")
 _CAMEL = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
@@ -34,7 +25,7 @@ _SCHEMA: TypeAdapter[JsonValue] = TypeAdapter(JsonValue)
 def kind_of(field: str) -> str | None:
     """The kind of thing that a field with this name refers to, or None if it is not named like an id.
 
-    Cached, because each call of an agent is compared with the fields of all tools.
+    Cached, because a call may be compared with the fields of all tools.
     """
     match = _ID_FIELD.fullmatch(_CAMEL.sub("_", field).replace("-", "_").lower())
     return match["kind"] if match else None
@@ -42,41 +33,26 @@ def kind_of(field: str) -> str | None:
 
 def owned_ids(tool: AnyTool, result: JsonValue) -> list[str]:
     """The ids that a call's result returned, as ``kind/id``."""
-    found = _ids_in(result, tool.result_ids, returned=True)
-    return [f"{kind}/{one}" for _, kind, one in found if len(one) <= MAX_ID]
+    return [f"{kind}/{id_}" for _, kind, id_ in _ids_in(result, tool.result_ids, returned=True) if len(id_) <= MAX_ID]
 
 
-def ids_in_conversation(messages: Iterable[AnyMessage]) -> OwnedIds:
-    """The ids in the results of a conversation, for one that began before its ids were kept."""
-    found: list[str] = []
-    for message in messages:
-        if not isinstance(message, ToolMessage) or message.status == "error":
-            continue
-        if tool := served_tools().get(message.name or ""):
-            # A long result was truncated, and may not be JSON.
-            with suppress(ValueError):
-                found += owned_ids(tool, json.loads(message.text))
-    return tuple(dict.fromkeys(found))[-MAX_OWNED:]
-
-
-def foreign_id(tool: AnyTool, args: JsonValue, owned: Iterable[str], tools: Iterable[AnyTool]) -> str | None:
-    """The first id in a call's arguments that is not in ``owned``, with its field; None if there is none.
-
-    Ids of a kind that none of the loaded ``tools`` returns can only come from the customer, and are not checked.
-    """
-    known = frozenset(owned)
-    kinds = {kind for one in tools for kind in _returned_kinds(one)}
-    for field, kind, one in _ids_in(args, tool.argument_ids):
-        if kind in kinds and f"{kind}/{one}" not in known:
-            return f"{field} {one[:MAX_ID]!r}"
+def foreign_id(tool: AnyTool, args: JsonValue, owned: Collection[str], tools: Collection[AnyTool]) -> str | None:
+    """The first id in a call's arguments that must be in ``owned`` and is not, with its field; or None."""
+    for field, kind, id_ in _ids_in(args, tool.argument_ids):
+        if f"{kind}/{id_}" not in owned and _is_checked(tool, field, kind, tools):
+            return f"{field} {id_[:MAX_ID]!r}"
     return None
 
 
-def unchecked_ids(tool: AnyTool, tools: Iterable[AnyTool]) -> list[str]:
-    """The arguments in which agents may pass any id, because none of the loaded ``tools`` returns ids of that kind."""
-    kinds = {kind for one in tools for kind in _returned_kinds(one)}
+def unchecked_ids(tool: AnyTool, tools: Collection[AnyTool]) -> list[str]:
+    """The arguments that are named like ids, but in which any id passes."""
     named = {field: tool.argument_ids.get(field, kind_of(field)) for field in _fields(tool.args)}
-    return sorted(field for field, kind in named.items() if kind is not None and kind not in kinds)
+    return sorted(field for field, kind in named.items() if kind and not _is_checked(tool, field, kind, tools))
+
+
+def _is_checked(tool: AnyTool, field: str, kind: str, tools: Iterable[AnyTool]) -> bool:
+    """A declared id always is. Of the others, a kind that none of the ``tools`` returns can only come from the user."""
+    return field in tool.argument_ids or any(kind in _returned_kinds(other) for other in tools)
 
 
 def _ids_in(
@@ -95,7 +71,7 @@ def _ids_in(
             if kind is None:
                 yield from _ids_in(inner, declared, returned=returned)
             else:
-                yield from ((field, kind, one) for one in _leaves(inner, returned=returned))
+                yield from ((field, kind, id_) for id_ in _leaves(inner, returned=returned))
 
 
 def _leaves(value: JsonValue, *, returned: bool) -> Iterator[str]:
@@ -112,7 +88,7 @@ def _leaves(value: JsonValue, *, returned: bool) -> Iterator[str]:
 
 
 def _returned_kinds(tool: AnyTool) -> set[str]:
-    fields = _fields(tool.result)
+    fields = {*_fields(tool.result), *tool.result_ids}
     return {kind for field in fields if (kind := tool.result_ids.get(field, kind_of(field))) is not None}
 
 

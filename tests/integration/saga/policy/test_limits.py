@@ -6,8 +6,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from countermand.agents.guard.spending import Expense, orders_in
-from countermand.agents.team.definition import Agent, Team, TeamLimits
+from countermand import Limits, Policy
+from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.ending import Ending
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga import SagaState
@@ -15,6 +15,7 @@ from countermand.saga.model.types import JsonObject, Limit, Money, Outcome
 from countermand.saga.model.workflow_ids import LIMITS, RECOVER
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.daily_limits import LimitsInput, LimitsWorkflow, Reservation, ReservationState, reserve
+from countermand.saga.policy.limits import Expense, purchases_in
 from countermand.saga.recovery.recover import recover
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
@@ -24,7 +25,7 @@ from tests.support.planned_orders import active_kinds
 
 
 def team_with_limits(**limits: Limit) -> Team:
-    return ORDER_TEAM.model_copy(update={"limits": TeamLimits(**limits)})
+    return ORDER_TEAM.model_copy(update={"policy": Policy(limits=Limits.model_validate(limits))})
 
 
 def usd(amount: int) -> Limit:
@@ -41,7 +42,7 @@ async def count_reservations(env: SagaEnv, tenant: str) -> int:
     ("limits", "why"),
     [
         ({"saga": usd(18499)}, "it costs 185.00 USD, but the limit per saga leaves 184.99 USD"),
-        ({"session": Limit(count=0)}, "the limit of 0 orders per session is reached"),
+        ({"session": Limit(count=0)}, "the limit of 0 purchases per session is reached"),
         ({"day": usd(100)}, "leaves 1.00 USD, and this costs 185.00 USD"),
         ({"day": Limit(money=Money(amount=10**9, currency="eur"))}, "can't be applied to a price of 185.00 USD"),
     ],
@@ -66,7 +67,7 @@ async def test_a_reservation_long_after_its_day_is_refused(
     made = await reserve(saga_env.client, long_ago, wanted, task_queue=saga_env.task_queue)
 
     assert made.place is ReservationState.FULL
-    assert "is closed: order again" in made.reason
+    assert "is closed: try again" in made.reason
 
 
 async def test_an_order_within_its_limits_is_placed(saga_env: SagaEnv) -> None:
@@ -84,7 +85,7 @@ async def test_the_session_limit_counts_the_orders_of_all_turns(saga_env: SagaEn
     second = await talk.say(TEXT, confirmed=True)
 
     assert first.saga.state is SagaState.COMMITTED
-    assert "the limit of 1 orders per session is reached" in second.text
+    assert "the limit of 1 purchases per session is reached" in second.text
     assert await active_kinds(saga_env) == KINDS
 
 
@@ -99,7 +100,7 @@ async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: SagaEnv, full
     assert await count_reservations(saga_env, tenant) == allowed
     refused = [result.text for result in results if result.ending is not Ending.COMMITTED]
     assert len(refused) == ordered - allowed
-    assert [text for text in refused if f"the limit of {allowed} orders on" not in text] == []
+    assert [text for text in refused if f"the limit of {allowed} purchases on" not in text] == []
 
 
 async def test_an_undone_order_releases_its_reservation(saga_env: SagaEnv) -> None:
@@ -165,7 +166,9 @@ async def test_amounts_in_other_currencies_are_not_added(saga_env: SagaEnv) -> N
 async def test_an_order_refused_by_an_operator_leaves_nothing_to_commit(
     saga_env: SagaEnv, script: Callable[..., str]
 ) -> None:
-    team = team_with_limits(day=Limit(count=1)).model_copy(update={"approvals": {"authorize_payment": "always"}})
+    team = ORDER_TEAM.model_copy(
+        update={"policy": Policy(limits=Limits(day=Limit(count=1)), approvals={"authorize_payment": "always"})}
+    )
     model = script(QUOTE, CHARGE, BYE)
     turn = await saga_env.start_turn(TEXT, model=model, team=team, tenant=saga_env.task_queue)
     (request,) = await wait_for_approvals(turn)
@@ -220,7 +223,7 @@ async def test_a_payment_that_was_undone_does_not_pay(saga_env: SagaEnv, script:
 
 
 async def test_an_approval_by_amount_also_applies_to_delivery(saga_env: SagaEnv, script: Callable[..., str]) -> None:
-    team = ORDER_TEAM.model_copy(update={"approvals": {"provision_cluster": "above 18499"}})
+    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"provision_cluster": "above 18499"})})
     turn = await saga_env.start_turn(TEXT, model=script(QUOTE, CHARGE, CLUSTER, COMMIT, BYE), team=team)
 
     (request,) = await wait_for_approvals(turn)
@@ -237,9 +240,9 @@ def test_tools_of_one_purchase_count_once_and_repeated_calls_of_a_tool_count_eac
     )
     euros = pay.model_copy(update={"currency": "eur"})
 
-    assert orders_in([pay, deliver]) == [pay]
-    assert orders_in([pay, deliver, deliver]) == [deliver, deliver]
-    assert orders_in([pay, deliver, other, euros]) == [pay, other, euros]
+    assert purchases_in([pay, deliver]) == [pay]
+    assert purchases_in([pay, deliver, deliver]) == [deliver, deliver]
+    assert purchases_in([pay, deliver, other, euros]) == [pay, other, euros]
 
 
 async def test_without_limits_a_second_charge_of_a_quote_in_an_order_is_refused_by_the_provider(

@@ -8,12 +8,8 @@ from dataclasses import dataclass, replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from langchain_core.messages import HumanMessage
 from pydantic import JsonValue
 
-from countermand.agents.conversation.state import SessionInput
-from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.guard.ownership import foreign_id, kind_of, owned_ids
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.loading import load_tools
 from countermand.demo.cloud import CreateLoadBalancer, create_load_balancer
@@ -23,6 +19,7 @@ from countermand.demo.world.control import State
 from countermand.demo.world.models.inventory import QuoteRequest
 from countermand.saga import SagaState, ToolRefused
 from countermand.saga.model.types import JsonObject, StepContext
+from countermand.saga.policy.ownership import foreign_id, kind_of, owned_ids
 from countermand.testing.env import SagaEnv, Talk
 from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, ORDER, QUOTE, RESERVE, calls
 
@@ -36,7 +33,7 @@ async def place(env: SagaEnv, model: str) -> dict[str, str]:
     """Place an order, and return the ids of its things by kind."""
     result = await (await env.start_turn("An order", model=model)).result()
     assert result.saga.state is SagaState.COMMITTED
-    return dict(owned.split("/", 1) for owned in result.owned)
+    return dict(owned.split("/", 1) for owned in result.session_state.owned)
 
 
 async def test_a_payment_of_another_conversation_is_neither_captured_nor_refunded(
@@ -47,9 +44,7 @@ async def test_a_payment_of_another_conversation_is_neither_captured_nor_refunde
     result = await (await saga_env.start_turn("Capture my payment", model=script(theft, ABORT))).result()
 
     assert (result.verdicts[0].rule, result.verdicts[0].verdict) == ("ownership", "refused")
-    assert (
-        f"payment_id '{alices['payment']}' was not returned by a tool in this conversation" in result.verdicts[0].reason
-    )
+    assert f"payment_id '{alices['payment']}' was not returned by a tool in this session" in result.verdicts[0].reason
     payment = (await saga_env.world.state()).payments.payments[0]
     assert (payment.status, payment.amount_captured, payment.amount_refunded) == ("authorized", 0, 0)
 
@@ -71,31 +66,6 @@ async def test_the_next_turn_may_use_the_ids_of_the_last_one(saga_env: SagaEnv, 
     result = await talk.say("Charge it now", confirmed=True)
 
     assert result.saga.state is SagaState.COMMITTED
-    assert (await saga_env.world.state()).payments.payments[0].status == "captured"
-
-
-async def test_a_conversation_that_began_before_its_ids_were_kept_may_use_them(
-    saga_env: SagaEnv, script: Script
-) -> None:
-    capture = calls(("capture_payment", {"payment_id": "{{authorize_payment.payment_id}}"}))
-    talk = saga_env.chat(model=script(*PLACED, capture, COMMIT, BYE))
-    placed = await talk.say("An order", confirmed=True, turn_id="first")
-    session = saga_env.client.get_workflow_handle(talk.chat.session)
-    await session.signal("countermand.close")
-    await session.result()
-
-    # The next run of the session, as an older version continues it.
-    start = SessionInput(
-        team=talk.chat.team,
-        model=talk.chat.model,
-        options=saga_env.options,
-        conversation=(HumanMessage("An order"), *placed.messages),
-        turn_ids=("first",),
-    )
-    await saga_env.client.start_workflow(ChatSession.run, start, id=session.id, task_queue=saga_env.task_queue)
-    result = await talk.say("Charge it now", confirmed=True)
-
-    assert [one.verdict for one in result.verdicts] == ["allowed", "allowed"]
     assert (await saga_env.world.state()).payments.payments[0].status == "captured"
 
 
@@ -126,7 +96,7 @@ def test_the_name_of_a_field_shows_what_it_names(field: str, kind: str | None) -
     assert kind_of(field) == kind
 
 
-def test_ids_are_found_at_any_depth_and_as_declared() -> None:
+def test_ids_are_found_at_any_depth_and_as_served_tools() -> None:
     tools = load_tools()
     revoke, capture = tools["revoke_order"], tools["capture_payment"]
     payments: JsonValue = [

@@ -2,15 +2,14 @@
 
 from dataclasses import dataclass, field
 
-from pydantic import BaseModel, JsonValue
+from pydantic import JsonValue
 
-from countermand.agents.guard.guard import Verdict
-from countermand.agents.guard.simulated_values import simulated_result
 from countermand.saga import ToolRefused
 from countermand.saga.execution.activity_calls import call_price
-from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Money
 from countermand.saga.policy.approvals import describe_undo
+from countermand.saga.policy.calls import Call
+from countermand.saga.policy.guard import Guard
 
 
 class PlanLine(Frozen):
@@ -35,27 +34,27 @@ class DryRun:
 
     plan: list[PlanLine] = field(default_factory=list)
 
-    async def simulate(self, tool: AnyTool, args: BaseModel, verdict: Verdict) -> JsonValue:
+    async def simulate(self, guard: Guard, call: Call, asks: str | None) -> JsonValue:
         """Return the result that the model receives instead, and add the call to the plan.
 
-        Reads are only added if they need an approval.
+        Reads are only added if they need an approval; ``asks`` is the rule that requires it.
         """
-        given: JsonObject = args.model_dump(mode="json")
+        tool = call.tool
         try:
-            price = await call_price(tool, given)
+            price = call.price or await call_price(tool, call.args)
         except ToolRefused:
             price = None
-        pivots = tool.effect is Effect.IRREVERSIBLE and not any(one.point_of_no_return for one in self.plan)
+        pivots = tool.effect is Effect.IRREVERSIBLE and not any(line.point_of_no_return for line in self.plan)
         line = PlanLine(
             no=len(self.plan) + 1,
-            agent=verdict.agent,
+            agent=call.caller.agent or "",
             tool=tool.name,
-            args=given,
+            args=call.args,
             price=price,
             undo=describe_undo(tool),
-            asks=verdict.rule if verdict.verdict == "needs_approval" else None,
+            asks=asks,
             point_of_no_return=pivots,
         )
         if tool.effect is not Effect.READ or line.asks:
             self.plan.append(line)
-        return simulated_result(tool.result, line.no)
+        return guard.simulate(call, line.no)

@@ -97,7 +97,7 @@ async def test_a_charge_that_is_repeated_in_one_message_is_refused(saga_env: Sag
     model = script(QUOTE, calls(charge, charge), BYE)
     result = await (await saga_env.start_turn("An order", model=model)).result()
 
-    assert "may call authorize_payment at most 1 times in an order" in refusals(result)[0]
+    assert "authorize_payment may be called 1 times in a transaction" in refusals(result)[0]
     assert len(refusals(result)) == 2
     assert await saga_env.world.ledger() == []
 

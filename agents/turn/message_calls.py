@@ -1,0 +1,155 @@
+"""The tool calls of one model message: all are checked and numbered before the first one runs."""
+
+import asyncio
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from langchain_core.messages import ToolCall as ModelCall
+from langchain_core.messages import ToolMessage
+from pydantic import BaseModel
+
+from countermand.agents.context.messages import refusal_message, result_message
+from countermand.agents.models.normalize import InvalidCall
+from countermand.agents.team.builtin_tools import TRANSFER, Abort, HandedOver, Transfer, UndoTo, as_caller, builtin_args
+from countermand.agents.team.definition import Agent
+from countermand.agents.turn.dry_run import DryRun
+from countermand.agents.turn.script import ScriptRunner
+from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolError
+from countermand.saga.model.types import Cause, CauseKind, Effect, SagaState
+from countermand.saga.policy.arguments import parse_arguments
+from countermand.saga.policy.calls import Admitted, Call
+from countermand.saga.policy.guard import Guard
+from countermand.saga.policy.limits import too_many_calls
+from countermand.saga.policy.simulated_values import is_simulated
+from countermand.tools.builtin.plan_script import run_plan_script
+
+MAX_CALLS = 16
+"""How many calls a message may contain; if it has more, none of them is run."""
+
+_COMMITTED = "this transaction is committed; the next turn starts a new one"
+
+_Action = Admitted | Call | ToolMessage | BaseModel
+"""What a call results in: a step, a script, an answer (a refusal or a simulation), or a built-in tool's arguments."""
+
+
+@dataclass
+class MessageCalls:
+    """Runs the calls of one message.
+
+    Attributes:
+        invalid: Why calls can't be run, by their ids.
+        dry_run: Receives the calls with effects if the turn is a dry run; otherwise None.
+    """
+
+    guard: Guard
+    agent: Agent
+    calls: Sequence[ModelCall]
+    invalid: Mapping[str, InvalidCall]
+    dry_run: DryRun | None
+
+    def __post_init__(self) -> None:
+        self._next_agent = self.agent.name
+        names = [call["name"] for call in self.calls]
+        # Where a message exceeds the agent's limit for a tool, any of these calls may be unintended: none is run.
+        self._exceeded = {
+            tool: limit.count
+            for tool, limit in self.agent.limits.items()
+            if limit.count is not None
+            and len(self.guard.spending.steps(tool, self.agent.name)) + names.count(tool) > limit.count
+        }
+
+    async def run(self) -> tuple[list[ToolMessage], str]:
+        """Return the results, and the agent that continues. Raises ``SagaFailed``."""
+        results: list[ToolMessage] = []
+        for group in _in_groups([(call, await self._check(call)) for call in self.calls]):
+            if why := self._why_skipped(results):
+                for call, action in group:
+                    if isinstance(action, Admitted):
+                        action.refuse(f"not run, since {why}")
+                    results.append(refusal_message(call, f"not run, since {why}"))
+            else:
+                results += await asyncio.gather(*(self._answer(call, action) for call, action in group))
+        return results, self._next_agent
+
+    def _why_skipped(self, results: list[ToolMessage]) -> str:
+        if results and self.guard.saga.state is SagaState.COMMITTED:
+            return _COMMITTED
+        if any(result.status == "error" for result in results):
+            return "an earlier call of the same message was refused"
+        return "" if self._next_agent == self.agent.name else f"the conversation was handed over to {self._next_agent}"
+
+    async def _check(self, request: ModelCall) -> _Action:
+        name, args, caller = request["name"], request["args"], as_caller(self.agent)
+        try:
+            with self.guard.recording_refusal(name, args, caller):
+                self._check_form(request)
+                if name not in self.agent.tools and (model := builtin_args(name, self.agent)):
+                    parsed = parse_arguments(model, args)
+                    self.guard.allow_builtin(name, args, caller)
+                    return parsed
+            call = await self.guard.prepare(name, args, caller)
+            if name == run_plan_script.name:
+                # It becomes a step once its plan is known.
+                return call
+            if self.dry_run is not None:
+                asks = self.guard.judge(call)
+                if asks or call.tool.effect is not Effect.READ or is_simulated(args):
+                    result = await self.dry_run.simulate(self.guard, call, asks)
+                    return ToolMessage(json.dumps(result), tool_call_id=request["id"] or "", name=name)
+            return self.guard.admit(call)
+        except PolicyRefused as refusal:
+            return refusal_message(request, str(refusal))
+
+    def _check_form(self, call: ModelCall) -> None:
+        """The rules for a message as a whole."""
+        if len(self.calls) > MAX_CALLS:
+            raise PolicyRefused("bound", f"a message may contain at most {MAX_CALLS} calls; make fewer")
+        if invalid := self.invalid.get(call["id"] or ""):
+            raise PolicyRefused(invalid.rule, invalid.reason)
+        if call["name"] == run_plan_script.name and len(self.calls) > 1:
+            raise PolicyRefused("script", "a script's steps run in sequence: call it alone in a message")
+        if self.guard.saga.state is SagaState.COMMITTED:
+            raise PolicyRefused("committed", _COMMITTED)
+        if call["name"] in self._exceeded:
+            raise too_many_calls(call["name"], self._exceeded[call["name"]])
+
+    async def _answer(self, call: ModelCall, action: _Action) -> ToolMessage:
+        try:
+            match action:
+                case ToolMessage():
+                    return action
+                case Admitted():
+                    return result_message(call, await self.guard.run(action))
+                case Call():
+                    return result_message(call, await ScriptRunner(self.guard, self.dry_run).run(action))
+                case Transfer():
+                    self._next_agent = call["name"].removeprefix(TRANSFER)
+                    return result_message(call, HandedOver(agent=self._next_agent))
+                case Abort(reason=reason):
+                    raise SagaFailed(Cause(kind=CauseKind.ABORTED, message=reason))
+                case UndoTo(step_no=step_no):
+                    await self.guard.saga.undo_to(step_no)
+                case _:
+                    await self.guard.saga.commit()
+        except ToolError as error:
+            return refusal_message(call, str(error))
+        return result_message(call, self.guard.report())
+
+
+def _in_groups(checked: list[tuple[ModelCall, _Action]]) -> list[list[tuple[ModelCall, _Action]]]:
+    """The calls in order, grouped where the tools allow consecutive calls to run in parallel."""
+    groups: list[list[tuple[ModelCall, _Action]]] = []
+    for call, action in checked:
+        if groups and all(_may_overlap(earlier, action) for _, earlier in groups[-1]):
+            groups[-1].append((call, action))
+        else:
+            groups.append([(call, action)])
+    return groups
+
+
+def _may_overlap(earlier: _Action, later: _Action) -> bool:
+    if not (isinstance(earlier, Admitted) and isinstance(later, Admitted)):
+        return False
+    first, second = earlier.step.tool, later.step.tool
+    return first.parallel and second.parallel and first.name not in second.after

@@ -1,0 +1,119 @@
+"""The client's side of a ``DrivenSaga``."""
+
+import asyncio
+from collections.abc import Awaitable
+from contextlib import suppress
+from datetime import timedelta
+
+from temporalio.client import Client, WithStartWorkflowOperation, WorkflowUpdateRPCTimeoutOrCancelledError
+from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import WorkflowAlreadyStartedError
+
+from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
+from countermand.saga.driven.workflow import HAS_ENDED, DrivenSaga
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.types import SagaReport
+from countermand.saga.transaction import STATUS
+
+_IN_FLIGHT = 8
+"""Concurrent requests of a transaction. Temporal accepts ten updates at a time, which leaves room to end or approve."""
+
+_QUERY_TIMEOUT = timedelta(seconds=10)
+
+
+class DrivenTransaction:
+    """A handle to a transaction. ``begin`` or the first call starts it; an id is never used for a second one.
+
+    Args:
+        client: Connected with ``CountermandPlugin``.
+        saga_id: The transaction's id. Another process continues the transaction by using the same id.
+        start: How it runs.
+        task_queue: The queue of the workers that serve its tools.
+        workflow: ``DrivenSaga`` or a subclass.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        saga_id: str,
+        start: OpenTransaction,
+        *,
+        task_queue: str,
+        workflow: type[DrivenSaga] = DrivenSaga,
+    ) -> None:
+        self.id = saga_id
+        self._client, self._start, self._task_queue, self._workflow = client, start, task_queue, workflow
+        self._handle = client.get_workflow_handle_for(DrivenSaga.run, saga_id)
+        self._started = False
+        self._slots = asyncio.Semaphore(_IN_FLIGHT)
+
+    async def begin(self) -> None:
+        """Start the transaction, and with it its lease."""
+        await self._client.start_workflow(
+            self._workflow.run,
+            self._start,
+            id=self.id,
+            task_queue=self._task_queue,
+            id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
+            id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+        )
+        self._started = True
+
+    async def call(self, request: CallRequest) -> Reply:
+        """Run a call as a step. Cancelling this stops the call and undoes it."""
+        async with self._slots:
+            try:
+                return await self._reply(self._send(request))
+            except (asyncio.CancelledError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
+                await asyncio.shield(if_found(self._handle.signal(DrivenSaga.cancel_call, request.id)))
+                # Temporal's client wraps the cancellation, which has to reach its sender unchanged.
+                raise error.__cause__ or error from None
+
+    async def undo_to(self, step_no: int) -> Reply:
+        """Undo the steps after one; 0 keeps none."""
+        async with self._slots:
+            return await self._reply(self._handle.execute_update("countermand.undo_to", step_no, result_type=Reply))
+
+    async def end(self, *, commit: bool, reason: str = "") -> Ended:
+        """Commit or roll back. The report says what happened: the transaction may have ended before."""
+        ending = self._handle.execute_update(
+            "countermand.end", EndRequest(commit=commit, reason=reason), result_type=Ended
+        )
+        return await if_found(ending) or await self._handle.result()
+
+    async def status(self) -> SagaReport:
+        """The transaction's steps, and the calls that wait for a person."""
+        return await self._handle.query(STATUS, result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)
+
+    async def renew(self) -> None:
+        """Renew the lease without a call."""
+        await if_found(self._handle.signal(DrivenSaga.renew))
+
+    async def disconnect(self) -> None:
+        """Give up the lease: the transaction is rolled back, or held for an operator."""
+        await if_found(self._handle.signal(DrivenSaga.disconnected))
+
+    async def _send(self, request: CallRequest) -> Reply:
+        if not self._started:
+            start = WithStartWorkflowOperation(
+                self._workflow.run,
+                self._start,
+                id=self.id,
+                task_queue=self._task_queue,
+                id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
+                id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+            )
+            try:
+                return await self._client.execute_update_with_start_workflow(
+                    "countermand.call", request, start_workflow_operation=start, id=request.id, result_type=Reply
+                )
+            except WorkflowAlreadyStartedError:
+                # The start operation holds the error too; if that is never retrieved, Python prints a warning.
+                with suppress(WorkflowAlreadyStartedError):
+                    await start.workflow_handle()
+        return await self._handle.execute_update("countermand.call", request, id=request.id, result_type=Reply)
+
+    async def _reply(self, update: Awaitable[Reply]) -> Reply:
+        reply = await if_found(update)
+        self._started = True
+        return reply or Reply(error=HAS_ENDED, ended=await self._handle.result())

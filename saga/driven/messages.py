@@ -1,0 +1,69 @@
+"""What a client and its transaction send to each other."""
+
+from datetime import timedelta
+
+from pydantic import Field
+
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, SagaOptions, SagaReport
+from countermand.saga.policy.session import SessionState
+
+
+class OpenTransaction(Frozen):
+    """How a transaction runs.
+
+    Attributes:
+        lease: How long the client may be silent until it counts as gone.
+        hold: How long an operator then has to keep the transaction; None: it is rolled back at once.
+        agent: The client's name in steps and in the audit log.
+        single: Whether it commits after its first call.
+        earlier: What the client's earlier transactions did.
+    """
+
+    lease: timedelta = Field(gt=timedelta())
+    hold: timedelta | None = Field(default=None, gt=timedelta())
+    agent: str | None = Field(default=None, pattern=ID_PATTERN)
+    single: bool = False
+    policy: Policy = Field(default_factory=Policy)
+    principal: Principal = Principal()
+    earlier: SessionState = SessionState()
+    options: SagaOptions = SagaOptions()
+
+
+class CallRequest(Frozen):
+    """A call of a tool.
+
+    Attributes:
+        id: Unique in the transaction: a request that is sent again gets the first reply, without a second effect.
+        approved: The answer of the client's user, if the client has asked. It does not count under ``four_eyes``.
+        details: For a subclass of the workflow that prepares calls itself.
+    """
+
+    id: str
+    tool: str
+    args: JsonObject
+    approved: bool | None = None
+    details: JsonObject = Field(default={})
+
+
+class EndRequest(Frozen):
+    """How the client ends its transaction."""
+
+    commit: bool
+    reason: str = ""
+
+
+class Ended(Frozen):
+    """How a transaction ended, and the state for the client's next one."""
+
+    report: SagaReport
+    session: SessionState
+
+
+class Reply(Frozen):
+    """The result of a request, or why there is none. ``tainted``: from now on, effects need an approval."""
+
+    result: JsonObject | None = None
+    error: str = ""
+    tainted: bool = False
+    ended: Ended | None = None

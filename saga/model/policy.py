@@ -1,0 +1,65 @@
+"""``Policy``: what a saga may do, as a value. It travels in start inputs, so a saga keeps the one it began with."""
+
+from datetime import timedelta
+from typing import Annotated
+
+from pydantic import Field, StringConstraints
+
+from countermand.saga.model.types import Frozen, Limit
+
+ApprovalRule = Annotated[str, StringConstraints(pattern=r"^(never|always|irreversible|above \d{1,12})$")]
+"""When a call needs an approval. ``above 50000``: if its price is above 50,000 minor units."""
+
+
+class Limits(Frozen):
+    """How much may be spent. Calls that were refused or undone don't count.
+
+    Attributes:
+        tools: By tool: its calls in one saga, and their total price.
+        saga: The purchases of one saga. A purchase is a call with a price, or several that serve the same purchase.
+        session: The purchases of all sagas of a conversation, or of a gateway's client.
+        day: The purchases of all sagas of a tenant in a UTC day.
+    """
+
+    tools: dict[str, Limit] = Field(default_factory=dict)
+    saga: Limit = Limit()
+    session: Limit = Limit()
+    day: Limit = Limit()
+
+    @property
+    def bounds_purchases(self) -> bool:
+        """Whether a limit applies to every call that has a price."""
+        return self.saga.is_set or self.session.is_set or self.day.is_set
+
+
+class Policy(Frozen):
+    """The rules for a saga's calls; the same for a team, a plan, ``transaction()`` and the gateway.
+
+    The default policy has no limits, but enforces everything that the tools declare.
+
+    Attributes:
+        tools: The tools that may be called; None allows all that the worker serves.
+        limits: Calls beyond these are refused.
+        approvals: By tool: ``never``, ``always``, ``irreversible`` or ``above AMOUNT``; replaces the tool's own rule.
+        approval_within: After this time, a request for approval expires, and its call is refused.
+        four_eyes: Whether approvals must come from another person than the saga's user.
+        check_ownership: Whether calls may only use ids that a tool returned in the same session. Switch it off only
+            if trusted code, and no model, chooses the arguments.
+        check_payment: Whether a tool with ``paid_by`` may only run after its payment in the same saga.
+
+    Example:
+        >>> policy = Policy(limits=Limits(tools={"charge": Limit(count=1)}), approvals={"charge": "above 50000"})
+    """
+
+    tools: tuple[str, ...] | None = None
+    limits: Limits = Field(default_factory=Limits)
+    approvals: dict[str, ApprovalRule] = Field(default_factory=dict)
+    approval_within: timedelta = Field(default=timedelta(hours=1), gt=timedelta(), le=timedelta(days=7))
+    four_eyes: bool = False
+    check_ownership: bool = True
+    check_payment: bool = True
+
+    @property
+    def ruled_tools(self) -> set[str]:
+        """The tools that have a limit or an approval rule. A misspelled name would leave its tool without the rule."""
+        return {*self.limits.tools, *self.approvals}

@@ -1,0 +1,32 @@
+"""The rule ``schema``: a call's arguments must fit its tool."""
+
+import json
+
+from pydantic import BaseModel, ValidationError
+
+from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.idempotency_keys import find_idempotency_key
+from countermand.saga.model.types import JsonObject
+from countermand.saga.policy.simulated_values import UncheckedArgs, rejects_only_simulated
+
+
+def parse_arguments(model: type[BaseModel], args: JsonObject, *, dry_run: bool = False) -> BaseModel:
+    """Validate untrusted arguments. In a dry run they may contain simulated results. Raises ``PolicyRefused``."""
+    if key := find_idempotency_key(args):
+        raise PolicyRefused("schema", f"{key}: Countermand sets idempotency keys itself: omit it")
+    try:
+        # Strict: true, "5", 1e2 and 5.0 are not integers. Parsed as JSON, in which dates and enumerations are strings.
+        return model.model_validate_json(json.dumps(args), strict=True)
+    except ValidationError as error:
+        if dry_run and rejects_only_simulated(error):
+            return UncheckedArgs(args)
+        raise PolicyRefused("schema", describe_invalid_arguments(error)) from error
+    except Exception as error:
+        # A tool's validator may raise anything, which in workflow code would roll back the whole saga.
+        raise PolicyRefused("schema", f"the arguments can't be checked: {type(error).__name__}: {error}") from error
+
+
+def describe_invalid_arguments(error: ValidationError) -> str:
+    """What is wrong with a call's arguments, field by field."""
+    fields = [f"{'.'.join(map(str, field['loc'])) or 'arguments'}: {field['msg']}" for field in error.errors()[:8]]
+    return "invalid arguments: " + "; ".join(fields)

@@ -1,0 +1,317 @@
+"""The guard applies a saga's policy. It is the only code that turns a call into a step, for every entry point.
+
+``prepare``  allowlist, schema and ownership; then the price, if a rule needs it, which takes an activity
+``admit``    payment, limits, taint and approval rules; then the step is registered, and counts against limits
+``run``      waits for the approval and the daily limit, makes the call, and remembers what it returned
+
+``admit`` is not a coroutine, so no parallel call can come between the check of a limit and its use.
+"""
+
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
+from copy import copy
+from dataclasses import replace
+from datetime import timedelta
+from typing import Literal, Self
+
+from pydantic import BaseModel, JsonValue
+from temporalio import workflow
+
+from countermand.saga.audit.entries import digest
+from countermand.saga.execution.activity_calls import call_price
+from countermand.saga.execution.executor import Executor
+from countermand.saga.execution.step import Step
+from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Cause, CauseKind, Compensation, JsonObject, Outcome, SagaReport
+from countermand.saga.policy.approvals import Approvals, approval_rule
+from countermand.saga.policy.arguments import parse_arguments
+from countermand.saga.policy.calls import Admitted, Call, Caller, Consent, Verdict
+from countermand.saga.policy.limits import Spending, purchase_of
+from countermand.saga.policy.ownership import foreign_id, owned_ids
+from countermand.saga.policy.reservation import Reservations
+from countermand.saga.policy.session import SessionState
+from countermand.saga.policy.simulated_values import is_simulated, simulated_result
+
+_MAX_NAME = 80
+
+
+class Guard:
+    """Checks and runs the calls of one saga.
+
+    Args:
+        saga: Runs the steps.
+        policy: The rules.
+        tools: The tools that can be called by name. Ids of the kinds that they return must be owned.
+        earlier: What the session's earlier sagas did.
+
+    Attributes:
+        verdicts: All verdicts, in order.
+        seen: What the session has read so far; ``session_state`` adds what this saga spent.
+        simulated: In a dry run, the calls that count as made; otherwise None.
+    """
+
+    def __init__(self, saga: Executor, policy: Policy, tools: Mapping[str, AnyTool], earlier: SessionState) -> None:
+        self.saga, self.policy, self.seen = saga, policy, earlier
+        self.approvals = Approvals(saga.options.approver)
+        self.spending = Spending(policy.limits, earlier.spent)
+        self.verdicts: list[Verdict] = []
+        self.simulated: list[Call] | None = None
+        self._tools = tools
+        self._day = Reservations(saga, policy.limits.day, self.spending)
+
+    def report(self) -> SagaReport:
+        """The saga's ledger, with the calls that wait for a person."""
+        return self.saga.report().model_copy(update={"approvals": self.approvals.pending})
+
+    def session_state(self) -> SessionState:
+        """The state for the session's next saga."""
+        return self.seen.merged(SessionState(spent=tuple(self.spending.expenses())))
+
+    def for_dry_run(self) -> Self:
+        """A guard of the same saga that accepts simulated results. This one does not learn what that one reads."""
+        guard = copy(self)
+        guard.simulated = [*(self.simulated or ())]
+        return guard
+
+    def check_policy(self) -> None:
+        """Raise ``SagaFailed`` if the policy has a rule for an unknown tool."""
+        if unknown := self.policy.ruled_tools - self._tools.keys():
+            message = f"the policy has a rule for the unknown tool {min(unknown)!r}: correct its name"
+            raise SagaFailed(Cause(kind=CauseKind.INVALID, message=message))
+
+    async def prepare(self, tool: AnyTool | str, args: BaseModel | JsonObject, caller: Caller) -> Call:
+        """Check what does not depend on parallel calls, and get the price. Raises ``PolicyRefused``."""
+        given = args.model_dump(mode="json") if isinstance(args, BaseModel) else args
+        with self.recording_refusal(tool, given, caller):
+            allowed = self._allowed_tool(tool, caller)
+            if not isinstance(args, allowed.args):
+                parsed = parse_arguments(allowed.args, given, dry_run=self.simulated is not None)
+                given = parsed.model_dump(mode="json")
+            call = Call(allowed, given, caller)
+            self._check_ownership(call)
+            return await self._priced(call)
+
+    def judge(self, call: Call) -> str | None:
+        """The rule by which a prepared call needs an approval now, if any. Raises ``PolicyRefused``."""
+        with self.recording_refusal(call.tool, call.args, call.caller):
+            self._check_paid(call)
+            self.spending.check(call)
+        return approval_rule(call.tool, self.policy, call.price, tainted=self.seen.tainted)
+
+    def admit(
+        self, call: Call, *, ask: str | None = None, consent: Consent | None = None, derivable: bool = False
+    ) -> Admitted:
+        """Judge a prepared call, and register it as a step.
+
+        Args:
+            call: The call.
+            ask: A rule of the entry point's own by which the call needs an approval.
+            consent: The answer, given in advance, in case it needs an approval.
+            derivable: See ``Step``.
+
+        Raises:
+            PolicyRefused: The call may not run.
+            SagaFailed: The saga takes no further steps.
+        """
+        judged = self.judge(call)
+        asks = ask or judged
+        # The audit log shows where the policy has lifted the approval that a tool declares.
+        lifted = call.tool.name in self.policy.approvals and approval_rule(call.tool, Policy(), None, tainted=False)
+        rule = asks or ("approval.lifted" if lifted else "allowlist")
+        reservation = self._day.reservation_for(call)
+        step = self.saga.register(
+            call.tool,
+            call.args,
+            agent=call.caller.agent,
+            rule=rule,
+            needs_approval=asks is not None,
+            derivable=derivable and asks is None,
+        )
+        self.spending.add(call, step)
+        if reservation is not None:
+            self._day.assign(reservation, step)
+        self._add_verdict(call.tool.name, call.args, call.caller, "needs_approval" if asks else "allowed", rule)
+        return Admitted(call, step, awaits_approval=asks is not None, consent=consent, reservation=reservation)
+
+    async def clear(
+        self, admitted: Admitted, *, withdrawn: Callable[[], bool] = lambda: False, within: timedelta | None = None
+    ) -> None:
+        """Wait for a step's approval and for its share of the daily limit; parallel steps run meanwhile.
+
+        Args:
+            admitted: The step.
+            withdrawn: Whether its caller no longer waits for an approval.
+            within: Replaces the policy's time for an approval.
+
+        Raises:
+            PolicyRefused: The step may not run.
+            SagaFailed: The saga was stopped meanwhile.
+        """
+        with self._refusing_step(admitted):
+            if admitted.awaits_approval:
+                admitted.consent = admitted.consent or await self._ask(admitted, withdrawn, within)
+                self._apply_consent(admitted, admitted.consent)
+            if admitted.reservation is not None:
+                await self._day.take(admitted.reservation)
+
+    async def run(self, admitted: Admitted) -> BaseModel:
+        """Clear a step and make its call.
+
+        Raises:
+            ToolRefused: It had no effect.
+            ToolUnavailable: A call that is allowed to fail could not be made.
+            SagaFailed: The saga can only be rolled back now.
+        """
+        await self.clear(admitted)
+        step, payments = admitted.step, self._payments(admitted.call)
+        if any(payment.outcome is None for payment in payments):
+            # A payment that runs in parallel may still be refused.
+            await workflow.wait_condition(lambda: all(payment.outcome for payment in payments if payment.no < step.no))
+        await self.saga.wait_for_undos()
+        with self._refusing_step(admitted):
+            self._check_paid(admitted.call, done=True)
+        self.saga.launch(step)
+        try:
+            return await self.saga.finish(step)
+        finally:
+            # Also without a result: the text of a refusal comes from the provider, too.
+            self.remember(step.tool, step.result)
+
+    def remember(self, tool: AnyTool, result: JsonValue) -> None:
+        """Note that the session has read a result: it may use its ids, and may be tainted by its text."""
+        self.seen = self.seen.merged(SessionState(tainted=tool.untrusted_output, owned=tuple(owned_ids(tool, result))))
+
+    def simulate(self, call: Call, step_no: int) -> JsonValue:
+        """In a dry run, count a call as made, and return a result for it."""
+        result = simulated_result(call.tool.result, step_no)
+        self.simulated = [*(self.simulated or ()), call]
+        self.remember(call.tool, result)
+        return result
+
+    def allow_builtin(self, name: str, args: JsonObject, caller: Caller) -> None:
+        """Record a call that acts on the saga itself, and so is not a step."""
+        verdict = self._add_verdict(name, args, caller, "allowed", "builtin")
+        self.saga.journal.record_verdict(name, verdict.args, rule=verdict.rule, verdict="allowed")
+
+    @contextmanager
+    def recording_refusal(
+        self, tool: AnyTool | str, args: JsonValue, caller: Caller, step_no: int | None = None
+    ) -> Generator[None]:
+        """Record a ``PolicyRefused`` that the body raises as the verdict on a call, and raise it again."""
+        try:
+            yield
+        except PolicyRefused as refusal:
+            name = tool if isinstance(tool, str) else tool.name
+            verdict = self._add_verdict(name, args, caller, "refused", refusal.rule, reason=str(refusal))
+            # A name that a model made up may contain personal data.
+            made_up = isinstance(tool, str) and name not in self._tools and name not in (caller.tools or ())
+            self.saga.journal.record_verdict(
+                "" if made_up else name, verdict.args, rule=refusal.rule, verdict="refused", step_no=step_no
+            )
+            raise
+
+    @contextmanager
+    def _refusing_step(self, admitted: Admitted) -> Generator[None]:
+        call = admitted.call
+        try:
+            with self.recording_refusal(call.tool, call.args, call.caller, admitted.step.no):
+                yield
+        except PolicyRefused as refusal:
+            admitted.refuse(str(refusal))
+            raise
+
+    def _add_verdict(
+        self,
+        tool: str,
+        args: JsonValue,
+        caller: Caller,
+        decided: Literal["allowed", "refused", "needs_approval"],
+        rule: str,
+        *,
+        reason: str = "",
+    ) -> Verdict:
+        verdict = Verdict(
+            agent=caller.agent, tool=tool[:_MAX_NAME], args=digest(args), verdict=decided, rule=rule, reason=reason
+        )
+        self.verdicts.append(verdict)
+        return verdict
+
+    def _allowed_tool(self, tool: AnyTool | str, caller: Caller) -> AnyTool:
+        name, known = (tool, self._tools.get(tool)) if isinstance(tool, str) else (tool.name, tool)
+        if known is None or (caller.tools is not None and name not in caller.tools):
+            offered = f": use one of {', '.join(caller.tools)}" if caller.tools else ""
+            raise PolicyRefused("allowlist", f"unknown tool {name[:_MAX_NAME]!r}{offered}")
+        if self.policy.tools is not None and name not in self.policy.tools:
+            raise PolicyRefused("allowlist", f"{name} is not among the tools that the policy allows")
+        self.saga.check_served(known)
+        return known
+
+    def _check_ownership(self, call: Call) -> None:
+        if not self.policy.check_ownership:
+            return
+        if foreign := foreign_id(call.tool, call.args, self.seen.owned, self._tools.values()):
+            advice = "" if call.caller.agent else "; trusted code can set Policy(check_ownership=False)"
+            raise PolicyRefused(
+                "ownership",
+                f"{foreign} was not returned by a tool in this session: "
+                f"use an id that a tool returned here, exactly as it is{advice}",
+            )
+
+    async def _priced(self, call: Call) -> Call:
+        # Without a price, a rule by amount asks too. Whoever is asked sees the price.
+        may_ask = approval_rule(call.tool, self.policy, None, tainted=self.seen.tainted)
+        if not may_ask and not self.spending.needs_price(call):
+            return call
+        try:
+            return replace(call, price=await call_price(call.tool, call.args))
+        except ToolRefused as error:
+            self.saga.check_open()
+            if self.simulated is not None and is_simulated(call.args):
+                # The price depends on the result of a call that was not made.
+                return call
+            raise PolicyRefused("price", str(error)) from error
+
+    def _payments(self, call: Call) -> list[Step]:
+        """The steps that pay for a call, or may still do so."""
+        steps = self.spending.steps(call.tool.paid_by) if call.tool.paid_by else []
+        return [step for step in steps if _pays(step, call) and step.compensation is Compensation.NONE]
+
+    def _check_paid(self, call: Call, *, done: bool = False) -> None:
+        tool = call.tool
+        if tool.paid_by is None or not self.policy.check_payment:
+            return
+        paid = any(step.outcome is Outcome.DONE or not done for step in self._payments(call))
+        if not paid and not any(_pays(planned, call) for planned in self.simulated or ()):
+            raise PolicyRefused("unpaid", f"{tool.name} needs {tool.paid_by} for the same {tool.purchase} first")
+
+    async def _ask(self, admitted: Admitted, withdrawn: Callable[[], bool], within: timedelta | None) -> Consent:
+        step, user = admitted.step, self.saga.principal.user
+        if self.policy.four_eyes and user is None:
+            raise PolicyRefused("four_eyes", "another person than the user must approve it, but the user is unknown")
+        closed = await self.approvals.request(
+            step,
+            cost=admitted.call.price,
+            expires_in=within or self.policy.approval_within,
+            requester=user if self.policy.four_eyes else None,
+            stopped=lambda: self.saga.stopping or step.outcome is not None or withdrawn(),
+        )
+        return Consent(closed.answer.value, by=f"operator:{closed.by}" if closed.by else "guard", reason=closed.reason)
+
+    def _apply_consent(self, admitted: Admitted, consent: Consent) -> None:
+        step, granted = admitted.step, consent.answer in {"granted", "waived"}
+        self.saga.journal.record_approval(step, granted=granted, by=consent.by, reason=consent.reason)
+        self.saga.check_open()
+        if not granted:
+            answer = "expired" if consent.answer == "expired" else f"was {consent.answer}"
+            why = f": {consent.reason}" if consent.reason else ""
+            raise PolicyRefused(step.call.rule, f"the approval {answer}{why}")
+        # In the call's input as well, from which a recovery rebuilds the audit entries.
+        step.call = step.call.model_copy(update={"rule": f"{step.call.rule}.{consent.answer}"})
+        admitted.awaits_approval = False
+
+
+def _pays(payment: Step | Call, call: Call) -> bool:
+    same_purchase = purchase_of(payment.tool, payment.args) == purchase_of(call.tool, call.args)
+    return payment.tool.name == call.tool.paid_by and same_purchase

@@ -1,0 +1,122 @@
+"""Limits on calls and on money, where several tools may serve one purchase."""
+
+from collections.abc import Iterable, Sequence
+
+from countermand.saga.execution.step import Step
+from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.policy import Limits
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Compensation, JsonObject, Limit, Money, Outcome
+from countermand.saga.policy.calls import Call
+
+
+class Expense(Money):
+    """The price of the step with this ``key``. ``purchase`` is what it pays for, if its tool declares that."""
+
+    tool: str
+    purchase: str
+    key: str = ""
+
+
+def purchase_of(tool: AnyTool, args: JsonObject) -> str:
+    """What a call buys; empty if its tool does not declare that."""
+    return "" if tool.purchase is None else str(args.get(tool.purchase, ""))
+
+
+def purchases_in(expenses: Iterable[Expense]) -> list[Expense]:
+    """The expenses that count against limits.
+
+    A purchase is paid for once, although both its payment and its delivery have its price: of the tools that serve it,
+    only the one that spent most counts, with all its calls.
+    """
+    purchases: dict[tuple[str, str], dict[str, list[Expense]]] = {}
+    for number, expense in enumerate(expenses):
+        purchase = (expense.purchase or f"#{number}", expense.currency)
+        purchases.setdefault(purchase, {}).setdefault(expense.tool, []).append(expense)
+    return [expense for by_tool in purchases.values() for expense in max(by_tool.values(), key=_total)]
+
+
+class Spending:
+    """The calls of one saga, as limits count them: from their registration until they are refused or undone.
+
+    Args:
+        limits: The policy's limits.
+        earlier: What the session's earlier sagas spent.
+    """
+
+    def __init__(self, limits: Limits, earlier: Sequence[Expense]) -> None:
+        self._limits, self._earlier = limits, earlier
+        self._expenses: dict[Step, Expense | None] = {}
+
+    def add(self, call: Call, step: Step) -> None:
+        """Count a call."""
+        self._expenses[step] = _expense(call, call.price, step.call.step_key) if call.price else None
+
+    def steps(self, tool: str, agent: str | None = None) -> list[Step]:
+        """The steps with a tool that count; those of all callers, or of one agent."""
+        of_tool = [step for step in self._expenses if step.tool.name == tool and _counts(step)]
+        return [step for step in of_tool if agent in {None, step.call.agent}]
+
+    def expenses(self, steps: Iterable[Step] | None = None) -> list[Expense]:
+        """The expenses that count, of these steps or of the whole saga."""
+        chosen = self._expenses if steps is None else steps
+        return [expense for step in chosen if (expense := self._expenses[step]) and _counts(step)]
+
+    def needs_price(self, call: Call) -> bool:
+        """Whether a limit depends on what a call costs."""
+        return self._limits.bounds_purchases or any(limit.money for _, limit in self._tool_limits(call))
+
+    def adds_cost(self, call: Call, price: Money) -> bool:
+        """Whether a call increases what the saga costs; not if its purchase is already counted."""
+        before = self.expenses()
+        return purchases_in([*before, _expense(call, price)]) != purchases_in(before)
+
+    def check(self, call: Call) -> None:
+        """Raise ``PolicyRefused`` if one more call would exceed a limit of its tool, its saga or its session."""
+        expense = _expense(call, call.price) if call.price else None
+        for agent, limit in self._tool_limits(call):
+            steps = self.steps(call.tool.name, agent)
+            if limit.count is not None and len(steps) >= limit.count:
+                raise too_many_calls(call.tool.name, limit.count)
+            if expense is not None:
+                _check_purchase("tool", Limit(money=limit.money), self.expenses(steps), expense)
+        if expense is not None:
+            _check_purchase("saga", self._limits.saga, self.expenses(), expense)
+            _check_purchase("session", self._limits.session, [*self._earlier, *self.expenses()], expense)
+
+    def _tool_limits(self, call: Call) -> list[tuple[str | None, Limit]]:
+        """The limits of a call's tool, each with the agent whose calls it counts."""
+        tables = ((None, self._limits.tools), (call.caller.agent, call.caller.limits))
+        return [(agent, limits[call.tool.name]) for agent, limits in tables if call.tool.name in limits]
+
+
+def too_many_calls(tool: str, count: int) -> PolicyRefused:
+    """The refusal of a call beyond its tool's limit."""
+    return PolicyRefused("limit.tool", f"{tool} may be called {count} times in a transaction")
+
+
+def _check_purchase(scope: str, limit: Limit, earlier: list[Expense], price: Expense) -> None:
+    rule, before, after = f"limit.{scope}", purchases_in(earlier), purchases_in([*earlier, price])
+    if limit.count is not None and len(after) > max(limit.count, len(before)):
+        raise PolicyRefused(rule, f"the limit of {limit.count} purchases per {scope} is reached")
+    if limit.money is None:
+        return
+    if price.currency != limit.money.currency:
+        raise PolicyRefused(rule, f"a price of {price} can't be compared with the limit of {limit.money} per {scope}")
+    spent, total = (sum(cost.amount for cost in costs if cost.currency == price.currency) for costs in (before, after))
+    if total > max(limit.money.amount, spent):
+        left = Money(amount=max(0, limit.money.amount - spent), currency=price.currency)
+        raise PolicyRefused(rule, f"it costs {price}, but the limit per {scope} leaves {left}")
+
+
+def _expense(call: Call, price: Money, key: str = "") -> Expense:
+    purchase = purchase_of(call.tool, call.args)
+    return Expense(amount=price.amount, currency=price.currency, tool=call.tool.name, purchase=purchase, key=key)
+
+
+def _counts(step: Step) -> bool:
+    return step.outcome is not Outcome.REFUSED and step.compensation not in {Compensation.DONE, Compensation.NOOP}
+
+
+def _total(expenses: list[Expense]) -> tuple[int, int]:
+    return sum(expense.amount for expense in expenses), len(expenses)

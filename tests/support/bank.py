@@ -1,0 +1,132 @@
+"""A small bank as tools and as an MCP server, with one tool for each rule of the policy."""
+
+from collections import defaultdict
+from dataclasses import replace
+
+from fastmcp import FastMCP
+
+from countermand import (
+    Frozen,
+    Money,
+    Principal,
+    ProbeAnswer,
+    Probed,
+    StepContext,
+    Tool,
+    ToolRefused,
+    Toolset,
+    ToolUnavailable,
+    Undone,
+)
+from countermand.saga.model.types import Effect, JsonObject
+
+DECLINED, UNANSWERED = 402, 504
+"""Amounts that the bank refuses, or books without answering."""
+
+booked: dict[str, dict[str, int]] = defaultdict(dict)
+"""The far side: by account, the amounts in effect, by key."""
+
+principals: dict[str, set[tuple[str, Principal]]] = defaultdict(set)
+"""By account, for whom the calls, probes and undos were made."""
+
+
+class Posting(Frozen):
+    account: str
+    amount: int = 100
+    voucher: str | None = None
+
+
+class Posted(Frozen):
+    code: str = "v1"
+
+
+async def _post(call: StepContext, args: Posting) -> Posted:
+    principals[args.account].add(("call", call.principal))
+    if args.amount == DECLINED:
+        raise ToolRefused("declined")
+    booked[args.account][call.key] = args.amount
+    if args.amount == UNANSWERED:
+        raise ToolUnavailable("no answer")
+    return Posted()
+
+
+async def _reverse(call: StepContext, args: Posting, _result: Posted | None) -> Undone:
+    principals[args.account].add(("undo", call.principal))
+    return Undone(effective=booked[args.account].pop(call.step_key, None) is not None)
+
+
+async def _find(call: StepContext, args: Posting) -> Probed[Posted]:
+    principals[args.account].add(("probe", call.principal))
+    landed = call.step_key in booked[args.account]
+    return Probed(ProbeAnswer.LANDED, Posted()) if landed else Probed(ProbeAnswer.NOT_LANDED)
+
+
+async def _price(args: Posting) -> Money:
+    return Money(amount=args.amount, currency="eur")
+
+
+async def _read(_call: StepContext, _args: Posting) -> Posted:
+    return Posted()
+
+
+debit = Tool(
+    name="debit",
+    description="Debit an account.",
+    effect=Effect.COMPENSABLE,
+    args=Posting,
+    result=Posted,
+    forward=_post,
+    undo=_reverse,
+    undo_name="reverse_debit",
+    probe=_find,
+    price=_price,
+    parallel=True,
+    idempotent=True,
+    undoes_by_key=True,
+    rejects_late_calls=True,
+    argument_ids={"voucher": "voucher"},
+)
+wire = replace(debit, name="wire", effect=Effect.IRREVERSIBLE, undo=None, undo_name=None, approval="always")
+buy = replace(debit, name="buy", purchase="account")
+deliver = replace(buy, name="deliver", paid_by="buy")
+_READER = Tool(name="", description="Read.", effect=Effect.READ, args=Posting, result=Posted, forward=_read)
+get_voucher = replace(_READER, name="get_voucher", result_ids={"code": "voucher"})
+read_letter = replace(_READER, name="read_letter", untrusted_output=True)
+BANK = Toolset(debit, wire, buy, deliver, get_voucher, read_letter)
+
+_PRICED: JsonObject = {"key": "key", "price": {"amount": "$.args.amount", "currency": "eur"}}
+GATEWAY_RULES: list[JsonObject] = [
+    {
+        "do": "debit",
+        # Parallel calls wait for this read between their first checks and their registration.
+        "before": {"tool": "balance", "args": {"account": "$.args.account"}},
+        "undo": {"tool": "reverse", "args": {"account": "$.args.account", "key": "$.key"}},
+        "argument_ids": {"voucher": "voucher"},
+        **_PRICED,
+    },
+    {"do": "wire", "approval": "always", **_PRICED},
+    {"do": "get_voucher", "effect": "read", "result_ids": {"code": "voucher"}},
+    {"do": "read_letter", "effect": "read", "untrusted_output": True},
+]
+
+
+def mcp_bank() -> FastMCP:
+    """The same bank for the gateway."""
+
+    async def post(account: str, amount: int, key: str, voucher: str | None = None) -> str:
+        booked[account][key] = amount
+        return f"posted with {voucher}"
+
+    async def reverse(account: str, key: str) -> None:
+        booked[account].pop(key, None)
+
+    async def read(account: str) -> dict[str, str]:
+        return {"account": account, "code": "v1"}
+
+    server = FastMCP("bank")
+    server.tool(reverse)
+    for name in ("debit", "wire"):
+        server.tool(post, name=name)
+    for name in ("get_voucher", "read_letter", "balance"):
+        server.tool(read, name=name)
+    return server
