@@ -24,8 +24,11 @@ from temporalio.worker import Worker
 
 from agents import Agent, Runner  # noqa: TID251 - the OpenAI Agents SDK
 from countermand import CountermandPlugin, JsonObject, SagaOptions, SagaRolledBack, tool_for, transaction
+from countermand.demo.client import providers_at
 from countermand.demo.pack import DEMO
-from countermand.testing import WorldUnderTest, providers_at, serve_world, temporal_skipping
+from countermand.demo.testing import WorldUnderTest
+from countermand.demo.world.server import serve_world
+from countermand.testing import temporal_skipping
 
 ORDER = "ord_9901"
 

@@ -27,9 +27,12 @@ from countermand import (
     transaction,
 )
 from countermand.demo import client
+from countermand.demo.client import providers_at
+from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.models import cloud, dns, payments
 from countermand.demo.world.models.common import UndoResult
-from countermand.testing import WorldUnderTest, providers_at, serve_world, temporal_skipping
+from countermand.demo.world.server import serve_world
+from countermand.testing import temporal_skipping
 
 
 class ChargePayment(Frozen):

@@ -7,15 +7,14 @@ import signal
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Generator, Iterator
 from itertools import count
+from collections.abc import Generator
 
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
 from countermand.agents.team.packs import Pack
-from countermand.demo.client import providers_at
 from countermand.saga.model.toolset import Toolset
-from countermand.testing.worlds import WorldUnderTest
 from tests.support import ast_parse, overhead
 from tests.support.toolset import SHARED
 
@@ -97,13 +96,6 @@ def _without_logs_of_commands() -> Generator[None]:
 def full(request: pytest.FixtureRequest) -> bool:
     """Whether the long matrices run in full."""
     return bool(request.config.getoption("--full"))
-
-
-@pytest.fixture
-async def providers(world: WorldUnderTest) -> AsyncGenerator[None]:
-    """Connect tools that a test calls directly to the world."""
-    async with providers_at(world.url):
-        yield
 
 
 @pytest.fixture(scope="session")

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from difflib import get_close_matches
 from errno import EPIPE
-from importlib.metadata import version
+from importlib.metadata import entry_points, version
 from inspect import BoundArguments, iscoroutinefunction
 from typing import TYPE_CHECKING, cast
 
@@ -76,13 +76,6 @@ for _place, _help in (
         """Run a worker for sagas, agents and tools until SIGTERM or Ctrl-C.
 
         Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand worker
-        """,
-    ),
-    (
-        "world:world",
-        """Run, inspect and break the world simulator: payments, inventory, cloud, DNS and mail.
-
-        Example: countermand world state
         """,
     ),
     (
@@ -221,6 +214,8 @@ for _place, _help in (
     ),
 ):
     app.command(f"countermand.cli.{_place}", name=_place.partition(":")[2].replace("_", "-"), help=_help)
+for _entry in entry_points(group="countermand.commands"):
+    _entry.load()(app)
 
 
 def run(arguments: list[str] | None = None, *, ready: Callable[[], None] = lambda: None) -> int:

@@ -25,17 +25,5 @@ for _place, _name, _help in (
         Example: countermand replay check tests/integration/testing/replay/bundles/*.json
         """,
     ),
-    (
-        "replay_run:rerun",
-        "run",
-        """Run a bundle's saga again, offline: recorded model responses, current code, new world.
-
-        Calls that were refused or failed in the recording do so again. Exits with 1 if the steps differ from the
-        recording; with --fault, the exit code corresponds to the saga's state. For operations and kinds of faults, see
-        'countermand world fault add --help'.
-
-        Example: countermand replay run order.json --fault dns.register
-        """,
-    ),
 ):
     replay.command(f"countermand.cli.{_place}", name=_name, help=_help)

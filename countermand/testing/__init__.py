@@ -1,6 +1,6 @@
 """The public API for tests of agents and tools: real servers, scripted models, the tool contract, proofs of rollback.
 
-The pytest fixtures (``saga_env``, ``world``, ``script``, ``cassette``) are in ``countermand.testing.plugin``.
+The pytest fixtures (``saga_env``, ``script``, ``cassette``) are in ``countermand.testing.plugin``.
 """
 
 from typing import TYPE_CHECKING
@@ -12,15 +12,12 @@ if TYPE_CHECKING:
     from countermand.agents.team.files import load_team
     from countermand.agents.team.loading import load_tools
     from countermand.agents.turn.workflow import TurnResult
-    from countermand.demo.client import providers_at
-    from countermand.demo.world.server import serve_world
     from countermand.testing.contract import Downstream, Finding, Happened, Rule, check_tool
     from countermand.testing.databases import DatabaseUnderTest
     from countermand.testing.env import SagaEnv
     from countermand.testing.prove import FaultPoint, prove_rollback
     from countermand.testing.servers import temporal_local, temporal_skipping
     from countermand.testing.waiting import until
-    from countermand.testing.worlds import WorldUnderTest
 
 __all__ = [
     "DatabaseUnderTest",
@@ -34,13 +31,10 @@ __all__ = [
     "ScriptCall",
     "ScriptStep",
     "TurnResult",
-    "WorldUnderTest",
     "check_tool",
     "load_team",
     "load_tools",
     "prove_rollback",
-    "providers_at",
-    "serve_world",
     "temporal_local",
     "temporal_skipping",
     "until",
@@ -52,8 +46,6 @@ __getattr__ = exports(
         "countermand.agents.models.scripted": ("Expect", "ScriptCall", "ScriptStep"),
         "countermand.agents.team.files": ("load_team",),
         "countermand.agents.turn.workflow": ("TurnResult",),
-        "countermand.demo.client": ("providers_at",),
-        "countermand.demo.world.server": ("serve_world",),
         "countermand.agents.team.loading": ("load_tools",),
         "countermand.testing.contract": ("Downstream", "Finding", "Happened", "Rule", "check_tool"),
         "countermand.testing.databases": ("DatabaseUnderTest",),
@@ -61,6 +53,5 @@ __getattr__ = exports(
         "countermand.testing.prove": ("FaultPoint", "prove_rollback"),
         "countermand.testing.servers": ("temporal_local", "temporal_skipping"),
         "countermand.testing.waiting": ("until",),
-        "countermand.testing.worlds": ("WorldUnderTest",),
     },
 )

@@ -24,26 +24,23 @@ from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Principal
 from countermand.servers.gateway.transaction import GatewaySaga
 from countermand.testing.proofs.history import check_history
-from countermand.testing.worlds import WorldUnderTest
 
 Steps = PlannedStep | tuple[PlannedStep, ...]
 
 
 @dataclass(frozen=True)
 class SagaEnv:
-    """A Temporal server, a worker and the simulated providers (the world).
+    """A Temporal server and a worker.
 
     Attributes:
         client: Connected, with ``CountermandPlugin``.
         task_queue: Used by this test only.
-        world: Empty when the test starts.
         visibility: Whether the server knows the search attribute ``SagaState``.
         fast_path: Whether sagas run with ``SagaOptions.fast_path``.
     """
 
     client: Client
     task_queue: str
-    world: WorldUnderTest
     visibility: bool = True
     fast_path: bool = False
     started: list[str] = field(default_factory=list)

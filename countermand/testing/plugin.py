@@ -3,8 +3,7 @@
 Enable them with ``addopts = ["-p", "countermand.testing.plugin"]``. They have no entry point, because pytest would then
 import Temporal and LangChain for every project in the environment.
 
-Servers start once per test process (once per pytest-xdist worker), on free ports. Each test has an empty world and its
-own task queue.
+Servers start once per test process (once per pytest-xdist worker), on free ports. Each test has its own task queue.
 """
 
 import os
@@ -22,15 +21,12 @@ from countermand.agents.models.files import MODEL_FOLDER
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.loading import load_tools
-from countermand.demo.client import providers_at
-from countermand.demo.world.server import serve_world
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv, replay_all
-from countermand.testing.worlds import WorldUnderTest
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -67,19 +63,6 @@ async def temporal_skipping(toolset: Toolset) -> AsyncGenerator[WorkflowEnvironm
         yield env
 
 
-@pytest.fixture(scope="session")
-async def _world_server() -> AsyncGenerator[WorldUnderTest]:
-    async with serve_world() as served:
-        yield WorldUnderTest(served.url)
-
-
-@pytest.fixture
-async def world(_world_server: WorldUnderTest) -> WorldUnderTest:
-    """An empty world."""
-    await _world_server.reset()
-    return _world_server
-
-
 @pytest.fixture
 def script(tmp_path: Path) -> Callable[..., str]:
     """Writes a script of ``ScriptStep`` and returns the name of the model that follows it: ``script:PATH``."""
@@ -113,20 +96,20 @@ def cassette() -> Generator[Callable[[Path], str]]:
 
 
 @pytest.fixture
-async def saga_env(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
-    """Temporal, a worker and the world. Afterwards, every history of the test is replayed without the cache."""
+async def saga_env(temporal_local: Client) -> AsyncGenerator[SagaEnv]:
+    """Temporal and a worker. Afterwards, every history of the test is replayed without the cache."""
     queue = f"test-{uuid.uuid4().hex[:12]}"
-    env = SagaEnv(client=temporal_local, task_queue=queue, world=world)
-    async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
+    env = SagaEnv(client=temporal_local, task_queue=queue)
+    async with build_worker(temporal_local, task_queue=queue):
         yield env
     await replay_all(temporal_local, queue)
 
 
 @pytest.fixture
-async def skipping_env(temporal_skipping: WorkflowEnvironment, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
+async def skipping_env(temporal_skipping: WorkflowEnvironment) -> AsyncGenerator[SagaEnv]:
     """Like ``saga_env``, on the time-skipping server."""
     queue = f"test-{uuid.uuid4().hex[:12]}"
-    env = SagaEnv(client=temporal_skipping.client, task_queue=queue, world=world, visibility=False)
-    async with providers_at(world.url), build_worker(temporal_skipping.client, task_queue=queue):
+    env = SagaEnv(client=temporal_skipping.client, task_queue=queue, visibility=False)
+    async with build_worker(temporal_skipping.client, task_queue=queue):
         yield env
     await env.replay()

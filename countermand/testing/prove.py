@@ -54,19 +54,18 @@ async def prove_rollback(
     model: str = "stub",
     team: Team | None = None,
     stage: Stage | None = None,
-    snapshot: Snapshot | None = None,
+    snapshot: Snapshot,
 ) -> list[FaultPoint]:
     """Run a plan, or an order in plain words, once per fault point, and check that each run leaves no effect behind.
 
     Args:
-        env: The servers; its world is reset before each run.
+        env: The servers.
         what: A plan, or a customer's message, which counts as confirmed.
         model: The model that handles the message.
         team: The agents that handle it; by default the first team of the loaded packs.
-        stage: Prepares the empty world before each run. The first run commits, and its effects remain unless ``stage``
+        stage: Prepares your downstream before each run. The first run commits, and its effects remain unless ``stage``
             removes them.
-        snapshot: Returns your downstream's state, keyed by names that make sense in a report, such as row ids. By
-            default the world's state.
+        snapshot: Returns your downstream's state, keyed by names that make sense in a report, such as row ids.
 
     Returns:
         The fault points, in order.
@@ -79,7 +78,7 @@ async def prove_rollback(
         given: Plan | TurnInput = what
     else:
         given = TurnInput(text=what, model=model, team=team or pack_of(env.client).default_team(), confirmed=True)
-    trial = _Trial(env, given, stage, snapshot or env.world.snapshot)
+    trial = _Trial(env, given, stage, snapshot)
     whole = (await trial.run(None)).report
     if whole.state is not SagaState.COMMITTED:
         cause = whole.cause.message if whole.cause else ""
@@ -135,7 +134,6 @@ class _Trial:
 
     async def run(self, point: FaultPoint | None) -> _Run:
         """Run the saga with a fault, or without one."""
-        await self._env.world.reset()
         if self._stage is not None:
             await self._stage()
         before = await self._snapshot()

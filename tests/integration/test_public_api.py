@@ -22,7 +22,7 @@ PUBLIC = {
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
         DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Rule SagaEnv ScriptCall ScriptStep TurnResult
-        WorldUnderTest check_tool load_team load_tools prove_rollback providers_at serve_world temporal_local
+        check_tool load_team load_tools prove_rollback temporal_local
         temporal_skipping until
     """,
 }

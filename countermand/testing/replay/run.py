@@ -1,6 +1,6 @@
-"""Run a recorded saga again, offline: the current code, the model's recorded responses, new simulated providers."""
+"""Run a recorded saga again, offline: the current code, with the model's recorded responses."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from itertools import zip_longest
 
@@ -9,10 +9,6 @@ from temporalio.client import WorkflowFailureError, WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
 from temporalio.worker import Worker
 
-from countermand.demo.client import providers_at
-from countermand.demo.world.faults import FaultRequest
-from countermand.demo.world.ledger import LedgerEntry
-from countermand.demo.world.server import serve_world
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.toolset import Toolset
@@ -21,27 +17,15 @@ from countermand.testing.replay.bundle import Bundle, BundleInvalid
 from countermand.testing.replay.differences import differences
 from countermand.testing.replay.playback import Playback, read_recording
 from countermand.testing.servers import temporal_local
-from countermand.testing.worlds import WorldUnderTest
+from countermand.tools.builtin.toolset import BUILTIN
 
 _CLOSED_BY_SERVER = ("workflowExecutionTerminatedEventAttributes", "workflowExecutionTimedOutEventAttributes")
-
-
-class LedgerLine(Frozen):
-    """One effect in the providers' ledger, without ids and times. ``amount`` is in minor units of ``currency``."""
-
-    operation: str
-    direction: str
-    kind: str
-    step_no: int | None
-    amount: int | None
-    currency: str | None
 
 
 class RerunResult(Frozen):
     """The result of a run. ``differences`` has one line for each difference from the recorded steps."""
 
     saga: SagaReport
-    ledger: tuple[LedgerLine, ...]
     differences: tuple[str, ...]
 
 
@@ -49,9 +33,8 @@ async def run(
     bundle: Bundle,
     tools: Toolset,
     *,
-    faults: Sequence[FaultRequest] = (),
+    may_act: Collection[str],
     workflows: Sequence[type] = (),
-    own_tools: bool = False,
 ) -> RerunResult:
     """Run a bundle's saga again on separate servers, and compare its steps with the recorded ones.
 
@@ -61,12 +44,11 @@ async def run(
     Args:
         bundle: The recorded saga.
         tools: The workers' tools.
-        faults: Injected into the new providers, in addition to the recorded failures.
+        may_act: The tools that may have their effects again, because they are connected to a test system.
         workflows: Custom workflows, in addition to those of ``CountermandPlugin``.
-        own_tools: Whether custom tools may run again, on the system they are configured for.
 
     Raises:
-        BundleInvalid: The workflow was terminated or timed out, or the saga calls a custom tool without ``own_tools``.
+        BundleInvalid: The workflow was terminated or timed out, or the saga calls a tool that may not act.
         ToolMissing: The saga calls a tool that is not loaded.
     """
     first = bundle.runs[0]
@@ -78,14 +60,11 @@ async def run(
         )
     history = first.as_history()
     recorded = await first.steps(tools)
-    _check_tools(recorded, tools, own_tools=own_tools)
+    _check_tools(recorded, tools, may_act)
     given = history.events[0].workflow_execution_started_event_attributes.input.payloads
     args: list[JsonValue] = await pydantic_data_converter.decode(given)
     queue, others = _queues(history)
-    async with temporal_local(CountermandPlugin(tools)) as client, serve_world() as served, providers_at(served.url):
-        world = WorldUnderTest(served.url)
-        for fault in faults:
-            await world.fault(**fault.model_dump(mode="json"))
+    async with temporal_local(CountermandPlugin(tools)) as client:
         playback = Playback(await read_recording(history, tools))
         async with AsyncExitStack() as stack:
             for name in (queue, *others):
@@ -97,16 +76,14 @@ async def run(
                 await saga.result()
             report: SagaReport = await saga.query("countermand.status", result_type=SagaReport)
         current = await recorded_steps((await saga.fetch_history()).events, pydantic_data_converter, tools)
-        ledger = [_line(entry, bundle.saga_id) for entry in await world.ledger()]
-    return RerunResult(saga=report, ledger=tuple(ledger), differences=tuple(_compare(recorded, current)))
+    return RerunResult(saga=report, differences=tuple(_compare(recorded, current)))
 
 
-def _check_tools(steps: Sequence[RecordedStep], tools: Toolset, *, own_tools: bool) -> None:
-    """Reject custom tools, which act on a real system, unless ``own_tools`` allows them."""
+def _check_tools(steps: Sequence[RecordedStep], tools: Toolset, may_act: Collection[str]) -> None:
+    """Reject tools that would act on a real system."""
     for step in steps:
         tool = tools[step.tool]
-        built_in = tool.forward.__module__.startswith(("countermand.demo.", "countermand.tools.builtin."))
-        if not (built_in or own_tools or tool.effect is Effect.READ):
+        if not (tool.name in may_act or tool.name in BUILTIN or tool.effect is Effect.READ):
             raise BundleInvalid(
                 f"step {step.no} calls the custom tool {step.tool}, which would act again on the system it is "
                 "configured for: configure a test system, and pass --own-tools"
@@ -119,18 +96,6 @@ def _queues(history: WorkflowHistory) -> tuple[str, set[str]]:
     scheduled = [one for one in history.events if one.HasField("activity_task_scheduled_event_attributes")]
     named = {one.activity_task_scheduled_event_attributes.task_queue.name for one in scheduled}
     return own, named - {own}
-
-
-def _line(entry: LedgerEntry, saga_id: str) -> LedgerLine:
-    number = (entry.key or "").removeprefix(f"{saga_id}:").partition(":")[0]
-    return LedgerLine(
-        operation=entry.operation,
-        direction=entry.direction,
-        kind=entry.kind,
-        step_no=int(number) if number.isdecimal() else None,
-        amount=entry.amount,
-        currency=entry.currency,
-    )
 
 
 def _compare(recorded: list[RecordedStep], current: list[RecordedStep]) -> list[str]:

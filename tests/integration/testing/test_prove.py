@@ -44,7 +44,9 @@ async def test_a_plan_that_rolls_back_passes_at_every_step(saga_env: SagaEnv) ->
     hold = PlannedStep(tool="reserve_stock", results=FROM_QUOTE)
     pay = PlannedStep(tool="authorize_payment", results=FROM_QUOTE)
 
-    points = await prove_rollback(saga_env, Plan(steps=(QUOTE, hold, pay)))
+    points = await prove_rollback(
+        saga_env, Plan(steps=(QUOTE, hold, pay)), stage=saga_env.world.reset, snapshot=saga_env.world.snapshot
+    )
 
     assert [(point.step_no, point.moment) for point in points] == [(no, moment) for no in (2, 3) for moment in Moment]
 
@@ -53,7 +55,7 @@ async def test_an_undo_that_reports_success_without_effect_is_found(saga_env: Sa
     plan = Plan(steps=(QUOTE, PlannedStep(tool="leaky_reserve", results=FROM_QUOTE)))
 
     with pytest.raises(AssertionError) as leaks:
-        await prove_rollback(saga_env, plan)
+        await prove_rollback(saga_env, plan, stage=saga_env.world.reset, snapshot=saga_env.world.snapshot)
 
     lines = str(leaks.value).splitlines()[1:]
     assert [line.partition(":")[0] for line in lines] == [
@@ -66,7 +68,9 @@ async def test_a_plan_that_does_not_commit_without_a_fault_is_an_error(saga_env:
     pay = PlannedStep(tool="authorize_payment", args={"card_token": "tok_decline"}, results=FROM_QUOTE)
 
     with pytest.raises(AssertionError, match="without a fault, the saga must commit, but it is compensated"):
-        await prove_rollback(saga_env, Plan(steps=(QUOTE, pay)))
+        await prove_rollback(
+            saga_env, Plan(steps=(QUOTE, pay)), stage=saga_env.world.reset, snapshot=saga_env.world.snapshot
+        )
 
 
 class TakeSeat(Frozen):
@@ -117,8 +121,10 @@ async def test_a_fault_that_no_run_reaches_is_an_error(saga_env: SagaEnv) -> Non
 
     # The first run takes the seat for good, and all others are refused.
     with pytest.raises(AssertionError, match=r"after its effect: not reached \(take_seat: the seat is taken\)"):
-        await prove_rollback(saga_env, plan)
-    assert len(await prove_rollback(saga_env, plan, stage=free_the_seat)) == len(Moment)
+        await prove_rollback(saga_env, plan, stage=saga_env.world.reset, snapshot=saga_env.world.snapshot)
+    assert len(await prove_rollback(saga_env, plan, stage=free_the_seat, snapshot=saga_env.world.snapshot)) == len(
+        Moment
+    )
 
 
 async def test_a_difference_in_a_custom_downstream_is_reported_by_name(saga_env: SagaEnv) -> None:
@@ -129,6 +135,6 @@ async def test_a_difference_in_a_custom_downstream_is_reported_by_name(saga_env:
         return {"shelf A": "books", "shelf B": next(numbers)}
 
     with pytest.raises(AssertionError) as leaks:
-        await prove_rollback(saga_env, plan, snapshot=changing)
+        await prove_rollback(saga_env, plan, snapshot=changing, stage=saga_env.world.reset)
 
     assert str(leaks.value).splitlines()[1].endswith("the saga is compensated; shelf B was 3, is 4")

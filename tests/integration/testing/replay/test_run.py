@@ -10,13 +10,13 @@ import pytest
 
 from countermand.agents.team.packs import Pack
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
+from countermand.demo.rerun import WorldRerun, run_in_world
 from countermand.demo.world.faults import FaultRequest
 from countermand.saga import CauseKind, SagaState, StepContext
 from countermand.saga.model.errors import ToolMissing
 from countermand.testing.env import SagaEnv
 from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, record
 from countermand.testing.replay.check import check
-from countermand.testing.replay.run import RerunResult, run
 from tests.integration.testing.replay.make_bundles import FOLDER
 from tests.support.commands import Commands
 from tests.support.planned_orders import ORDER_PLAN
@@ -30,8 +30,8 @@ STATES = {
 }
 
 
-async def rerun(name: str, *faults: FaultRequest) -> RerunResult:
-    return await run(load(FOLDER / f"{name}.json"), SHARED, faults=faults)
+async def rerun(name: str, *faults: FaultRequest) -> WorldRerun:
+    return await run_in_world(load(FOLDER / f"{name}.json"), SHARED, faults=faults)
 
 
 @pytest.mark.parametrize("name", STATES)
@@ -65,7 +65,7 @@ async def test_a_refused_local_call_is_refused_again(saga_env: SagaEnv) -> None:
     env = dataclasses.replace(saga_env, fast_path=True)
     recorded = await env.run_plan(*ORDER_PLAN)
 
-    result = await run(await record(env.client, recorded.id), SHARED)
+    result = await run_in_world(await record(env.client, recorded.id), SHARED)
 
     assert recorded.state is result.saga.state is SagaState.COMPENSATED
     assert not result.differences
@@ -77,7 +77,7 @@ async def test_an_undo_that_failed_after_a_quick_one_fails_again(saga_env: SagaE
     env = dataclasses.replace(saga_env, fast_path=True)
     recorded = await env.run_plan(*ORDER_PLAN)
 
-    result = await run(await record(env.client, recorded.id), SHARED)
+    result = await run_in_world(await record(env.client, recorded.id), SHARED)
 
     assert recorded.state is result.saga.state is SagaState.NEEDS_ATTENTION
     assert not result.differences
@@ -154,10 +154,10 @@ async def test_a_custom_tool_does_not_run_without_the_option() -> None:
     )
 
     with pytest.raises(BundleInvalid, match=r"step 2 calls the custom tool reserve_in_our_store, .* --own-tools"):
-        await run(calling("reserve_in_our_store"), tools)
+        await run_in_world(calling("reserve_in_our_store"), tools)
 
 
-@pytest.mark.parametrize("use", [run, check])
+@pytest.mark.parametrize("use", [run_in_world, check])
 async def test_a_missing_tool_is_named(use: Callable[[Bundle, Pack], Awaitable[object]]) -> None:
 
     with pytest.raises(ToolMissing, match=r"unknown tool 'reserve_elsewhere': .* COUNTERMAND_TOOLS="):

@@ -142,4 +142,7 @@ async def test_the_order_leaves_nothing_wherever_it_fails(saga_env: SagaEnv, ful
         return {effect.id: effect for effect in await saga_env.world.active_effects()}
 
     steps, effects = (UNTIL_THE_MAIL, 6) if full else (UNTIL_THE_MAIL[:3], 2)
-    assert len(await prove_rollback(saga_env, Plan(steps=steps), snapshot=snapshot)) == effects * 4
+    assert (
+        len(await prove_rollback(saga_env, Plan(steps=steps), snapshot=snapshot, stage=saga_env.world.reset))
+        == effects * 4
+    )

@@ -17,7 +17,7 @@ async def test_a_payment_is_undone_wherever_its_saga_fails(saga_env: SagaEnv) ->
     async def in_effect() -> dict[str, object]:
         return {effect.id: effect for effect in await saga_env.world.active_effects()}
 
-    points = await prove_rollback(saga_env, Plan(steps=(HOLD, CAPTURE)), snapshot=in_effect)
+    points = await prove_rollback(saga_env, Plan(steps=(HOLD, CAPTURE)), snapshot=in_effect, stage=saga_env.world.reset)
     assert len(points) == 8
 
 

@@ -14,6 +14,7 @@ from countermand.demo.world.faults import Fault
 from countermand.demo.world.ledger import ActiveEffect, LedgerEntry
 from countermand.demo.world.simulation import OPERATIONS
 from countermand.testing.contract import Happened
+from countermand.testing.env import SagaEnv
 
 
 @dataclass(frozen=True)
@@ -117,6 +118,13 @@ class WorldUnderTest:
         if response.is_error:
             raise AssertionError(f"{method} {path}: {response.text}")
         return response.content
+
+
+@dataclass(frozen=True, kw_only=True)
+class DemoEnv(SagaEnv):
+    """A test's servers, with a world that is empty when the test starts."""
+
+    world: WorldUnderTest
 
 
 _ANSWER = TypeAdapter(dict[str, JsonValue])

@@ -3,9 +3,6 @@
 import json
 from collections.abc import Iterator
 
-from langchain_core.messages import AIMessage, BaseMessage, convert_to_messages
-
-from countermand.agents.context.messages import split_words
 from countermand.testing.providers.protocol import (
     INPUT_TOKENS,
     OUTPUT_TOKENS,
@@ -14,6 +11,9 @@ from countermand.testing.providers.protocol import (
     Request,
     calls_of,
 )
+from langchain_core.messages import AIMessage, BaseMessage, convert_to_messages
+
+from countermand.agents.context.messages import split_words
 
 _USAGE = {
     "prompt_tokens": INPUT_TOKENS,

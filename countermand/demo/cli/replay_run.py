@@ -12,12 +12,12 @@ from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, exit_
 from countermand.cli.escaping import one_line
 from countermand.cli.replay_bundles import Workflows, workflow_named
 from countermand.cli.saga import Json
+from countermand.demo.rerun import WorldRerun, run_in_world
 from countermand.demo.world.control import list_operations
 from countermand.demo.world.faults import FaultRequest
 from countermand.saga.model.types import Money
 from countermand.settings import Settings
 from countermand.testing.replay.bundle import load
-from countermand.testing.replay.run import RerunResult, run
 
 
 async def rerun(
@@ -38,7 +38,7 @@ async def rerun(
     tools = load_tools(Settings().tools)
     workflows = [workflow_named(name) for name in workflow or []]
     faults = [_fault(one) for one in fault or []]
-    ran = await run(load(path), tools, faults=faults, workflows=workflows, own_tools=own_tools)
+    ran = await run_in_world(load(path), tools, faults=faults, workflows=workflows, own_tools=own_tools)
     if json_output:
         print_json(ran.model_dump(mode="json"))
     else:
@@ -48,7 +48,7 @@ async def rerun(
     return ERROR if ran.differences else COMMITTED
 
 
-def _report(ran: RerunResult) -> Iterator[str]:
+def _report(ran: WorldRerun) -> Iterator[str]:
     yield f"{ran.saga.id}: {ran.saga.state}" + (f", {one_line(ran.saga.cause.message)}" if ran.saga.cause else "")
     for line in ran.ledger:
         money = f" {Money(amount=line.amount, currency=line.currency)}" if line.amount and line.currency else ""

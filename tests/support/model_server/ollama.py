@@ -4,11 +4,6 @@ import json
 from collections import deque
 from collections.abc import Iterator
 
-from langchain_core.messages import AIMessage, BaseMessage, ToolCall, ToolMessage, convert_to_messages
-from pydantic import BaseModel
-
-from countermand.agents.context.messages import split_words
-from countermand.saga.model.types import JsonObject
 from countermand.testing.providers.protocol import (
     INPUT_TOKENS,
     OUTPUT_TOKENS,
@@ -17,6 +12,11 @@ from countermand.testing.providers.protocol import (
     Request,
     calls_of,
 )
+from langchain_core.messages import AIMessage, BaseMessage, ToolCall, ToolMessage, convert_to_messages
+from pydantic import BaseModel
+
+from countermand.agents.context.messages import split_words
+from countermand.saga.model.types import JsonObject
 
 
 class _Function(BaseModel):
