@@ -1,10 +1,12 @@
 """Each worker runs its own toolset, whatever else the process has imported or serves."""
 
+import asyncio
 import uuid
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import replace
+from typing import NoReturn
 
 import pytest
 from temporalio.client import Client
@@ -88,3 +90,12 @@ async def test_a_plugin_on_the_worker_is_rejected_with_the_fix(temporal_local: C
 
     with pytest.raises(ValueError, match=r"pass one CountermandPlugin to Client\.connect.* and none to Worker"):
         Worker(Client(**config), task_queue="orders", plugins=[plugin])
+
+
+async def test_a_lifespan_that_fails_stops_its_worker_with_its_error(temporal_local: Client) -> None:
+    def connect() -> NoReturn:
+        raise ConnectionRefusedError
+
+    with pytest.raises(ConnectionRefusedError):
+        async with await worker_of(temporal_local, Toolset(CHARGES["a"], lifespan=connect)):
+            await asyncio.Event().wait()
