@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from functools import partial
 from importlib import import_module
 
@@ -138,7 +139,13 @@ class CountermandPlugin(SimplePlugin):
     @override
     async def run_worker(self, worker: Worker, next: Callable[[Worker], Awaitable[None]]) -> None:
         # Not as ``run_context``, which would also connect a replayer.
-        async with self._serving.tools.connected():
+        async with AsyncExitStack() as stack:
+            try:
+                await stack.enter_async_context(self._serving.tools.connected())
+            except BaseException:
+                # Otherwise ``async with worker`` waits forever for the shutdown of a worker that never started.
+                worker._shutdown_complete_event.set()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+                raise
             await super().run_worker(worker, next)
 
 

@@ -5,6 +5,7 @@ import uuid
 from collections.abc import AsyncGenerator, Generator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from threading import Thread
 
@@ -27,6 +28,7 @@ from countermand.servers.gateway.foreign import pass_on
 from countermand.servers.gateway.keeper import Keeper
 from countermand.servers.gateway.link import Hub, open_hub
 from countermand.servers.gateway.server import GatewayServer
+from countermand.servers.gateway.steps import Servers
 from countermand.servers.gateway.worker import GatewayPlugin, Steps, folder_of, serving
 from countermand.settings import Settings
 from countermand.testing.env import replay_all
@@ -100,8 +102,9 @@ async def open_gateway(temporal: Client, folder: Path, config: dict[str, object]
     make_folder(place)
     async with AsyncExitStack() as stack:
         stack.enter_context(lock_folder(place))
-        hub = await stack.enter_async_context(open_hub(place, pass_on))
-        steps = Steps(hub)
+        servers: Servers = {}
+        hub = await stack.enter_async_context(open_hub(place, partial(pass_on, servers)))
+        steps = Steps(hub, servers)
         create_development_key(folder)
         audit = AuditLog.in_folder(folder)
         stack.callback(audit.close)

@@ -19,8 +19,7 @@ from countermand.saga.model.wording import as_one_line
 from countermand.servers.gateway.config import ServerConfig
 from countermand.servers.gateway.contents import Content
 from countermand.servers.gateway.link import Passed, Reply, Request
-from countermand.servers.gateway.steps import Progress, server_named
-from countermand.servers.gateway.steps import servers as servers_of_steps
+from countermand.servers.gateway.steps import Progress, Servers, server_named
 
 Listed = Callable[[str, list[mcp_types.Tool], list[Content]], None]
 
@@ -214,19 +213,19 @@ class _Changes(MessageHandler):
         self._notify()
 
 
-async def pass_on(passed: Passed) -> Reply:
+async def pass_on(servers: Servers, passed: Passed) -> Reply:
     """Pass a request on to one of the servers that this process is connected to."""
     try:
-        return Reply(result=await server_named(passed.server).pass_on(passed.request))
+        return Reply(result=await server_named(servers, passed.server).pass_on(passed.request))
     except ToolError as error:
         return Reply(error=str(error))
 
 
 @asynccontextmanager
-async def connected(servers: Mapping[str, ServerConfig], listed: Listed) -> AsyncGenerator[None]:
-    """Connect this process to the servers; returns once each was reached, or a first attempt failed."""
-    opened = {name: ForeignServer(name, config, listed) for name, config in servers.items()}
-    servers_of_steps.update(opened)
+async def connected(configs: Mapping[str, ServerConfig], servers: Servers, listed: Listed) -> AsyncGenerator[None]:
+    """Connect, and add the connections to ``servers``; returns once each was reached, or a first attempt failed."""
+    opened = {name: ForeignServer(name, config, listed) for name, config in configs.items()}
+    servers.update(opened)
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(server.run()) for server in opened.values()]
         try:
@@ -237,4 +236,4 @@ async def connected(servers: Mapping[str, ServerConfig], listed: Listed) -> Asyn
             for task in tasks:
                 task.cancel()
             for name in opened:
-                del servers_of_steps[name]
+                del servers[name]

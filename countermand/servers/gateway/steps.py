@@ -87,8 +87,8 @@ class Server(Protocol):
         ...
 
 
-servers: dict[str, Server] = {}
-"""The servers that this process is connected to. Process-wide, because activities run in separate tasks."""
+Servers = dict[str, Server]
+"""The servers that a gateway's worker is connected to at the moment, by name."""
 
 ForeignTool = Tool[CallArgs, Answer]
 Report = Callable[[StepContext, float, float | None, str | None], Awaitable[None]]
@@ -99,9 +99,9 @@ async def _ignore(_call: StepContext, _done: float, _total: float | None, _messa
     pass
 
 
-def as_step(rule: ToolRule, report: Report = _ignore) -> ForeignTool:
-    """A tool of a server behind the gateway, as the saga's executor runs it."""
-    calls = _Calls(rule, report)
+def as_step(rule: ToolRule, servers: Servers | None = None, report: Report = _ignore) -> ForeignTool:
+    """A tool of a server behind the gateway, as the saga's executor runs it; only a worker has ``servers``."""
+    calls = _Calls(rule, {} if servers is None else servers, report)
     # Each request may first wait for a lost connection. An undo may probe before and after it.
     forward, undo = (timedelta(seconds=times * rule.seconds + _MARGIN) for times in (2, 6))
     return Tool(
@@ -135,8 +135,8 @@ async def _price(price: Price, args: CallArgs) -> Money:
     return price.of(args.arguments)
 
 
-def server_named(name: str) -> Server:
-    """A server that this process is connected to. Raises ``ToolRefused`` if there is none of that name."""
+def server_named(servers: Servers, name: str) -> Server:
+    """A connected server. Raises ``ToolRefused`` if there is none of that name."""
     if name not in servers:
         raise ToolRefused(f"the gateway has no server {name!r}: add it to gateway.yaml and restart the gateway")
     return servers[name]
@@ -145,8 +145,9 @@ def server_named(name: str) -> Server:
 class _Calls:
     """The functions of one tool."""
 
-    def __init__(self, rule: ToolRule, report: Report) -> None:
+    def __init__(self, rule: ToolRule, servers: Servers, report: Report) -> None:
         self._rule = rule
+        self._servers = servers
         self._report = report
 
     async def forward(self, call: StepContext, args: CallArgs) -> Answer:
@@ -202,7 +203,7 @@ class _Calls:
         async def report(progress: float, total: float | None, message: str | None) -> None:
             await self._report(call, progress, total, message)
 
-        server = server_named(self._rule.server)
+        server = server_named(self._servers, self._rule.server)
         return Answer(answer=await server.call(tool, args, seconds=self._rule.seconds, progress=report))
 
     def _filled(self, template: Template, call: StepContext, args: CallArgs, result: Answer | None) -> JsonObject:

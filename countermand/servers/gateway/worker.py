@@ -3,6 +3,7 @@
 import inspect
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import mcp_types
@@ -36,8 +37,8 @@ from countermand.servers.gateway.config import GatewayConfig
 from countermand.servers.gateway.contents import Content, join_contents
 from countermand.servers.gateway.foreign import connected, pass_on
 from countermand.servers.gateway.link import CATALOGUE, CallProgress, Catalogue, Hub, open_hub
-from countermand.servers.gateway.steps import as_step
 from countermand.servers.gateway.transaction import GatewaySaga
+from countermand.servers.gateway.steps import Servers, as_step
 from countermand.settings import Settings
 
 LISTING = "tools.json"
@@ -61,7 +62,8 @@ def queue_of(task_queue: str, name: str) -> str:
 class Steps:
     """Runs the steps of all served tools, which may change while the worker runs."""
 
-    def __init__(self, hub: Hub) -> None:
+    def __init__(self, hub: Hub, servers: Servers) -> None:
+        self.servers = servers
         self._hub = hub
         self.serving = ToolsetInterceptor(Toolset())
         self._activities: dict[str, Activity] = {}
@@ -70,7 +72,7 @@ class Steps:
         """Serve the tools of a catalogue, and send it to the gateways. Earlier tools remain, for their undos."""
         tools = dict(self.serving.tools)
         for served in catalogue.tools:
-            tool = as_step(served.rule, self._report)
+            tool = as_step(served.rule, self.servers, self._report)
             tools[tool.name] = tool
             self._activities.update(zip(_names(tool), activities_of([tool]), strict=True))
         self.serving.tools = Toolset(*tools.values())
@@ -123,11 +125,12 @@ async def run_worker(config: GatewayConfig, settings: Settings, *, while_used: b
     async with AsyncExitStack() as stack:
         if stack.enter_context(lock_folder(folder)) is None:
             return
-        hub = await stack.enter_async_context(open_hub(folder, pass_on))
+        servers: Servers = {}
+        hub = await stack.enter_async_context(open_hub(folder, partial(pass_on, servers)))
         endpoints = await stack.enter_async_context(use_servers(settings))
         audit = open_audit_log(settings)
         stack.callback(audit.close)
-        steps = Steps(hub)
+        steps = Steps(hub, servers)
         client = await connect(endpoints, GatewayPlugin(steps, audit, load_cipher(settings.state_folder)))
         queue = queue_of(endpoints.task_queue, config.name)
         async with serving(config, client, steps, folder=folder, task_queue=queue):
@@ -149,7 +152,7 @@ async def serving(
         task_queue: The gateway's queue.
     """
     served = _Served(config, folder / LISTING, steps)
-    async with connected(config.servers, served.update):
+    async with connected(config.servers, steps.servers, served.update):
         served.publish()
         async with build_worker(client, task_queue=task_queue):
             yield
