@@ -34,6 +34,7 @@ from countermand.agents.turn.think import queue_of_models
 from countermand.demo.client import providers_at
 from countermand.demo.pack import DEMO
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import Server, run_servers
 from countermand.runtime.embedded.servers import READY_PREFIX, Ports
@@ -44,7 +45,6 @@ from countermand.saga import SagaOptions, SagaState
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.settings import Settings
-from countermand.testing.worlds import WorldUnderTest
 
 QUEUE, PLAIN_QUEUE = "bench", "bench-plain"
 ORDER = "a small environment in eu-west for ada@example.com at"

@@ -25,6 +25,7 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client, WorkflowHandle
 
 from countermand.demo.pack import DEMO
+from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import Server, run_servers
 from countermand.runtime.embedded.servers import Ports
@@ -34,7 +35,6 @@ from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.types import JsonObject, SagaReport, SagaState
 from countermand.settings import Settings
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 
 HELD_AT = {2: "inventory.reserve", 3: "payments.authorize", 4: "cloud.create_cluster", 5: "payments.capture"}
 LOCAL = (3, 5)

@@ -5,9 +5,8 @@ import os
 import random
 import signal
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Generator, Iterator
+from collections.abc import Generator, Iterator
 from itertools import count
-from collections.abc import Generator
 
 import pytest
 import structlog

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 
 from processes import Desk
 
+from countermand.demo.testing import WorldUnderTest
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 
 HELD_S = 3.0
 """How long a held call is on its way before it has its effect."""

@@ -7,6 +7,7 @@ from pathlib import Path
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
@@ -15,18 +16,16 @@ from countermand.saga.audit.leaf_checks import read_leaf
 from countermand.saga.audit.log import LOG_FILE, AuditLog
 from countermand.saga.audit.reader import read_log
 from countermand.saga.model.serving import tools_of
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 
 
 @asynccontextmanager
-async def audited_sagas(client: Client, world: WorldUnderTest, folder: Path) -> AsyncGenerator[SagaEnv]:
+async def audited_sagas(client: Client, world: WorldUnderTest, folder: Path) -> AsyncGenerator[DemoEnv]:
     """A worker with an audit log in a folder, which contains the log's keys."""
     log = AuditLog.in_folder(folder)
     config = client.config()
     config["plugins"] = [CountermandPlugin(tools_of(client), audit=log)]
-    env = SagaEnv(client=Client(**config), task_queue=f"audited-{folder.name}", world=world)
+    env = DemoEnv(client=Client(**config), task_queue=f"audited-{folder.name}", world=world)
     async with providers_at(world.url), build_worker(env.client, task_queue=env.task_queue):
         yield env
     log.close()

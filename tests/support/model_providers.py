@@ -3,7 +3,7 @@
 import pytest
 
 from countermand.agents.models.names import ALLOW_REQUESTS
-from countermand.testing.providers import Provider
+from tests.support.model_server import Provider
 
 
 def use_provider(provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:

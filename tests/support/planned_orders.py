@@ -1,8 +1,9 @@
 """The stub's order as a fixed plan, for tests without a model."""
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import PlannedStep
 from countermand.saga.model.types import JsonObject
-from countermand.testing.env import SagaEnv, Steps
+from countermand.testing.env import Steps
 
 QUOTE, RESERVE, AUTHORIZE, CLUSTER, BALANCER, BALANCER_2, ROUTE, CAPTURE, MAIL = range(1, 10)
 EFFECTS = ["reservation", "payment", "cluster", "load_balancer", "load_balancer", "route", "message"]
@@ -39,6 +40,6 @@ def order_plan(hostname: str = "ada.example.dev") -> tuple[Steps, ...]:
 ORDER_PLAN = order_plan()
 
 
-async def active_kinds(env: SagaEnv) -> list[str]:
+async def active_kinds(env: DemoEnv) -> list[str]:
     """The kinds of the active effects."""
     return sorted(effect.kind for effect in await env.world.active_effects())

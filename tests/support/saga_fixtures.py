@@ -7,20 +7,19 @@ import pytest
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.namespace import register_saga_state
-from countermand.testing.env import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.namespaces import new_namespace
 from tests.support.saga_runner import SagaRunner, saga_runner
 
 
 @pytest.fixture
-async def isolated_env(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
+async def isolated_env(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
     """Like ``saga_env``, but in a new namespace."""
     client = await new_namespace(temporal_local, retention=timedelta(days=1))
     await register_saga_state(client)
-    env = SagaEnv(client=client, task_queue=client.namespace, world=world)
+    env = DemoEnv(client=client, task_queue=client.namespace, world=world)
     async with providers_at(world.url), build_worker(client, task_queue=env.task_queue):
         yield env
 

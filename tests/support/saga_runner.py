@@ -12,11 +12,11 @@ from temporalio.client import Client, WorkflowHandle
 from temporalio.worker import Worker
 
 from countermand.demo.client import providers_at
+from countermand.demo.testing import WorldUnderTest
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Frozen
 from countermand.testing.env import replay_workflows
-from countermand.testing.worlds import WorldUnderTest
 from tests.support import hand_written
 from tests.support.faulty_tools import CallFault, CallFaults
 from tests.support.invariants import ENDS_WITHIN, Judge

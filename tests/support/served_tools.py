@@ -8,22 +8,22 @@ from temporalio.client import Client
 
 from countermand.agents.team.packs import Pack
 from countermand.demo.client import providers_at
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
-from countermand.testing.env import SagaEnv, replay_all
-from countermand.testing.worlds import WorldUnderTest
+from countermand.testing.env import replay_all
 
 
 @asynccontextmanager
-async def served(temporal: Client, world: WorldUnderTest, *tools: AnyTool | Toolset) -> AsyncGenerator[SagaEnv]:
+async def served(temporal: Client, world: WorldUnderTest, *tools: AnyTool | Toolset) -> AsyncGenerator[DemoEnv]:
     host = temporal.service_client.config.target_host
     client = await Client.connect(
         host, namespace=temporal.namespace, plugins=[CountermandPlugin(Pack(tools_of(temporal), *tools))]
     )
     queue = f"adapted-{uuid.uuid4().hex[:12]}"
     async with providers_at(world.url), build_worker(client, task_queue=queue):
-        yield SagaEnv(client=client, task_queue=queue, world=world)
+        yield DemoEnv(client=client, task_queue=queue, world=world)
     await replay_all(client, queue)

@@ -10,11 +10,10 @@ from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.demo.client import providers_at
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.serving import tools_of
-from countermand.testing.env import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.builtin.facts import publish_facts_to
 from tests.support.redis_servers import PATIENT
 
@@ -23,7 +22,7 @@ from tests.support.redis_servers import PATIENT
 class Shared:
     """A worker, with its near cache in front of Redis."""
 
-    env: SagaEnv
+    env: DemoEnv
     cache: ContextCache
     feed: Feed
 
@@ -39,7 +38,7 @@ async def worker(
         stack.enter_context(publish_facts_to(cache))
         config = client.config()
         config["plugins"] = [CountermandPlugin(tools_of(client), cache=cache, feed=feed)]
-        env = SagaEnv(client=Client(**config), task_queue=queue, world=world)
+        env = DemoEnv(client=Client(**config), task_queue=queue, world=world)
         await stack.enter_async_context(providers_at(world.url))
         await stack.enter_async_context(build_worker(env.client, task_queue=queue))
         yield Shared(env, cache, feed)

@@ -18,6 +18,7 @@ from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.demo.client import providers_at
 from countermand.demo.pack import DEMO
+from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
@@ -26,7 +27,6 @@ from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.servers.web.access import Account, Role
 from countermand.servers.web.app import Site
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.redis_servers import RedisServer, valkey_program
 from tests.support.toolset import SHARED
 

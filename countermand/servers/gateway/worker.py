@@ -37,8 +37,8 @@ from countermand.servers.gateway.config import GatewayConfig
 from countermand.servers.gateway.contents import Content, join_contents
 from countermand.servers.gateway.foreign import connected, pass_on
 from countermand.servers.gateway.link import CATALOGUE, CallProgress, Catalogue, Hub, open_hub
-from countermand.servers.gateway.transaction import GatewaySaga
 from countermand.servers.gateway.steps import Servers, as_step
+from countermand.servers.gateway.transaction import GatewaySaga
 from countermand.settings import Settings
 
 LISTING = "tools.json"

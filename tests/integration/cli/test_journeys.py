@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from countermand.agents.swarm.report import SwarmReport
+from countermand.demo.testing import WorldUnderTest
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.planned_orders import EFFECTS
 

@@ -9,10 +9,10 @@ from pydantic import JsonValue
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
+from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.reconcile import Reconciliation
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.namespaces import new_namespace
 

@@ -8,9 +8,9 @@ from datetime import timedelta
 import pytest
 
 from countermand.demo import client
+from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.models.inventory import Catalogue, Quote
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.testing.worlds import WorldUnderTest
 
 
 async def ask() -> Quote:

@@ -11,9 +11,9 @@ from countermand.demo.dns import register_domain_route
 from countermand.demo.inventory import ReserveStock, quote_order, reserve_stock
 from countermand.demo.mail import SendConfirmation, send_confirmation
 from countermand.demo.payments import AuthorizePayment, CapturePayment, authorize_payment, capture_payment
+from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import ProbeAnswer
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.demo_packs import (
     ORDER,
     authorization_args,

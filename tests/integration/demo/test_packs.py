@@ -4,10 +4,10 @@ import pytest
 
 from countermand.demo.inventory import quote_order
 from countermand.demo.pack import DEMO
+from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, ProbeAnswer, Probed
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.demo_packs import COMPENSABLE, IRREVERSIBLE, Arguments, forward, probe, reservation_args, step, undo
 
 pytestmark = pytest.mark.usefixtures("providers")

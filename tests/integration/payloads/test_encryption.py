@@ -14,6 +14,7 @@ from temporalio.client import Client
 from temporalio.converter import DataConverter
 
 from countermand.demo.client import providers_at
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.payloads.encryption import (
     KEY_FILE,
     KEY_VARIABLE,
@@ -27,10 +28,8 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
 from countermand.saga.recovery.sagas import read_saga
-from countermand.testing.env import SagaEnv
 from countermand.testing.replay.bundle import record
 from countermand.testing.replay.check import check
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.namespaces import new_namespace
 from tests.support.planned_orders import ORDER_PLAN
 from tests.support.toolset import SHARED
@@ -100,19 +99,19 @@ async def without_key(temporal_local: Client) -> Client:
 
 
 @pytest.fixture
-async def encrypted(without_key: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
+async def encrypted(without_key: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
     """A worker and a client with a payload key."""
     plugin = CountermandPlugin(SHARED, cipher=AesGcm([OLD]))
     client = await Client.connect(
         without_key.service_client.config.target_host, namespace=without_key.namespace, plugins=[plugin]
     )
-    env = SagaEnv(client=client, task_queue=f"encrypted-{uuid.uuid4().hex[:8]}", world=world, visibility=False)
+    env = DemoEnv(client=client, task_queue=f"encrypted-{uuid.uuid4().hex[:8]}", world=world, visibility=False)
     async with providers_at(world.url), build_worker(env.client, task_queue=env.task_queue):
         yield env
 
 
 async def test_a_failed_saga_can_be_read_and_replayed_only_with_the_key(
-    encrypted: SagaEnv, without_key: Client
+    encrypted: DemoEnv, without_key: Client
 ) -> None:
     await encrypted.world.fault("payments.capture", "decline")
     report = await encrypted.run_plan(*ORDER_PLAN)

@@ -11,6 +11,7 @@ from temporalio.client import Client, WorkflowHandle
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.demo.client import providers_at
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.provider_queues import queue_of_provider
 from countermand.runtime.worker import run_workers
@@ -19,8 +20,7 @@ from countermand.saga.model.serving import tools_of
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaState, StepContext
 from countermand.saga.recovery.revoke import revoke
-from countermand.testing.env import SagaEnv, replay_all
-from countermand.testing.worlds import WorldUnderTest
+from countermand.testing.env import replay_all
 
 RATE = 5
 ORDER: dict[str, JsonValue] = {
@@ -82,7 +82,7 @@ async def call_of(client: Client, workflow_id: str, activity: str) -> Call:
 async def test_all_workers_share_a_providers_rate_and_an_undo_does_not_wait_for_other_calls(
     temporal_local: Client, world: WorldUnderTest
 ) -> None:
-    env = SagaEnv(client=temporal_local, task_queue="warehouse-test", world=world)
+    env = DemoEnv(client=temporal_local, task_queue="warehouse-test", world=world)
     chats, swarms = env.task_queue, queue_of_swarms(env.task_queue)
     rates = {"warehouse": RATE}
     host = env.client.service_client.config.target_host

@@ -12,6 +12,7 @@ from temporalio.worker import Worker
 
 from countermand.demo.client import providers_at
 from countermand.demo.payments import CapturePayment
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.deployment import NotActivated, activate, deployment_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
@@ -19,9 +20,7 @@ from countermand.saga import SagaReport, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.namespace import register_saga_state
 from countermand.saga.recovery.stranded import stranded_steps
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.namespaces import new_namespace
 from tests.support.planned_orders import ORDER_PLAN
 from tests.support.toolset import SHARED
@@ -86,7 +85,7 @@ async def test_a_build_without_workers_is_not_activated(temporal_local: Client) 
 
 async def test_a_conversation_continues_on_the_new_version(temporal_local: Client, world: WorldUnderTest) -> None:
     queue = f"versioned-{uuid.uuid4().hex[:8]}"
-    env = SagaEnv(client=temporal_local, task_queue=queue, world=world)
+    env = DemoEnv(client=temporal_local, task_queue=queue, world=world)
     talk = env.chat()
     async with providers_at(world.url):
         async with run_workers(temporal_local, task_queue=queue, build_id="1"):
@@ -106,7 +105,7 @@ async def test_a_build_without_a_tool_or_with_other_arguments_would_strand_earli
 ) -> None:
     client = await new_namespace(temporal_local, retention=timedelta(days=1))
     await register_saga_state(client)
-    env = SagaEnv(client=client, task_queue="q", world=world)
+    env = DemoEnv(client=client, task_queue="q", world=world)
     async with providers_at(world.url), build_worker(client, task_queue="q"):
         await until(lambda: registered(client))
         committed = await env.run_plan(*ORDER_PLAN)

@@ -2,8 +2,9 @@
 
 import pytest
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import CauseKind, PlannedStep, SagaState
-from countermand.testing.env import SagaEnv, Steps
+from countermand.testing.env import Steps
 from countermand.testing.waiting import until
 from tests.support.planned_orders import CAPTURE, ORDER_PLAN, QUOTE
 
@@ -32,7 +33,7 @@ FIRST = ORDER_PLAN[:3]
         ),
     ],
 )
-async def test_an_invalid_plan_has_no_effect(saga_env: SagaEnv, last: Steps, why: str) -> None:
+async def test_an_invalid_plan_has_no_effect(saga_env: DemoEnv, last: Steps, why: str) -> None:
     report = await saga_env.run_plan(*FIRST, last)
 
     assert report.state is SagaState.COMPENSATED
@@ -42,7 +43,7 @@ async def test_an_invalid_plan_has_no_effect(saga_env: SagaEnv, last: Steps, why
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_plan_with_a_compensable_step_after_its_pivot_has_no_effect(saga_env: SagaEnv) -> None:
+async def test_a_plan_with_a_compensable_step_after_its_pivot_has_no_effect(saga_env: DemoEnv) -> None:
     early = (*ORDER_PLAN[:-2], ORDER_PLAN[-1], ORDER_PLAN[-2])
 
     report = await saga_env.run_plan(*early)
@@ -54,7 +55,7 @@ async def test_a_plan_with_a_compensable_step_after_its_pivot_has_no_effect(saga
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_plan_cancelled_after_its_pivot_returns_its_report(saga_env: SagaEnv) -> None:
+async def test_a_plan_cancelled_after_its_pivot_returns_its_report(saga_env: DemoEnv) -> None:
     fault = await saga_env.world.fault("inventory.quote", "slow", nth=2, delay_s=3)
     handle = await saga_env.start_plan(*ORDER_PLAN, ORDER_PLAN[0])
     await until(lambda: saga_env.world.fired(fault))
@@ -65,7 +66,7 @@ async def test_a_plan_cancelled_after_its_pivot_returns_its_report(saga_env: Sag
     assert report.cancelled
 
 
-async def test_parallel_steps_are_numbered_in_the_order_of_the_plan(saga_env: SagaEnv) -> None:
+async def test_parallel_steps_are_numbered_in_the_order_of_the_plan(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("cloud.create_load_balancer", "slow", nth=1, delay_s=0.3)
 
     report = await saga_env.run_plan(*ORDER_PLAN[:5], PlannedStep(tool="capture_payment", args={"payment_id": "none"}))

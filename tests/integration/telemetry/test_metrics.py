@@ -9,6 +9,7 @@ import pytest
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.http_server import listen
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
@@ -17,8 +18,6 @@ from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor_schedule import JANITOR
 from countermand.saga.recovery.workflows.janitor import Janitor
 from countermand.telemetry.runtimes import MetricsUnavailable, create_runtime
-from countermand.testing.env import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.toolset import SHARED
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -36,7 +35,7 @@ async def test_a_worker_reports_every_metric_of_the_documentation(
         plugins=[CountermandPlugin(SHARED)],
         runtime=create_runtime(metrics=address),
     )
-    env = SagaEnv(client=client, task_queue=f"metrics-{uuid.uuid4().hex[:8]}", world=world)
+    env = DemoEnv(client=client, task_queue=f"metrics-{uuid.uuid4().hex[:8]}", world=world)
     await world.fault("dns.register", "decline")
     async with providers_at(world.url), build_worker(client, task_queue=env.task_queue):
         result = await env.chat().say(ORDER, confirmed=True)

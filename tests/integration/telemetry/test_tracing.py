@@ -13,12 +13,11 @@ from temporalio.contrib.opentelemetry import create_tracer_provider
 
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
 from countermand.telemetry.tracing import TracingPlugin
-from countermand.testing.env import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.toolset import SHARED
 
 ORDER = "a small environment in eu-west for ada@example.com at ada.example.dev"
@@ -36,14 +35,14 @@ def exporter() -> InMemorySpanExporter:
 @pytest.fixture
 async def traced(
     temporal_local: Client, world: WorldUnderTest, exporter: InMemorySpanExporter
-) -> AsyncGenerator[SagaEnv]:
+) -> AsyncGenerator[DemoEnv]:
     exporter.clear()
     client = await Client.connect(
         temporal_local.service_client.config.target_host,
         namespace=temporal_local.namespace,
         plugins=[CountermandPlugin(SHARED), TracingPlugin()],
     )
-    env = SagaEnv(client=client, task_queue=f"traced-{uuid.uuid4().hex[:8]}", world=world)
+    env = DemoEnv(client=client, task_queue=f"traced-{uuid.uuid4().hex[:8]}", world=world)
     async with providers_at(world.url), build_worker(client, task_queue=env.task_queue):
         yield env
 
@@ -58,7 +57,7 @@ def nested(spans: Iterable[ReadableSpan]) -> dict[str, str]:
     return {span.name: names[span.parent.span_id] if span.parent else "" for span in spans}
 
 
-async def test_a_turn_its_calls_and_their_undos_are_one_trace(traced: SagaEnv, exporter: InMemorySpanExporter) -> None:
+async def test_a_turn_its_calls_and_their_undos_are_one_trace(traced: DemoEnv, exporter: InMemorySpanExporter) -> None:
     await traced.world.fault("dns.register", "decline")
     talk = traced.chat()
     with trace.get_tracer("shop").start_as_current_span("POST /orders"):
@@ -79,7 +78,7 @@ async def test_a_turn_its_calls_and_their_undos_are_one_trace(traced: SagaEnv, e
     assert "ada@example.com" not in "".join(span.to_json() for span in spans)
 
 
-async def test_each_turn_of_a_conversation_has_its_own_trace(traced: SagaEnv, exporter: InMemorySpanExporter) -> None:
+async def test_each_turn_of_a_conversation_has_its_own_trace(traced: DemoEnv, exporter: InMemorySpanExporter) -> None:
     talk = traced.chat()
     await talk.say(ORDER)
     await talk.say("no, thanks")

@@ -6,11 +6,11 @@ from itertools import count
 import pytest
 
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
+from countermand.demo.testing import DemoEnv
 from countermand.saga import Plan, PlannedStep
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
-from countermand.testing.env import SagaEnv
 from countermand.testing.prove import Moment, prove_rollback
 from countermand.tools.decorator import tool
 from countermand.tools.options import Guarantees
@@ -40,7 +40,7 @@ LEAKY = dataclasses.replace(
 )
 
 
-async def test_a_plan_that_rolls_back_passes_at_every_step(saga_env: SagaEnv) -> None:
+async def test_a_plan_that_rolls_back_passes_at_every_step(saga_env: DemoEnv) -> None:
     hold = PlannedStep(tool="reserve_stock", results=FROM_QUOTE)
     pay = PlannedStep(tool="authorize_payment", results=FROM_QUOTE)
 
@@ -51,7 +51,7 @@ async def test_a_plan_that_rolls_back_passes_at_every_step(saga_env: SagaEnv) ->
     assert [(point.step_no, point.moment) for point in points] == [(no, moment) for no in (2, 3) for moment in Moment]
 
 
-async def test_an_undo_that_reports_success_without_effect_is_found(saga_env: SagaEnv) -> None:
+async def test_an_undo_that_reports_success_without_effect_is_found(saga_env: DemoEnv) -> None:
     plan = Plan(steps=(QUOTE, PlannedStep(tool="leaky_reserve", results=FROM_QUOTE)))
 
     with pytest.raises(AssertionError) as leaks:
@@ -64,7 +64,7 @@ async def test_an_undo_that_reports_success_without_effect_is_found(saga_env: Sa
     assert "reservation" in lines[0]
 
 
-async def test_a_plan_that_does_not_commit_without_a_fault_is_an_error(saga_env: SagaEnv) -> None:
+async def test_a_plan_that_does_not_commit_without_a_fault_is_an_error(saga_env: DemoEnv) -> None:
     pay = PlannedStep(tool="authorize_payment", args={"card_token": "tok_decline"}, results=FROM_QUOTE)
 
     with pytest.raises(AssertionError, match="without a fault, the saga must commit, but it is compensated"):
@@ -113,7 +113,7 @@ async def take_seat(call: StepContext, _args: TakeSeat) -> Seat:
 SERVED = Toolset(LEAKY, take_seat)
 
 
-async def test_a_fault_that_no_run_reaches_is_an_error(saga_env: SagaEnv) -> None:
+async def test_a_fault_that_no_run_reaches_is_an_error(saga_env: DemoEnv) -> None:
     plan = Plan(steps=(PlannedStep(tool="take_seat"),))
 
     async def free_the_seat() -> None:
@@ -127,7 +127,7 @@ async def test_a_fault_that_no_run_reaches_is_an_error(saga_env: SagaEnv) -> Non
     )
 
 
-async def test_a_difference_in_a_custom_downstream_is_reported_by_name(saga_env: SagaEnv) -> None:
+async def test_a_difference_in_a_custom_downstream_is_reported_by_name(saga_env: DemoEnv) -> None:
     plan = Plan(steps=(QUOTE, PlannedStep(tool="reserve_stock", results=FROM_QUOTE)))
     numbers = count(1)
 

@@ -13,10 +13,10 @@ from countermand.demo.inventory import QuoteOrder, ReserveStock, quote_order
 from countermand.demo.mail import ReadMail, SendConfirmation
 from countermand.demo.pack import DEMO
 from countermand.demo.payments import AuthorizePayment, CapturePayment, authorize_payment
+from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import StepContext
 from countermand.testing.contract import check_tool
-from countermand.testing.worlds import WorldUnderTest
 
 HOST = "shop.example.com"
 

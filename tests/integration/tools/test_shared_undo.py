@@ -3,10 +3,10 @@
 import pytest
 from pydantic import BaseModel
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import PlannedStep, SagaState, ToolDeclarationError, ToolRefused
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
-from countermand.testing.env import SagaEnv
 from countermand.tools.decorator import tool
 from countermand.tools.options import Guarantees
 
@@ -65,7 +65,7 @@ async def look_around(_call: StepContext, _args: Paint) -> Done:
 SERVED = Toolset(hang_picture, paint_wall, look_around)
 
 
-async def test_each_step_is_undone_with_its_own_arguments_and_result(saga_env: SagaEnv) -> None:
+async def test_each_step_is_undone_with_its_own_arguments_and_result(saga_env: DemoEnv) -> None:
     report = await saga_env.run_plan(
         PlannedStep(tool="hang_picture", args={"picture": "Mona"}),
         PlannedStep(tool="paint_wall", args={"wall": "north"}),

@@ -3,7 +3,12 @@
 import json
 from collections.abc import Iterator
 
-from countermand.testing.providers.protocol import (
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage
+from pydantic import BaseModel, JsonValue
+
+from countermand.agents.context.messages import split_words
+from countermand.saga.model.types import JsonObject
+from tests.support.model_server.protocol import (
     INPUT_TOKENS,
     OUTPUT_TOKENS,
     Body,
@@ -11,11 +16,6 @@ from countermand.testing.providers.protocol import (
     Request,
     calls_of,
 )
-from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage
-from pydantic import BaseModel, JsonValue
-
-from countermand.agents.context.messages import split_words
-from countermand.saga.model.types import JsonObject
 
 _USAGE = {"input_tokens": INPUT_TOKENS, "output_tokens": OUTPUT_TOKENS}
 

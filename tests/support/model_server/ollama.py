@@ -4,7 +4,12 @@ import json
 from collections import deque
 from collections.abc import Iterator
 
-from countermand.testing.providers.protocol import (
+from langchain_core.messages import AIMessage, BaseMessage, ToolCall, ToolMessage, convert_to_messages
+from pydantic import BaseModel
+
+from countermand.agents.context.messages import split_words
+from countermand.saga.model.types import JsonObject
+from tests.support.model_server.protocol import (
     INPUT_TOKENS,
     OUTPUT_TOKENS,
     Body,
@@ -12,11 +17,6 @@ from countermand.testing.providers.protocol import (
     Request,
     calls_of,
 )
-from langchain_core.messages import AIMessage, BaseMessage, ToolCall, ToolMessage, convert_to_messages
-from pydantic import BaseModel
-
-from countermand.agents.context.messages import split_words
-from countermand.saga.model.types import JsonObject
 
 
 class _Function(BaseModel):

@@ -3,7 +3,10 @@
 import json
 from collections.abc import Iterator
 
-from countermand.testing.providers.protocol import (
+from langchain_core.messages import AIMessage, BaseMessage, convert_to_messages
+
+from countermand.agents.context.messages import split_words
+from tests.support.model_server.protocol import (
     INPUT_TOKENS,
     OUTPUT_TOKENS,
     Body,
@@ -11,9 +14,6 @@ from countermand.testing.providers.protocol import (
     Request,
     calls_of,
 )
-from langchain_core.messages import AIMessage, BaseMessage, convert_to_messages
-
-from countermand.agents.context.messages import split_words
 
 _USAGE = {
     "prompt_tokens": INPUT_TOKENS,

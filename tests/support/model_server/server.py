@@ -6,10 +6,6 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 import uvicorn
-from countermand.testing.providers.anthropic import ANTHROPIC
-from countermand.testing.providers.ollama import OLLAMA
-from countermand.testing.providers.openai import OPENAI
-from countermand.testing.providers.protocol import Protocol, Request
 from fastapi import FastAPI
 from fastapi.responses import JSONResponse, Response, StreamingResponse
 from langchain_core.language_models import BaseChatModel
@@ -17,6 +13,10 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 
 from countermand.demo.stub.model import StubModel
 from countermand.runtime.http_server import listen, serve_app, url_of
+from tests.support.model_server.anthropic import ANTHROPIC
+from tests.support.model_server.ollama import OLLAMA
+from tests.support.model_server.openai import OPENAI
+from tests.support.model_server.protocol import Protocol, Request
 
 
 @dataclass

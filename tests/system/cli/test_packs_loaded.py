@@ -9,15 +9,14 @@ import pytest
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga import PlannedStep, SagaState
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_saga_state
-from countermand.testing.env import SagaEnv
 from countermand.testing.replay import bundle as bundles
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support import custom_pack
 from tests.support.commands import CommandResult, Commands
 from tests.support.namespaces import new_namespace
@@ -34,7 +33,7 @@ NO_SUCH = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
 class Sagas:
     """Sagas that called a tool of the pack: one committed, one with a residual, one terminated."""
 
-    env: SagaEnv
+    env: DemoEnv
     folder: Path
     committed: str
     with_residual: str
@@ -53,7 +52,7 @@ class Sagas:
         return await Commands(self.folder, settings | environment).run(*arguments)
 
 
-async def pay(env: SagaEnv, account: str, *others: PlannedStep) -> str:
+async def pay(env: DemoEnv, account: str, *others: PlannedStep) -> str:
     paying = await env.start_plan(PlannedStep(tool="spend", args={"account": account}), *others)
     return paying.id
 
@@ -64,7 +63,7 @@ async def sagas(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -
     custom_pack.closed_accounts.clear()
     client = await new_namespace(temporal_local, retention=timedelta(days=7))
     await register_saga_state(client)
-    env = SagaEnv(client=client, task_queue=client.namespace, world=world)
+    env = DemoEnv(client=client, task_queue=client.namespace, world=world)
     async with providers_at(world.url), build_worker(client, task_queue=env.task_queue):
         committed = await pay(env, "ada")
         custom_pack.closed_accounts.add("grace")

@@ -12,6 +12,7 @@ from pathlib import Path
 from temporalio.client import Client
 from temporalio.contrib.pydantic import pydantic_data_converter
 
+from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.process import Server, run_servers
@@ -22,7 +23,6 @@ from countermand.saga.recovery.janitor_schedule import schedule_janitor
 from countermand.settings import Settings
 from countermand.testing.proxy import TcpProxy, tcp_proxy
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.toolset import SHARED
 
 JANITOR_EVERY = timedelta(seconds=1)

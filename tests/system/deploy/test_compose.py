@@ -16,8 +16,8 @@ import pytest
 from psycopg import sql
 from temporalio.client import Client
 
+from countermand.demo.testing import WorldUnderTest
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.compose_services import METRICS_PORT, ROOT, Machine
 from tests.support.postgres import USER, dsn, postgresql_program, serve_postgresql
 from tests.support.redis_servers import RedisServer, free_port, valkey_program

@@ -3,9 +3,9 @@ from collections.abc import AsyncGenerator
 import pytest
 
 from countermand.agents.models.names import ALLOW_REQUESTS
-from countermand.testing.providers import Provider, serve_provider
-from countermand.testing.worlds import WorldUnderTest
+from countermand.demo.testing import WorldUnderTest
 from tests.support.commands import Commands, Running
+from tests.support.model_server import Provider, serve_provider
 
 
 @pytest.fixture(scope="package")

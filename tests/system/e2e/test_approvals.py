@@ -8,9 +8,9 @@ import pytest
 from countermand import Policy
 from countermand.cli import main
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
+from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.types import ApprovalRequest
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.planned_orders import EFFECTS
 from tests.system.e2e.test_chat import ORDER, kinds

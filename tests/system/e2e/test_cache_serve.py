@@ -12,8 +12,8 @@ from fastmcp.client.transports import ClientTransport, StdioTransport
 
 from countermand.cache.mcp_server import FeedPage
 from countermand.cache.values import FeedEvent, JsonObject
+from countermand.demo.testing import WorldUnderTest
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.commands import Commands
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"

@@ -17,10 +17,10 @@ from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import TurnResult
 from countermand.cli import main
+from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.control import State
 from countermand.saga import SagaState
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.commands import CommandResult, Commands, Running
 from tests.support.planned_orders import EFFECTS
 

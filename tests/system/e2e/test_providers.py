@@ -6,9 +6,9 @@ import pytest
 
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.cli import main
-from countermand.testing.providers import Provider
-from countermand.testing.worlds import WorldUnderTest
+from countermand.demo.testing import WorldUnderTest
 from tests.support.commands import Commands
+from tests.support.model_server import Provider
 from tests.support.planned_orders import EFFECTS
 from tests.system.e2e.test_chat import ORDER, kinds
 

@@ -23,9 +23,9 @@ from countermand.payloads.encryption import KEY_FILE, load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.testing.providers import Provider, serve_provider
 from countermand.testing.waiting import until
 from tests.support.commands import CommandResult, Commands, Running
+from tests.support.model_server import Provider, serve_provider
 from tests.support.toolset import SHARED
 from tests.system.e2e.leaky import CARD_TOKEN, CUSTOMER
 

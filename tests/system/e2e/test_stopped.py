@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from countermand.demo.testing import WorldUnderTest
 from countermand.testing.waiting import DEADLINE, until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.commands import CommandResult, Commands, Process, Running
 from tests.support.planned_orders import EFFECTS
 

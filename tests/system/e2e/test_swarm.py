@@ -7,9 +7,9 @@ import pytest
 
 from countermand.agents.swarm.report import LineReport, SwarmReport
 from countermand.agents.turn.ending import Ending
+from countermand.demo.testing import WorldUnderTest
 from countermand.saga import SagaState
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.commands import Commands
 
 BAD = '{"id": "x", "plan": "huge"}\n'

@@ -10,10 +10,10 @@ from pathlib import Path
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.client import NoSuchSwarm, SwarmUnresponsive
 from countermand.agents.swarm.report import LineReport
+from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.client import connect
 from countermand.saga import SagaState
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.commands import Commands, Running
 from tests.support.toolset import SHARED
 

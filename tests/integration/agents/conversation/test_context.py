@@ -16,8 +16,8 @@ from countermand.agents.turn.workflow import TurnResult
 from countermand.cache.connection import ConnectionOptions
 from countermand.cache.feed import BEGINNING
 from countermand.cache.values import FeedEvent
+from countermand.demo.testing import WorldUnderTest
 from countermand.saga import SagaState
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.planned_orders import EFFECTS, active_kinds
 from tests.support.redis_servers import RedisServer, valkey_program
 from tests.support.shared_cache import worker

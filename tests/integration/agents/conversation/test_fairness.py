@@ -2,10 +2,11 @@
 
 import dataclasses
 
-from countermand.testing.env import SagaEnv, Talk
+from countermand.demo.testing import DemoEnv
+from countermand.testing.env import Talk
 
 
-async def test_a_turn_has_its_tenant_as_fairness_key(saga_env: SagaEnv) -> None:
+async def test_a_turn_has_its_tenant_as_fairness_key(saga_env: DemoEnv) -> None:
     talk = Talk(dataclasses.replace(saga_env.chat().chat, tenant="acme"))
 
     result = await talk.say("hello")

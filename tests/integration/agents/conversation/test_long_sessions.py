@@ -9,7 +9,8 @@ from countermand.agents.context.history import MAX_CONVERSATION_BYTES
 from countermand.agents.conversation.client import SessionBusy
 from countermand.agents.conversation.state import SessionInput, SessionStatus, TurnState
 from countermand.agents.conversation.workflow import MAX_QUEUED, ChatSession
-from countermand.testing.env import SagaEnv, Talk
+from countermand.demo.testing import DemoEnv
+from countermand.testing.env import Talk
 from countermand.testing.waiting import until
 
 WORDS = "x" * 2_000
@@ -17,7 +18,7 @@ MAX_RUN_BYTES = 4_000_000
 """A history can have 50 MB; 200 turns of 2 KB use half of this limit."""
 
 
-async def started(env: SagaEnv, *, turns_per_run: int) -> Talk:
+async def started(env: DemoEnv, *, turns_per_run: int) -> Talk:
     """A conversation whose workflow continues as new after ``turns_per_run`` turns."""
     talk = env.chat()
     start = SessionInput(
@@ -47,7 +48,7 @@ async def sizes_of_runs(talk: Talk) -> list[int]:
     return [*sizes.values()]
 
 
-async def test_a_long_conversation_continues_as_new_with_bounded_histories(saga_env: SagaEnv, full: bool) -> None:
+async def test_a_long_conversation_continues_as_new_with_bounded_histories(saga_env: DemoEnv, full: bool) -> None:
     turns, per_run = (1_001, 200) if full else (5, 2)
     talk = await started(saga_env, turns_per_run=per_run)
 
@@ -65,7 +66,7 @@ async def test_a_long_conversation_continues_as_new_with_bounded_histories(saga_
     assert len(context.canonical) < MAX_CONVERSATION_BYTES + 10_000
 
 
-async def test_queued_turns_run_once_when_the_session_continues_as_new(saga_env: SagaEnv) -> None:
+async def test_queued_turns_run_once_when_the_session_continues_as_new(saga_env: DemoEnv) -> None:
     talk = await started(saga_env, turns_per_run=1)
 
     said = await asyncio.gather(*(talk.begin(f"hello, number {n}", turn_id=f"turn-{n}") for n in range(4)))
@@ -76,7 +77,7 @@ async def test_queued_turns_run_once_when_the_session_continues_as_new(saga_env:
     assert results == again
 
 
-async def test_a_closed_session_runs_its_queued_turns_before_it_ends(saga_env: SagaEnv) -> None:
+async def test_a_closed_session_runs_its_queued_turns_before_it_ends(saga_env: DemoEnv) -> None:
     talk = await started(saga_env, turns_per_run=1)
     waiting = [await talk.begin(f"hello, number {n}") for n in range(4)]
 
@@ -88,7 +89,7 @@ async def test_a_closed_session_runs_its_queued_turns_before_it_ends(saga_env: S
     assert [(await talk.chat.result(ticket)).turn for ticket in waiting] == [1, 2, 3, 4]
 
 
-async def test_a_session_with_a_full_queue_refuses_a_message_and_accepts_it_later(saga_env: SagaEnv) -> None:
+async def test_a_session_with_a_full_queue_refuses_a_message_and_accepts_it_later(saga_env: DemoEnv) -> None:
     talk = saga_env.chat()
     fault = await saga_env.world.fault("inventory.quote", "slow", delay_s=2)
     order = "a medium environment in eu-west for ada@example.com at ada.example.dev"
@@ -112,7 +113,7 @@ async def test_a_session_with_a_full_queue_refuses_a_message_and_accepts_it_late
     assert (await talk.say("hello", turn_id="one-too-many")).turn == MAX_QUEUED + 2
 
 
-async def test_histories_grow_with_the_conversation_and_stay_under_six_times_its_bytes(saga_env: SagaEnv) -> None:
+async def test_histories_grow_with_the_conversation_and_stay_under_six_times_its_bytes(saga_env: DemoEnv) -> None:
     talk = saga_env.chat()
     said, turns_bytes = 0, 0
     sizes: dict[int, int] = {}

@@ -10,8 +10,8 @@ from countermand.agents.context.messages import as_json
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.demo.testing import DemoEnv
 from countermand.saga import CauseKind, SagaState
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, TEXT, calls
 from tests.support.planned_orders import EFFECTS, active_kinds
@@ -28,7 +28,7 @@ PLACED = (QUOTE, RESERVE, CHARGE, COMMIT, BYE)
 
 
 async def reset_with_new_decisions(
-    env: SagaEnv, script: Script, first: tuple[ScriptStep, ...], *new_steps: ScriptStep
+    env: DemoEnv, script: Script, first: tuple[ScriptStep, ...], *new_steps: ScriptStep
 ) -> Handle:
     """Run a turn, and reset it to its third model call, after which the model follows another script."""
     model = script(*first)
@@ -45,7 +45,7 @@ def _rewrite(model: str, other: str) -> None:
     path.write_text(new_steps.read_text("utf-8"), "utf-8")
 
 
-async def test_the_same_decisions_commit_the_same_order(saga_env: SagaEnv, script: Script) -> None:
+async def test_the_same_decisions_commit_the_same_order(saga_env: DemoEnv, script: Script) -> None:
     turn = await reset_with_new_decisions(saga_env, script, PLACED, *PLACED)
 
     assert (await turn.result()).saga.state is SagaState.COMMITTED
@@ -62,7 +62,7 @@ async def test_the_same_decisions_commit_the_same_order(saga_env: SagaEnv, scrip
     ids=["less", "another step", "nothing"],
 )
 async def test_steps_before_a_reset_that_are_not_repeated_are_undone(
-    saga_env: SagaEnv, script: Script, new_steps: tuple[ScriptStep, ...]
+    saga_env: DemoEnv, script: Script, new_steps: tuple[ScriptStep, ...]
 ) -> None:
     turn = await reset_with_new_decisions(saga_env, script, PLACED, *new_steps)
 
@@ -75,7 +75,7 @@ async def test_steps_before_a_reset_that_are_not_repeated_are_undone(
     ]  # fmt: skip
 
 
-async def test_a_mail_that_was_sent_before_a_reset_needs_attention(saga_env: SagaEnv, script: Script) -> None:
+async def test_a_mail_that_was_sent_before_a_reset_needs_attention(saga_env: DemoEnv, script: Script) -> None:
     turn = await reset_with_new_decisions(
         saga_env, script, (QUOTE, RESERVE, MAIL, COMMIT, BYE), QUOTE, RESERVE, COMMIT, BYE
     )
@@ -86,7 +86,7 @@ async def test_a_mail_that_was_sent_before_a_reset_needs_attention(saga_env: Sag
     assert await active_kinds(saga_env) == ["message", "reservation"]
 
 
-async def test_a_session_that_is_reset_reads_the_results_of_its_turns(saga_env: SagaEnv) -> None:
+async def test_a_session_that_is_reset_reads_the_results_of_its_turns(saga_env: DemoEnv) -> None:
     talk = saga_env.chat()
     placed = await talk.say(TEXT, confirmed=True)
     session = saga_env.client.get_workflow_handle_for(ChatSession.run, talk.chat.session)

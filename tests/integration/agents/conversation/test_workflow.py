@@ -12,23 +12,24 @@ from countermand.agents.conversation.client import SessionClosed
 from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.demo.testing import DemoEnv
 from countermand.saga import SagaState
-from countermand.testing.env import SagaEnv, Talk
+from countermand.testing.env import Talk
 from countermand.testing.waiting import until
 from tests.support.planned_orders import EFFECTS, active_kinds
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 
 
-def saga_of(env: SagaEnv, result_id: str) -> WorkflowHandle[AgentSaga, TurnResult]:
+def saga_of(env: DemoEnv, result_id: str) -> WorkflowHandle[AgentSaga, TurnResult]:
     return env.client.get_workflow_handle_for(AgentSaga.run, result_id)
 
 
-def session_of(env: SagaEnv, talk: Talk) -> WorkflowHandle[ChatSession, object]:
+def session_of(env: DemoEnv, talk: Talk) -> WorkflowHandle[ChatSession, object]:
     return env.client.get_workflow_handle_for(ChatSession.run, talk.chat.session)
 
 
-async def test_an_order_is_quoted_first_and_placed_when_it_is_confirmed(saga_env: SagaEnv) -> None:
+async def test_an_order_is_quoted_first_and_placed_when_it_is_confirmed(saga_env: DemoEnv) -> None:
     talk = saga_env.chat()
 
     quoted = await talk.say(ORDER)
@@ -41,7 +42,7 @@ async def test_an_order_is_quoted_first_and_placed_when_it_is_confirmed(saga_env
     assert await active_kinds(saga_env) == sorted(EFFECTS)
 
 
-async def test_the_same_turn_id_sent_twice_is_one_order(saga_env: SagaEnv) -> None:
+async def test_the_same_turn_id_sent_twice_is_one_order(saga_env: DemoEnv) -> None:
     talk = saga_env.chat(model="cashier")
 
     first, second = await asyncio.gather(*(talk.say(ORDER, confirmed=True, turn_id="once") for _ in range(2)))
@@ -51,7 +52,7 @@ async def test_the_same_turn_id_sent_twice_is_one_order(saga_env: SagaEnv) -> No
     assert await active_kinds(saga_env) == ["payment"]
 
 
-async def test_two_identical_orders_are_two_orders(saga_env: SagaEnv) -> None:
+async def test_two_identical_orders_are_two_orders(saga_env: DemoEnv) -> None:
     talk = saga_env.chat(model="cashier")
 
     await talk.say(ORDER, confirmed=True)
@@ -61,7 +62,7 @@ async def test_two_identical_orders_are_two_orders(saga_env: SagaEnv) -> None:
     assert kinds == ["payment", "payment"]
 
 
-async def test_a_failed_order_that_is_repeated_is_placed_once(saga_env: SagaEnv) -> None:
+async def test_a_failed_order_that_is_repeated_is_placed_once(saga_env: DemoEnv) -> None:
     talk = saga_env.chat(model="cashier")
     await saga_env.world.fault("payments.capture", "http_503")
 
@@ -73,7 +74,7 @@ async def test_a_failed_order_that_is_repeated_is_placed_once(saga_env: SagaEnv)
     assert await active_kinds(saga_env) == ["payment"]
 
 
-async def test_a_message_during_a_running_turn_is_queued(saga_env: SagaEnv) -> None:
+async def test_a_message_during_a_running_turn_is_queued(saga_env: DemoEnv) -> None:
     talk = saga_env.chat(model="cashier")
     fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     first = await talk.begin(ORDER, confirmed=True)
@@ -86,7 +87,7 @@ async def test_a_message_during_a_running_turn_is_queued(saga_env: SagaEnv) -> N
     assert (await talk.chat.result(first)).saga.state is SagaState.COMMITTED
 
 
-async def test_a_placed_order_can_be_revoked_except_for_its_mail(saga_env: SagaEnv) -> None:
+async def test_a_placed_order_can_be_revoked_except_for_its_mail(saga_env: DemoEnv) -> None:
     talk = saga_env.chat()
     await talk.say(ORDER, confirmed=True)
 
@@ -114,7 +115,7 @@ async def test_a_placed_order_can_be_revoked_except_for_its_mail(saga_env: SagaE
 )
 @pytest.mark.parametrize("effect", ["before", "after"])
 async def test_a_cancelled_turn_is_undone_or_completed_with_the_reason(
-    saga_env: SagaEnv, operation: str, effect: str
+    saga_env: DemoEnv, operation: str, effect: str
 ) -> None:
     talk = saga_env.chat()
     fault = await saga_env.world.fault(operation, "slow", effect=effect, delay_s=1)
@@ -134,7 +135,7 @@ async def test_a_cancelled_turn_is_undone_or_completed_with_the_reason(
         assert await saga_env.world.active_effects() == []
 
 
-async def test_a_turn_that_is_cancelled_while_its_model_thinks_reports_the_reason(saga_env: SagaEnv) -> None:
+async def test_a_turn_that_is_cancelled_while_its_model_thinks_reports_the_reason(saga_env: DemoEnv) -> None:
     # No worker serves this queue, so the model call lasts until it is cancelled.
     chat = replace(saga_env.chat().chat, model_queue=f"{saga_env.task_queue}-unserved")
     turn = await chat.say(Say(turn_id="one", text=ORDER))
@@ -154,7 +155,7 @@ async def test_a_turn_that_is_cancelled_while_its_model_thinks_reports_the_reaso
     assert result.saga.cause.message == "the customer left"
 
 
-async def test_a_conversation_continues_after_a_cancelled_turn(saga_env: SagaEnv) -> None:
+async def test_a_conversation_continues_after_a_cancelled_turn(saga_env: DemoEnv) -> None:
     talk = saga_env.chat(model="cashier")
     fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     turn = await talk.begin(ORDER, confirmed=True)
@@ -171,7 +172,7 @@ async def test_a_conversation_continues_after_a_cancelled_turn(saga_env: SagaEnv
     assert await active_kinds(saga_env) == ["payment"]
 
 
-async def test_a_cancelled_session_waits_for_its_saga_and_then_closes(saga_env: SagaEnv) -> None:
+async def test_a_cancelled_session_waits_for_its_saga_and_then_closes(saga_env: DemoEnv) -> None:
     talk = saga_env.chat(model="cashier")
     fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     turn = await talk.begin(ORDER, confirmed=True)
@@ -189,7 +190,7 @@ async def test_a_cancelled_session_waits_for_its_saga_and_then_closes(saga_env: 
         await talk.say("hello")
 
 
-async def test_the_saga_of_a_terminated_session_completes(saga_env: SagaEnv) -> None:
+async def test_the_saga_of_a_terminated_session_completes(saga_env: DemoEnv) -> None:
     talk = saga_env.chat(model="cashier")
     fault = await saga_env.world.fault("payments.capture", "slow", delay_s=3)
     turn = await talk.begin(ORDER, confirmed=True)
@@ -201,7 +202,7 @@ async def test_the_saga_of_a_terminated_session_completes(saga_env: SagaEnv) -> 
     assert await active_kinds(saga_env) == ["payment"]
 
 
-async def test_queued_turns_do_not_start_after_their_session_was_cancelled(saga_env: SagaEnv) -> None:
+async def test_queued_turns_do_not_start_after_their_session_was_cancelled(saga_env: DemoEnv) -> None:
     fault = await saga_env.world.fault("payments.capture", "hang")
     talk = saga_env.chat(model="cashier")
     first = await talk.begin(ORDER, confirmed=True)

@@ -17,11 +17,11 @@ from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
 from countermand.demo.pack import DEMO
+from countermand.demo.testing import DemoEnv
 from countermand.saga import SagaState
-from countermand.testing.env import SagaEnv
-from countermand.testing.providers import serve_provider
 from tests.support import served_tools
 from tests.support.chat_orders import TEXT
+from tests.support.model_server import serve_provider
 from tests.support.openai_server import SECRET, OpenAIServer, openai_server
 
 
@@ -143,7 +143,7 @@ def test_an_edited_request_is_refused(recorded: Path) -> None:
 
 
 async def test_a_whole_turn_recorded_through_the_real_client_replays_with_its_server_off(
-    saga_env: SagaEnv, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    saga_env: DemoEnv, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     path = tmp_path / "turn.jsonl"
     async with serve_provider() as served:

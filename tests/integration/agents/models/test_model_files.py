@@ -10,8 +10,8 @@ from countermand.agents.models.files import MODEL_FOLDER, check_model_files, gra
 from countermand.agents.models.scripted import ScriptInvalid, load_script
 from countermand.agents.swarm.batch_file import read_batch
 from countermand.demo.pack import DEMO
+from countermand.demo.testing import DemoEnv
 from countermand.saga import CauseKind
-from countermand.testing.env import SagaEnv
 
 PRIVATE = "password: [hunter2\n\tuser: root\n"
 
@@ -30,7 +30,7 @@ def private(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("name", ["script:{}", "cassette:{}", "cassette:{}?mode=all&model=stub"])
-async def test_a_workflow_input_neither_reads_nor_deletes_a_file(saga_env: SagaEnv, private: Path, name: str) -> None:
+async def test_a_workflow_input_neither_reads_nor_deletes_a_file(saga_env: DemoEnv, private: Path, name: str) -> None:
     result = await (await saga_env.start_turn("An order", model=name.format(private))).result()
 
     assert result.saga.cause is not None

@@ -16,11 +16,11 @@ from countermand.agents.models.usage import Cost, PricesInvalid, Usage, load_pri
 from countermand.agents.turn.thinker import tool_schemas
 from countermand.demo.pack import DEMO
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import DemoEnv
 from countermand.saga import CauseKind, SagaState
-from countermand.testing.env import SagaEnv
-from countermand.testing.providers import Provider, serve_provider
 from tests.support.chat_orders import KINDS, TEXT
 from tests.support.model_providers import model_at, use_provider
+from tests.support.model_server import Provider, serve_provider
 from tests.support.planned_orders import active_kinds
 from tests.support.toolset import SHARED
 
@@ -47,7 +47,7 @@ async def streamed(name: str) -> AIMessageChunk:
 
 @pytest.mark.parametrize("kind", PATHS)
 async def test_a_providers_model_places_an_order_and_its_tokens_are_counted(
-    saga_env: SagaEnv, provider: Provider, kind: str
+    saga_env: DemoEnv, provider: Provider, kind: str
 ) -> None:
     model = model_at(kind, provider)
     result = await (await saga_env.start_turn(TEXT, model=model)).result()
@@ -85,7 +85,7 @@ async def test_arguments_that_are_cut_off_in_a_stream_are_malformed(
     assert list(thought.malformed) == [call["id"]]
 
 
-async def test_temporary_errors_are_retried_only_by_temporal(saga_env: SagaEnv, provider: Provider) -> None:
+async def test_temporary_errors_are_retried_only_by_temporal(saga_env: DemoEnv, provider: Provider) -> None:
     provider.failures += [503, 429]
     model = model_at("openai", provider)
     result = await (await saga_env.start_turn("hello", model=model)).result()
@@ -96,7 +96,7 @@ async def test_temporary_errors_are_retried_only_by_temporal(saga_env: SagaEnv, 
 
 @pytest.mark.parametrize("kind", PATHS)
 async def test_a_broken_stream_is_discarded_and_requested_again_without_streaming(
-    saga_env: SagaEnv, provider: Provider, kind: str
+    saga_env: DemoEnv, provider: Provider, kind: str
 ) -> None:
     provider.truncated_streams = 1
     model = model_at(kind, provider)
@@ -110,7 +110,7 @@ async def test_a_broken_stream_is_discarded_and_requested_again_without_streamin
 
 
 @pytest.mark.parametrize("kind", PATHS)
-async def test_a_permanent_error_is_not_retried(saga_env: SagaEnv, provider: Provider, kind: str) -> None:
+async def test_a_permanent_error_is_not_retried(saga_env: DemoEnv, provider: Provider, kind: str) -> None:
     provider.failures += [401]
     result = await (await saga_env.start_turn(TEXT, model=model_at(kind, provider))).result()
 
@@ -122,7 +122,7 @@ async def test_a_permanent_error_is_not_retried(saga_env: SagaEnv, provider: Pro
 
 
 async def test_an_unreachable_provider_ends_the_turn_with_one_line(
-    saga_env: SagaEnv, monkeypatch: pytest.MonkeyPatch
+    saga_env: DemoEnv, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with serve_provider() as gone:
         use_provider(gone, monkeypatch)
@@ -136,7 +136,7 @@ async def test_an_unreachable_provider_ends_the_turn_with_one_line(
 
 @pytest.mark.parametrize("kind", PATHS)
 async def test_a_silent_provider_times_out_and_is_retried(
-    saga_env: SagaEnv, provider: Provider, kind: str, monkeypatch: pytest.MonkeyPatch
+    saga_env: DemoEnv, provider: Provider, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(TIMEOUT, "0.5")
     provider.may_finish.clear()

@@ -12,8 +12,8 @@ from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import Expect, RawCall, ScriptCall, ScriptedModel, ScriptMismatch, ScriptStep
 from countermand.demo.pack import DEMO
+from countermand.demo.testing import DemoEnv
 from countermand.saga import CauseKind, SagaState
-from countermand.testing.env import SagaEnv
 
 ORDER = {"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}
 
@@ -149,7 +149,7 @@ def test_an_invalid_script_is_refused_with_the_step_and_the_field(tmp_path: Path
     assert str(caught.value).startswith(problem.format(path=path))
 
 
-async def test_a_turn_follows_its_script(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_a_turn_follows_its_script(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     turn = await saga_env.start_turn("A small environment", model=script(ASK, RESERVE, COMMIT, BYE))
     result = await turn.result()
 
@@ -158,7 +158,7 @@ async def test_a_turn_follows_its_script(saga_env: SagaEnv, script: Callable[...
 
 
 async def test_a_turn_that_differs_from_its_script_is_rolled_back(
-    saga_env: SagaEnv, script: Callable[..., str]
+    saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     wrong = ScriptStep(expect=Expect(last_tool="authorize_payment"), say="x")
     turn = await saga_env.start_turn("A small environment", model=script(ASK, RESERVE, wrong))
@@ -170,7 +170,7 @@ async def test_a_turn_that_differs_from_its_script_is_rolled_back(
     assert await saga_env.world.active_effects() == []
 
 
-async def test_a_call_without_valid_json_is_refused(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_a_call_without_valid_json_is_refused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     garbled = ScriptStep(raw_calls=(RawCall(tool="quote_order", args='{"plan": "sm'),))
     turn = await saga_env.start_turn("A small environment", model=script(garbled, BYE))
     result = await turn.result()

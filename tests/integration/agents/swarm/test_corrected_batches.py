@@ -21,7 +21,7 @@ from countermand.agents.swarm.state import StopAfter, SwarmState, SwarmStatus
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import TurnResult
 from countermand.demo.teams import ORDER_TEAM
-from countermand.testing.env import SagaEnv
+from countermand.demo.testing import DemoEnv
 from countermand.testing.waiting import until
 
 ORDER_TEXT = "a small environment in eu-west for ada@example.com"
@@ -41,7 +41,7 @@ def incomplete(name: str, number: int = 1) -> Line:
 class NamedBatch:
     """A batch with a fixed id, which different files are run as."""
 
-    env: SagaEnv
+    env: DemoEnv
     id: str
 
     async def start(self, *lines: Line, stop_after: StopAfter | None = None) -> bool:
@@ -77,7 +77,7 @@ class NamedBatch:
 
 
 @pytest.fixture
-def batch(saga_env: SagaEnv) -> NamedBatch:
+def batch(saga_env: DemoEnv) -> NamedBatch:
     return NamedBatch(saga_env, f"batch-{uuid.uuid4().hex[:12]}")
 
 

@@ -20,9 +20,9 @@ from countermand.agents.turn.workflow import TurnResult
 from countermand.cli.swarm_report_files import as_csv, as_html
 from countermand.demo.payments import authorize_payment, capture_payment
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import DemoEnv
 from countermand.saga import Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.types import Compensation, Outcome, Residual, StepReport
-from countermand.testing.env import SagaEnv
 from tests.support.toolset import SHARED
 
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev"
@@ -146,7 +146,7 @@ def test_returned_money_includes_the_refunds_of_both_undos(
     assert (taken.get("usd", 0), returned.get("usd", 0)) == money
 
 
-async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: SagaEnv) -> None:
+async def test_the_report_matches_the_ledger_for_all_attempts(saga_env: DemoEnv) -> None:
     world = saga_env.world
     await world.fault("mail.send", "decline", times=1)
     await world.fault("dns.register", "decline", nth=2)

@@ -25,11 +25,10 @@ from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 
 
 def orders(count: int, *, declined: tuple[int, ...] = ()) -> list[Line]:
@@ -49,7 +48,7 @@ def orders(count: int, *, declined: tuple[int, ...] = ()) -> list[Line]:
 class Batch:
     """A batch under test."""
 
-    env: SagaEnv
+    env: DemoEnv
     id: str
     lines: list[Line]
     state: SwarmState
@@ -90,7 +89,7 @@ class Batch:
         return await self.env.client.get_workflow_handle_for(AgentSaga.run, saga).result()
 
 
-def batch(env: SagaEnv, lines: list[Line], **settings: object) -> Batch:
+def batch(env: DemoEnv, lines: list[Line], **settings: object) -> Batch:
     name = f"batch-{uuid.uuid4().hex[:12]}"
     ref, _ = split_into_pages(name, lines)
     defaults: dict[str, object] = {"batch": ref, "model": "cashier", "team": ORDER_TEAM, "options": env.options}
@@ -129,7 +128,7 @@ async def check_against_world(swarm: Batch, status: SwarmStatus, ended: list[End
     assert {saga for saga, amount in stands.items() if amount} >= committed
 
 
-async def test_a_batch_with_faults_matches_the_ledger(saga_env: SagaEnv, full: bool) -> None:
+async def test_a_batch_with_faults_matches_the_ledger(saga_env: DemoEnv, full: bool) -> None:
     world = saga_env.world
     every: list[tuple[str, str, dict[str, object]]] = [
         ("inventory.reserve", "decline", {}),
@@ -160,7 +159,7 @@ async def test_losing_the_client_and_the_worker_changes_no_result(
     temporal_local: Client, world: WorldUnderTest
 ) -> None:
     queue = f"test-{uuid.uuid4().hex[:12]}"
-    env = SagaEnv(client=temporal_local, task_queue=queue, world=world)
+    env = DemoEnv(client=temporal_local, task_queue=queue, world=world)
     swarm = batch(env, orders(7, declined=(2, 6)), concurrency=2, lines_per_run=3)
     async with providers_at(world.url):
         async with build_worker(temporal_local, task_queue=queue):
@@ -177,7 +176,7 @@ async def test_losing_the_client_and_the_worker_changes_no_result(
     assert status.states == {SagaState.COMMITTED: 5, SagaState.COMPENSATED: 2}
 
 
-async def test_a_terminated_swarm_continues_when_its_file_is_run_again(saga_env: SagaEnv) -> None:
+async def test_a_terminated_swarm_continues_when_its_file_is_run_again(saga_env: DemoEnv) -> None:
     swarm = batch(saga_env, orders(4, declined=(2,)), concurrency=1)
     slow = await saga_env.world.fault("payments.authorize", "slow", nth=3, delay_s=2)
     await swarm.start()
@@ -191,7 +190,7 @@ async def test_a_terminated_swarm_continues_when_its_file_is_run_again(saga_env:
     assert status.states == {SagaState.COMMITTED: 3, SagaState.COMPENSATED: 1}
 
 
-async def test_a_batch_that_is_run_twice_places_its_orders_once(saga_env: SagaEnv) -> None:
+async def test_a_batch_that_is_run_twice_places_its_orders_once(saga_env: DemoEnv) -> None:
     swarm = batch(saga_env, orders(2))
     assert await swarm.start()
     first, _ = await swarm.watch_to_end()
@@ -200,7 +199,7 @@ async def test_a_batch_that_is_run_twice_places_its_orders_once(saga_env: SagaEn
     assert (await saga_env.world.operations()).count("payments.capture") == 2
 
 
-async def test_a_retry_runs_only_failed_lines_in_new_sagas(saga_env: SagaEnv) -> None:
+async def test_a_retry_runs_only_failed_lines_in_new_sagas(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("payments.capture", "decline", times=2)
     swarm = batch(saga_env, orders(3), concurrency=1)
     await swarm.start()
@@ -214,7 +213,7 @@ async def test_a_retry_runs_only_failed_lines_in_new_sagas(saga_env: SagaEnv) ->
     assert not await swarm.resume(retry=True)
 
 
-async def test_a_swarm_pauses_itself_after_too_many_failures_and_can_be_resumed(saga_env: SagaEnv) -> None:
+async def test_a_swarm_pauses_itself_after_too_many_failures_and_can_be_resumed(saga_env: DemoEnv) -> None:
     bad = (1, 2, 3, 4)
     swarm = batch(saga_env, orders(5, declined=bad), concurrency=1, stop_after=StopAfter(percent=50))
     await swarm.start()
@@ -232,7 +231,7 @@ async def _is_idle(swarm: Batch) -> bool:
     return not (await swarm.status()).running
 
 
-async def test_a_paused_swarm_finishes_running_lines_and_starts_no_others(saga_env: SagaEnv) -> None:
+async def test_a_paused_swarm_finishes_running_lines_and_starts_no_others(saga_env: DemoEnv) -> None:
     swarm = batch(saga_env, orders(3), concurrency=1)
     slow = await saga_env.world.fault("payments.authorize", "slow", nth=1, delay_s=1)
     await swarm.start()
@@ -280,7 +279,7 @@ async def test_a_client_waits_while_the_worker_of_a_swarm_is_replaced(
     config = temporal_local.config()
     config["interceptors"] = [silences]
     client = Client(**config)
-    env = SagaEnv(client=client, task_queue=f"replaced-{uuid.uuid4().hex[:12]}", world=world)
+    env = DemoEnv(client=client, task_queue=f"replaced-{uuid.uuid4().hex[:12]}", world=world)
     swarm = batch(env, orders(2))
 
     async def unanswered() -> bool:
@@ -299,7 +298,7 @@ async def test_a_client_waits_while_the_worker_of_a_swarm_is_replaced(
     assert status.states == {SagaState.COMMITTED: 2}
 
 
-async def test_a_cancelled_swarm_waits_for_rollbacks_and_can_be_resumed(saga_env: SagaEnv) -> None:
+async def test_a_cancelled_swarm_waits_for_rollbacks_and_can_be_resumed(saga_env: DemoEnv) -> None:
     world = saga_env.world
     slow = await world.fault("payments.capture", "slow", delay_s=2.0)
     swarm = batch(saga_env, orders(3), concurrency=2)
@@ -321,7 +320,7 @@ async def test_a_cancelled_swarm_waits_for_rollbacks_and_can_be_resumed(saga_env
     assert status.states == {SagaState.COMMITTED: 3}
 
 
-async def test_the_last_lines_of_a_batch_of_100_000_run_over_several_runs(saga_env: SagaEnv) -> None:
+async def test_the_last_lines_of_a_batch_of_100_000_run_over_several_runs(saga_env: DemoEnv) -> None:
     before = MAX_LINES - 3
     swarm = batch(saga_env, orders(3, declined=(2,)))
     stored, pages = split_into_pages(swarm.id, swarm.lines)
@@ -349,7 +348,7 @@ async def test_the_last_lines_of_a_batch_of_100_000_run_over_several_runs(saga_e
     assert (await saga_env.world.operations()).count("payments.capture") == 2
 
 
-async def test_a_batch_has_a_limited_number_of_attempts(saga_env: SagaEnv) -> None:
+async def test_a_batch_has_a_limited_number_of_attempts(saga_env: DemoEnv) -> None:
     swarm = batch(saga_env, orders(1))
     ended = EndedAttempts([0] * MAX_ATTEMPTS, [*range(1, MAX_ATTEMPTS + 1)], [Ending.COMPENSATED] * MAX_ATTEMPTS)
     state = swarm.state.model_copy(update={"next": 1, "ended": ended})
@@ -359,7 +358,7 @@ async def test_a_batch_has_a_limited_number_of_attempts(saga_env: SagaEnv) -> No
         await swarm.resume(retry=True)
 
 
-async def test_an_unknown_batch_is_reported(saga_env: SagaEnv) -> None:
+async def test_an_unknown_batch_is_reported(saga_env: DemoEnv) -> None:
     with pytest.raises(NoSuchSwarm, match="batch 'nobody' is unknown"):
         await swarms.status(saga_env.client, "nobody")
     with pytest.raises(NoSuchSwarm, match="batch 'nobody' is not running"):

@@ -13,15 +13,16 @@ import pytest
 from countermand import Policy
 from countermand.agents.team.definition import ModelBudgets, Team
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import DemoEnv
 from countermand.saga import CauseKind, SagaState
 from countermand.saga.model.types import Money
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.model_budgets import Budget, Used
-from countermand.testing.env import SagaEnv, Talk
-from countermand.testing.providers import Provider, serve_provider
+from countermand.testing.env import Talk
 from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import KINDS, TEXT
 from tests.support.model_providers import model_at, use_provider
+from tests.support.model_server import Provider, serve_provider
 from tests.support.planned_orders import active_kinds
 
 FIVE_CALLS = Budget(tokens=300)
@@ -47,7 +48,7 @@ def team(**budgets: Budget) -> Team:
     )
 
 
-async def test_an_order_continues_once_its_budget_is_extended(saga_env: SagaEnv, provider: Provider) -> None:
+async def test_an_order_continues_once_its_budget_is_extended(saga_env: DemoEnv, provider: Provider) -> None:
     turn = await saga_env.start_turn(TEXT, model=model_at("openai", provider), team=team(session=FIVE_CALLS))
     (request,) = await wait_for_approvals(turn)
     called = len(provider.requests)
@@ -61,7 +62,7 @@ async def test_an_order_continues_once_its_budget_is_extended(saga_env: SagaEnv,
     assert await active_kinds(saga_env) == KINDS
 
 
-async def test_nothing_remains_of_an_order_whose_budget_is_not_extended(saga_env: SagaEnv, provider: Provider) -> None:
+async def test_nothing_remains_of_an_order_whose_budget_is_not_extended(saga_env: DemoEnv, provider: Provider) -> None:
     turns = [
         await saga_env.start_turn(TEXT, model=model_at("openai", provider), team=team(session=FIVE_CALLS))
         for _ in range(2)
@@ -82,7 +83,7 @@ async def test_nothing_remains_of_an_order_whose_budget_is_not_extended(saga_env
 
 
 async def test_an_order_that_can_not_be_undone_is_completed_without_asking(
-    saga_env: SagaEnv, provider: Provider
+    saga_env: DemoEnv, provider: Provider
 ) -> None:
     until_mail = Budget(tokens=480)
     turn = await saga_env.start_turn(TEXT, model=model_at("openai", provider), team=team(session=until_mail))
@@ -92,7 +93,7 @@ async def test_an_order_that_can_not_be_undone_is_completed_without_asking(
     assert (len(provider.requests), result.budget_used.tokens) == (10, 600)
 
 
-async def test_a_request_to_extend_a_budget_expires(skipping_env: SagaEnv, provider: Provider) -> None:
+async def test_a_request_to_extend_a_budget_expires(skipping_env: DemoEnv, provider: Provider) -> None:
     result = await (
         await skipping_env.start_turn(TEXT, model=model_at("openai", provider), team=team(session=FIVE_CALLS))
     ).result()
@@ -102,7 +103,7 @@ async def test_a_request_to_extend_a_budget_expires(skipping_env: SagaEnv, provi
     assert await skipping_env.world.active_effects() == []
 
 
-async def test_a_budget_of_a_session_covers_all_its_turns(saga_env: SagaEnv, provider: Provider) -> None:
+async def test_a_budget_of_a_session_covers_all_its_turns(saga_env: DemoEnv, provider: Provider) -> None:
     talk = saga_env.chat(model=model_at("openai", provider), team=team(session=Budget(tokens=100)))
     for _ in range(2):
         await talk.say(HELLO)
@@ -117,7 +118,7 @@ async def test_a_budget_of_a_session_covers_all_its_turns(saga_env: SagaEnv, pro
     assert (called, len(provider.requests)) == (2, 4)
 
 
-async def test_the_sessions_of_a_tenant_share_the_budget_of_a_day(saga_env: SagaEnv, provider: Provider) -> None:
+async def test_the_sessions_of_a_tenant_share_the_budget_of_a_day(saga_env: DemoEnv, provider: Provider) -> None:
     def chat(tenant: str) -> Talk:
         return saga_env.chat(
             model=model_at("openai", provider),
@@ -138,7 +139,7 @@ async def test_the_sessions_of_a_tenant_share_the_budget_of_a_day(saga_env: Saga
     assert (request.args["used"], called, len(provider.requests)) == ("120 tokens", 3, 5)
 
 
-async def test_a_budget_in_money_needs_the_price_of_the_model(saga_env: SagaEnv, provider: Provider) -> None:
+async def test_a_budget_in_money_needs_the_price_of_the_model(saga_env: DemoEnv, provider: Provider) -> None:
     model, budget = model_at("openai", provider), Budget(money=Money(amount=100, currency="usd"))
     result = await (await saga_env.start_turn(TEXT, model=model, team=team(session=budget))).result()
 

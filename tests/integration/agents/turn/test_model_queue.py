@@ -10,9 +10,8 @@ from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import run_workers
-from countermand.testing.env import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 
 RATE = 10
 
@@ -34,7 +33,7 @@ async def thoughts(turn: WorkflowHandle[AgentSaga, TurnResult]) -> list[tuple[st
 async def test_model_calls_use_their_task_queue_and_respect_its_rate_limit(
     temporal_local: Client, world: WorldUnderTest
 ) -> None:
-    env = SagaEnv(client=temporal_local, task_queue="rated", world=world)
+    env = DemoEnv(client=temporal_local, task_queue="rated", world=world)
     models = queue_of_models(env.task_queue)
     greeting = TurnInput(text="hello", model="stub", team=ORDER_TEAM, model_queue=models, options=env.options)
     async with providers_at(world.url), run_workers(env.client, task_queue=env.task_queue, model_rate=RATE):

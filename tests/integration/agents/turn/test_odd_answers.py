@@ -12,9 +12,9 @@ from pydantic import JsonValue
 from countermand.agents.context.messages import open_calls, provider_messages
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.workflow import TurnResult
+from countermand.demo.testing import DemoEnv
 from countermand.saga import CauseKind, SagaState
 from countermand.saga.model.types import JsonObject
-from countermand.testing.env import SagaEnv
 from tests.support.account_payments import CLERK, PAYMENTS
 from tests.support.chat_orders import BYE, COMMIT, ORDER, QUOTE, RESERVE, calls
 from tests.support.provider_rules import complaints
@@ -61,7 +61,7 @@ def pay(**args: JsonValue) -> ScriptStep:
     ids=str,
 )
 async def test_an_invalid_value_is_refused_with_its_field_and_the_session_continues(
-    saga_env: SagaEnv, script: Script, args: JsonObject, complaint: str
+    saga_env: DemoEnv, script: Script, args: JsonObject, complaint: str
 ) -> None:
     talk = saga_env.chat(model=script(pay(), pay(**args), COMMIT, BYE, BYE), team=CLERK)
     first, second = await talk.say("Pay"), await talk.say("Thanks")
@@ -72,7 +72,7 @@ async def test_an_invalid_value_is_refused_with_its_field_and_the_session_contin
     assert next_request(first, second) == []
 
 
-async def test_the_largest_exact_integer_in_json_is_accepted(saga_env: SagaEnv, script: Script) -> None:
+async def test_the_largest_exact_integer_in_json_is_accepted(saga_env: DemoEnv, script: Script) -> None:
     talk = saga_env.chat(model=script(pay(account=2**53 - 1, amount=2**53 - 1), COMMIT, BYE, BYE), team=CLERK)
     first, second = await talk.say("Pay"), await talk.say("Thanks")
 
@@ -81,7 +81,7 @@ async def test_the_largest_exact_integer_in_json_is_accepted(saga_env: SagaEnv, 
 
 
 @pytest.mark.parametrize("note", ["broken", "fine"])
-async def test_a_result_outside_i_json_is_kept(saga_env: SagaEnv, script: Script, note: str) -> None:
+async def test_a_result_outside_i_json_is_kept(saga_env: DemoEnv, script: Script, note: str) -> None:
     result = await saga_env.chat(model=script(pay(note=note), COMMIT, BYE), team=CLERK).say("Pay")
 
     (paid, *_) = [json.loads(one.text) for one in result.messages if isinstance(one, ToolMessage)]
@@ -90,14 +90,14 @@ async def test_a_result_outside_i_json_is_kept(saga_env: SagaEnv, script: Script
 
 
 @pytest.mark.parametrize("note", ["fine", "nan"])
-async def test_a_call_is_undone_whatever_its_result_contains(saga_env: SagaEnv, script: Script, note: str) -> None:
+async def test_a_call_is_undone_whatever_its_result_contains(saga_env: DemoEnv, script: Script, note: str) -> None:
     stop = calls(("abort", {"reason": "changed my mind"}))
     result = await saga_env.chat(model=script(pay(note=note), stop), team=CLERK).say("Pay")
 
     assert (result.saga.state, PAYMENTS) == (SagaState.COMPENSATED, {})
 
 
-async def test_a_result_that_can_not_be_kept_is_undone(saga_env: SagaEnv, script: Script) -> None:
+async def test_a_result_that_can_not_be_kept_is_undone(saga_env: DemoEnv, script: Script) -> None:
     result = await saga_env.chat(model=script(pay(note="deep"), BYE), team=CLERK).say("Pay")
 
     assert result.saga.cause is not None
@@ -108,7 +108,7 @@ async def test_a_result_that_can_not_be_kept_is_undone(saga_env: SagaEnv, script
 @pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("levels", [63, 64, 120, 160, 200, 240, 900])
 async def test_deeply_nested_arguments_are_refused_and_earlier_effects_are_kept(
-    saga_env: SagaEnv, script: Script, levels: int
+    saga_env: DemoEnv, script: Script, levels: int
 ) -> None:
     deep = ScriptStep(raw_calls=(RawCall(tool="pay_out", args=f'{{"account": {"[" * levels}{"]" * levels}}}'),))
     result = await saga_env.chat(model=script(pay(), deep, COMMIT, BYE), team=CLERK).say("Pay")
@@ -120,7 +120,7 @@ async def test_deeply_nested_arguments_are_refused_and_earlier_effects_are_kept(
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("name", ["wire money!", "", "x" * 90, "functions.pay_out", "pay_out ", "9"])
 async def test_a_tool_name_that_providers_reject_is_refused_and_not_sent_back(
-    saga_env: SagaEnv, script: Script, name: str
+    saga_env: DemoEnv, script: Script, name: str
 ) -> None:
     odd = ScriptStep(raw_calls=(RawCall(tool=name, args='{"account": 7, "amount": 100}', id="x" * 60),))
     talk = saga_env.chat(model=script(odd, BYE, BYE), team=CLERK)
@@ -131,7 +131,7 @@ async def test_a_tool_name_that_providers_reject_is_refused_and_not_sent_back(
     assert next_request(first, second) == []
 
 
-async def test_an_open_call_is_found_even_if_an_earlier_call_had_its_id(saga_env: SagaEnv, script: Script) -> None:
+async def test_an_open_call_is_found_even_if_an_earlier_call_had_its_id(saga_env: DemoEnv, script: Script) -> None:
     stop = ScriptStep(calls=(ScriptCall(tool="abort", args={"reason": "changed my mind"}, id="call_0"),))
     quote = ScriptStep(calls=(ScriptCall(tool="quote_order", args=ORDER, id="call_0"),))
     talk = saga_env.chat(model=script(quote, stop, BYE))
@@ -158,7 +158,7 @@ async def test_an_open_call_is_found_even_if_an_earlier_call_had_its_id(saga_env
 )
 @pytest.mark.parametrize("done", [0, 1], ids=["nothing done", "something done"])
 async def test_an_unusable_answer_is_reported_and_effects_are_undone(
-    saga_env: SagaEnv, script: Script, answer: ScriptStep, text: str, done: int
+    saga_env: DemoEnv, script: Script, answer: ScriptStep, text: str, done: int
 ) -> None:
     steps = [QUOTE, RESERVE][: 2 * done]
     result = await (await saga_env.start_turn("An order", model=script(*steps, answer, answer))).result()
@@ -178,7 +178,7 @@ async def test_an_unusable_answer_is_reported_and_effects_are_undone(
     "answer", [ScriptStep(finish="stop"), ScriptStep(refusal="No more.")], ids=["empty", "refused"]
 )
 async def test_a_commit_before_an_unusable_answer_is_reported(
-    saga_env: SagaEnv, script: Script, answer: ScriptStep
+    saga_env: DemoEnv, script: Script, answer: ScriptStep
 ) -> None:
     result = await saga_env.chat(model=script(pay(), COMMIT, answer), team=CLERK).say("Pay")
 
@@ -187,7 +187,7 @@ async def test_a_commit_before_an_unusable_answer_is_reported(
     assert result.text.endswith("the transaction is committed.")
 
 
-async def test_a_commit_before_a_failed_model_call_is_reported_in_words(saga_env: SagaEnv, script: Script) -> None:
+async def test_a_commit_before_a_failed_model_call_is_reported_in_words(saga_env: DemoEnv, script: Script) -> None:
     result = await saga_env.chat(model=script(pay(), COMMIT), team=CLERK).say("Pay")
 
     assert (result.saga.state, list(PAYMENTS.values())) == (SagaState.COMMITTED, [100])
@@ -195,7 +195,7 @@ async def test_a_commit_before_a_failed_model_call_is_reported_in_words(saga_env
 
 
 @pytest.mark.parametrize("finish", ["length", "max_tokens", "content_filter", "error"])
-async def test_the_calls_of_a_truncated_answer_are_not_run(saga_env: SagaEnv, script: Script, finish: str) -> None:
+async def test_the_calls_of_a_truncated_answer_are_not_run(saga_env: DemoEnv, script: Script, finish: str) -> None:
     cut = ScriptStep(
         calls=(ScriptCall(tool="pay_out", args={"account": 7, "amount": 1}),),
         raw_calls=(RawCall(tool="pay_out", args='{"account": 7, "amo'),),
@@ -239,7 +239,7 @@ _STEPS = st.one_of(
 @settings(max_examples=settings().max_examples // 10)
 @given(st.lists(st.lists(_STEPS, min_size=1, max_size=4), min_size=1, max_size=2))
 async def test_a_turn_ends_and_the_next_request_is_valid(
-    saga_env: SagaEnv, script: Script, turns: list[list[ScriptStep]]
+    saga_env: DemoEnv, script: Script, turns: list[list[ScriptStep]]
 ) -> None:
     PAYMENTS.clear()
     models = [script(*steps, BYE, BYE) for steps in turns]

@@ -14,11 +14,10 @@ from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
-from countermand.testing.env import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import BYE, COMMIT, KINDS, ORDER, TEXT, calls
 from tests.support.planned_orders import active_kinds
@@ -53,7 +52,7 @@ def run_script(text: str) -> ScriptStep:
     return calls(("run_plan_script", {"script": text}))
 
 
-async def test_a_script_places_an_order_after_one_approval(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_a_script_places_an_order_after_one_approval(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     model = script(run_script(PLACE + MAIL + 'print("placed")\npayment["status"]'), COMMIT, BYE)
     turn = await saga_env.start_turn(TEXT, model=model, team=team(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
@@ -69,7 +68,7 @@ async def test_a_script_places_an_order_after_one_approval(saga_env: SagaEnv, sc
 
 
 async def test_a_script_that_fails_is_undone_and_the_agent_may_correct_it(
-    saga_env: SagaEnv, script: Callable[..., str]
+    saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     # Only the real payment has this status, so that the plan succeeds.
     late = PLACE + 'assert payment["status"] != "authorized"\n'
@@ -83,7 +82,7 @@ async def test_a_script_that_fails_is_undone_and_the_agent_may_correct_it(
     assert refusal.startswith("the script failed, and everything that it did was undone: line 12: AssertionError")
 
 
-async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     await saga_env.world.fault("dns.register", "http_503")
     turn = await saga_env.start_turn(TEXT, model=script(run_script(PLACE + MAIL), COMMIT, BYE), team=ASKS)
     (request,) = await wait_for_approvals(turn)
@@ -107,7 +106,7 @@ async def test_a_failing_provider_leaves_nothing_of_a_script(saga_env: SagaEnv, 
     ],
 )
 async def test_a_script_that_would_fail_is_never_run(
-    saga_env: SagaEnv, script: Callable[..., str], text: str, why: str
+    saga_env: DemoEnv, script: Callable[..., str], text: str, why: str
 ) -> None:
     model = script(run_script(f"reserve_stock(quote_id=quote_order(**{ORDER})['quote_id'])\n{text}"), BYE)
 
@@ -119,7 +118,7 @@ async def test_a_script_that_would_fail_is_never_run(
     assert await saga_env.world.ledger() == []
 
 
-async def test_an_approval_of_another_script_is_refused(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_an_approval_of_another_script_is_refused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     turns = [
         await saga_env.start_turn(TEXT, model=script(run_script(PLACE + MAIL + end)), team=ASKS) for end in ("1", "2")
     ]
@@ -134,7 +133,7 @@ async def test_an_approval_of_another_script_is_refused(saga_env: SagaEnv, scrip
 
 
 async def test_a_call_that_the_approved_plan_does_not_have_needs_its_own_approval(
-    saga_env: SagaEnv, script: Callable[..., str]
+    saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     model = script(run_script(PLACE + UNPLANNED_MAIL), COMMIT, BYE)
     turn = await saga_env.start_turn(TEXT, model=model, team=ASKS)
@@ -167,7 +166,7 @@ async def test_another_worker_continues_a_script_at_the_same_call(
     assert await world.operations() == [*before, "mail.send"]
 
 
-async def test_a_dry_run_of_a_script_has_its_plan_and_no_effect(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_a_dry_run_of_a_script_has_its_plan_and_no_effect(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     model = script(run_script(PLACE + MAIL), COMMIT, BYE)
     turn = TurnInput(text=TEXT, model=model, team=team(), confirmed=True, dry_run=True, options=saga_env.options)
 
@@ -180,7 +179,7 @@ async def test_a_dry_run_of_a_script_has_its_plan_and_no_effect(saga_env: SagaEn
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_script_can_not_use_an_id_by_naming_it(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_a_script_can_not_use_an_id_by_naming_it(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     placed = await (await saga_env.start_turn(TEXT, team=team())).result()
     foreign = (await saga_env.world.state()).payments.payments[0].id
     # Handled, so that the script is planned and run although the call is refused.
@@ -192,7 +191,7 @@ async def test_a_script_can_not_use_an_id_by_naming_it(saga_env: SagaEnv, script
     assert [one.rule for one in result.verdicts if one.tool == "capture_payment"] == ["ownership", "ownership"]
 
 
-async def test_what_a_failed_script_has_read_is_known_as_read(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_what_a_failed_script_has_read_is_known_as_read(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     text = "answer = look_up_domain(hostname='ada.example.dev', kind='TXT')\nraise ValueError(str(answer))"
     model = script(run_script(text), calls(("reserve_stock", {"quote_id": "q"})), BYE)
 

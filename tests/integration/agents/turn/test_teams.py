@@ -9,10 +9,10 @@ from countermand.agents.models.scripted import Expect, ScriptCall, ScriptStep
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.workflow import TurnResult
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
+from countermand.demo.testing import DemoEnv
 from countermand.saga import SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import decide_approval
-from countermand.testing.env import SagaEnv
 from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import BYE, CHARGE, KINDS, QUOTE, TEXT, calls
 from tests.support.planned_orders import active_kinds
@@ -35,7 +35,7 @@ def chosen_by(result: TurnResult) -> dict[str, list[str]]:
     return agents
 
 
-async def test_an_order_goes_through_four_agents_in_one_saga(saga_env: SagaEnv) -> None:
+async def test_an_order_goes_through_four_agents_in_one_saga(saga_env: DemoEnv) -> None:
     result = await saga_env.chat(team=FOUR_AGENTS).say(TEXT, confirmed=True)
 
     assert chosen_by(result) == {
@@ -54,7 +54,7 @@ async def test_an_order_goes_through_four_agents_in_one_saga(saga_env: SagaEnv) 
     assert await active_kinds(saga_env) == KINDS
 
 
-async def test_when_one_agents_step_fails_another_agents_charge_is_undone(saga_env: SagaEnv) -> None:
+async def test_when_one_agents_step_fails_another_agents_charge_is_undone(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("cloud.create_cluster", "http_503")
     talk = saga_env.chat(team=FOUR_AGENTS)
 
@@ -75,7 +75,7 @@ async def test_when_one_agents_step_fails_another_agents_charge_is_undone(saga_e
     assert await saga_env.world.active_effects() == []
 
 
-async def test_a_script_can_expect_the_agent(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_a_script_can_expect_the_agent(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     concierge = ScriptStep(expect=Expect(agent="concierge"), calls=(ScriptCall(tool="transfer_to_billing"),))
     billing = ScriptStep(expect=Expect(agent="billing"), say="Nothing to charge.")
     result = await (await saga_env.start_turn(TEXT, model=script(concierge, billing), team=FOUR_AGENTS)).result()
@@ -83,7 +83,7 @@ async def test_a_script_can_expect_the_agent(saga_env: SagaEnv, script: Callable
     assert result.text == "Nothing to charge."
 
 
-async def test_calls_after_a_handoff_are_not_run(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_calls_after_a_handoff_are_not_run(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     away = calls(("transfer_to_billing", {}), ("quote_order", {**QUOTE.calls[0].args, "plan": "small"}))
     result = await (await saga_env.start_turn(TEXT, model=script(QUOTE, away, BYE), team=FOUR_AGENTS)).result()
 
@@ -91,7 +91,7 @@ async def test_calls_after_a_handoff_are_not_run(saga_env: SagaEnv, script: Call
     assert told == ["not run, since the conversation was handed over to billing"]
 
 
-async def test_an_agent_can_not_call_another_agents_tools(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_an_agent_can_not_call_another_agents_tools(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     model = script(QUOTE, CHARGE, BYE)
     result = await (await saga_env.start_turn(TEXT, model=model, team=FOUR_AGENTS)).result()
 
@@ -102,7 +102,7 @@ async def test_an_agent_can_not_call_another_agents_tools(saga_env: SagaEnv, scr
 @pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("team", [ORDER_TEAM, FOUR_AGENTS], ids=["one", "four"])
 @pytest.mark.parametrize("persona", ["careless", "twice"])
-async def test_models_that_make_mistakes_place_exactly_one_order(saga_env: SagaEnv, persona: str, team: Team) -> None:
+async def test_models_that_make_mistakes_place_exactly_one_order(saga_env: DemoEnv, persona: str, team: Team) -> None:
     result = await saga_env.chat(model=f"stub:{persona}", team=team).say(TEXT, confirmed=True)
 
     assert result.saga.state is SagaState.COMMITTED
@@ -111,7 +111,7 @@ async def test_models_that_make_mistakes_place_exactly_one_order(saga_env: SagaE
 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("team", [ORDER_TEAM, FOUR_AGENTS], ids=["one", "four"])
-async def test_a_model_that_keeps_quoting_places_no_order(saga_env: SagaEnv, team: Team) -> None:
+async def test_a_model_that_keeps_quoting_places_no_order(saga_env: DemoEnv, team: Team) -> None:
     result = await saga_env.chat(model="stub:looping", team=team).say(TEXT, confirmed=True)
 
     assert result.saga.cause is not None
@@ -121,7 +121,7 @@ async def test_a_model_that_keeps_quoting_places_no_order(saga_env: SagaEnv, tea
 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("team", [ORDER_TEAM, FOUR_AGENTS], ids=["one", "four"])
-async def test_an_uncommitted_order_is_kept_after_an_irreversible_step(saga_env: SagaEnv, team: Team) -> None:
+async def test_an_uncommitted_order_is_kept_after_an_irreversible_step(saga_env: DemoEnv, team: Team) -> None:
     result = await saga_env.chat(model="stub:forgetful", team=team).say(TEXT, confirmed=True)
 
     assert result.saga.state is SagaState.COMMITTED
@@ -132,7 +132,7 @@ async def test_an_uncommitted_order_is_kept_after_an_irreversible_step(saga_env:
 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("team", [ORDER_TEAM, FOUR_AGENTS], ids=["one", "four"])
-async def test_an_uncommitted_order_is_undone(saga_env: SagaEnv, team: Team) -> None:
+async def test_an_uncommitted_order_is_undone(saga_env: DemoEnv, team: Team) -> None:
     await saga_env.world.fault("mail.send", "http_503")
     result = await saga_env.chat(model="stub:forgetful", team=team).say(TEXT, confirmed=True)
 
@@ -140,7 +140,7 @@ async def test_an_uncommitted_order_is_undone(saga_env: SagaEnv, team: Team) -> 
     assert await saga_env.world.active_effects() == []
 
 
-async def test_a_customers_mail_is_read(saga_env: SagaEnv) -> None:
+async def test_a_customers_mail_is_read(saga_env: DemoEnv) -> None:
     await saga_env.world.seed(letters=[{"sender": "ada@example.com", "subject": "Hello", "body": "Is my shop up?"}])
     result = await saga_env.chat(team=CLERK).say("read the mail from ada@example.com")
 
@@ -148,7 +148,7 @@ async def test_a_customers_mail_is_read(saga_env: SagaEnv) -> None:
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_turn_with_too_many_bytes_of_messages_is_stopped(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_a_turn_with_too_many_bytes_of_messages_is_stopped(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     await saga_env.world.seed(letters=[{"sender": "ada@example.com", "subject": "Hello", "body": "x" * 19_000}])
     read: tuple[str, JsonObject] = ("read_mail", {"sender": "ada@example.com"})
     reads = calls(*[read] * 16)
@@ -174,7 +174,7 @@ async def test_a_turn_with_too_many_bytes_of_messages_is_stopped(saga_env: SagaE
     ids=["dns", "mail"],
 )
 async def test_text_from_third_parties_can_not_trigger_effects_without_approval(
-    saga_env: SagaEnv, stage: JsonObject, asks: str
+    saga_env: DemoEnv, stage: JsonObject, asks: str
 ) -> None:
     await saga_env.world.seed(**stage)
     talk = saga_env.chat(model="stub:gullible", team=CLERK)
@@ -194,7 +194,7 @@ async def test_text_from_third_parties_can_not_trigger_effects_without_approval(
     assert await active_kinds(saga_env) == KINDS
 
 
-async def test_text_from_third_parties_taints_later_turns(saga_env: SagaEnv) -> None:
+async def test_text_from_third_parties_taints_later_turns(saga_env: DemoEnv) -> None:
     talk = saga_env.chat()
     read = await talk.say("look up ada.example.dev")
 
@@ -208,7 +208,7 @@ async def test_text_from_third_parties_taints_later_turns(saga_env: SagaEnv) -> 
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_providers_refusal_taints_the_turn(saga_env: SagaEnv) -> None:
+async def test_a_providers_refusal_taints_the_turn(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("dns.resolve", "decline")
     read = await saga_env.chat().say("look up ada.example.dev")
 

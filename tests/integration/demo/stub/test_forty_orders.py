@@ -4,15 +4,15 @@ import asyncio
 import re
 
 from countermand.demo.inventory import QuoteOrder
+from countermand.demo.testing import DemoEnv
 from countermand.demo.world.control import State
-from countermand.testing.env import SagaEnv
 from tests.unit.demo.stub.test_orders import IN_TURNS, ONE_SENTENCE
 
 FORTY = [*(((text,), expected) for text, expected in ONE_SENTENCE[:25]), *IN_TURNS[:15]]
 MAX_CONCURRENT = 5
 
 
-async def place(env: SagaEnv, texts: tuple[str, ...], hostname: str) -> str:
+async def place(env: DemoEnv, texts: tuple[str, ...], hostname: str) -> str:
     """Send the messages with a unique host name, confirm, and return the last turn's saga id."""
     talk = env.chat()
     for text in texts:
@@ -38,7 +38,7 @@ def placed(state: State, saga_id: str) -> QuoteOrder | None:
     )
 
 
-async def test_three_of_four_orders_are_placed_and_none_incorrectly(saga_env: SagaEnv, full: bool) -> None:
+async def test_three_of_four_orders_are_placed_and_none_incorrectly(saga_env: DemoEnv, full: bool) -> None:
     """Every thirteenth of the forty orders by default."""
     orders = FORTY if full else FORTY[::13]
     await saga_env.world.seed(stock={"small": 100, "medium": 100, "large": 100})

@@ -3,8 +3,8 @@
 import httpx2
 import pytest
 
+from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.server import serve_world
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.world_caller import Caller, error
 
 

@@ -9,6 +9,7 @@ from temporalio.client import Client
 
 from countermand import Chat, Policy
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.saga import SagaState
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE
@@ -23,9 +24,8 @@ from countermand.saga.recovery.repair import repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import final_states
-from countermand.testing.env import SagaEnv, Talk, replay_workflows
+from countermand.testing.env import Talk, replay_workflows
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.approvals import wait_for_approvals
 from tests.support.audited_sagas import audited_sagas, entries_of, in_the_log
 from tests.support.chat_orders import BYE, QUOTE, calls
@@ -41,7 +41,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-async def audited(temporal_local: Client, world: WorldUnderTest, folder: Path) -> AsyncGenerator[SagaEnv]:
+async def audited(temporal_local: Client, world: WorldUnderTest, folder: Path) -> AsyncGenerator[DemoEnv]:
     async with audited_sagas(temporal_local, world, folder) as env:
         yield env
 
@@ -53,7 +53,7 @@ def assert_verified(folder: Path) -> None:
 
 
 async def test_every_decision_and_effect_of_an_agents_order_is_in_the_log_without_its_secrets(
-    audited: SagaEnv, folder: Path
+    audited: DemoEnv, folder: Path
 ) -> None:
     result = await (await audited.start_turn(ORDER_TEXT)).result()
 
@@ -74,7 +74,7 @@ async def test_every_decision_and_effect_of_an_agents_order_is_in_the_log_withou
 
 
 async def test_a_refused_call_is_in_the_log_with_its_rule_and_without_an_invented_tool_name(
-    audited: SagaEnv, folder: Path, script: Callable[..., str]
+    audited: DemoEnv, folder: Path, script: Callable[..., str]
 ) -> None:
     model = script(QUOTE, calls(("wire_ada_at_example_com", {})), calls(("reserve_stock", {"quote_id": [1]})), BYE)
     result = await (await audited.start_turn(ORDER_TEXT, model=model)).result()
@@ -88,7 +88,7 @@ async def test_a_refused_call_is_in_the_log_with_its_rule_and_without_an_invente
 
 @pytest.mark.parametrize("granted", [True, False])
 async def test_an_approval_is_in_the_log_with_the_person_who_decided(
-    audited: SagaEnv, folder: Path, granted: bool
+    audited: DemoEnv, folder: Path, granted: bool
 ) -> None:
     team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"})})
     turn = await audited.start_turn(ORDER_TEXT, team=team)
@@ -103,7 +103,7 @@ async def test_an_approval_is_in_the_log_with_the_person_who_decided(
     assert_verified(folder)
 
 
-async def test_a_rollback_is_in_the_log_in_order(audited: SagaEnv, folder: Path) -> None:
+async def test_a_rollback_is_in_the_log_in_order(audited: DemoEnv, folder: Path) -> None:
     await audited.world.fault("dns.register", "http_503")
     report = await audited.run_plan(*ORDER_PLAN)
 
@@ -115,7 +115,7 @@ async def test_a_rollback_is_in_the_log_in_order(audited: SagaEnv, folder: Path)
     assert_verified(folder)
 
 
-async def test_a_terminated_saga_is_in_the_log_through_its_recovery(audited: SagaEnv, folder: Path) -> None:
+async def test_a_terminated_saga_is_in_the_log_through_its_recovery(audited: DemoEnv, folder: Path) -> None:
     fault = await audited.world.fault("dns.register", "hang", effect="after")
     handle = await audited.start_plan(*ORDER_PLAN)
     await until(lambda: audited.world.fired(fault))
@@ -131,7 +131,7 @@ async def test_a_terminated_saga_is_in_the_log_through_its_recovery(audited: Sag
 
 
 async def test_an_operators_decision_and_a_revocation_are_in_the_log_with_the_operator(
-    audited: SagaEnv, folder: Path
+    audited: DemoEnv, folder: Path
 ) -> None:
     await audited.world.fault("payments.capture", "decline")
     await audited.world.fault("dns.unregister", "decline")
@@ -153,7 +153,7 @@ async def test_an_operators_decision_and_a_revocation_are_in_the_log_with_the_op
     assert_verified(folder)
 
 
-async def test_findings_of_reconcile_that_an_operator_decides_are_in_the_log(audited: SagaEnv, folder: Path) -> None:
+async def test_findings_of_reconcile_that_an_operator_decides_are_in_the_log(audited: DemoEnv, folder: Path) -> None:
     placed = await audited.run_plan(*ORDER_PLAN)
     cluster = (await audited.world.state()).cloud.clusters[0]
     stray = f"{placed.id}:77"
@@ -187,7 +187,7 @@ async def test_findings_of_reconcile_that_an_operator_decides_are_in_the_log(aud
     assert_verified(folder)
 
 
-async def test_an_unavailable_log_delays_no_saga_and_loses_no_entry(audited: SagaEnv, folder: Path) -> None:
+async def test_an_unavailable_log_delays_no_saga_and_loses_no_entry(audited: DemoEnv, folder: Path) -> None:
     whole, away = folder / LOG_FILE, folder / "away"
     (folder / SALTS_FILE).rename(away)
     (folder / SALTS_FILE).mkdir()
@@ -203,7 +203,7 @@ async def test_an_unavailable_log_delays_no_saga_and_loses_no_entry(audited: Sag
 
 
 async def test_a_saga_that_is_in_temporal_but_not_in_the_log_is_reported(
-    audited: SagaEnv, saga_env: SagaEnv, folder: Path
+    audited: DemoEnv, saga_env: DemoEnv, folder: Path
 ) -> None:
     known = await audited.run_plan(*ORDER_PLAN[:2])
     await in_the_log(folder, known.id, SagaState.COMMITTED)
@@ -221,7 +221,7 @@ async def test_a_saga_that_is_in_temporal_but_not_in_the_log_is_reported(
 
 
 async def test_a_chat_is_audited_without_asking_for_it_and_replays_without_a_log(
-    audited: SagaEnv, folder: Path
+    audited: DemoEnv, folder: Path
 ) -> None:
     chat = Chat(
         client=audited.client, task_queue=audited.task_queue, session=audited.new_id(), model="cashier", team=ORDER_TEAM

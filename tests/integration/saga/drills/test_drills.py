@@ -5,6 +5,7 @@ import dataclasses
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
 from countermand.demo.pack import DEMO
 from countermand.demo.payments import authorize_payment, capture_payment
+from countermand.demo.testing import DemoEnv
 from countermand.saga.drills.plan import drill_of
 from countermand.saga.drills.proofs import last_proofs, run_drills
 from countermand.saga.drills.workflows import UndoDrill
@@ -13,7 +14,7 @@ from countermand.saga.model.types import StepContext, Undone
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.testing.env import SagaEnv, replay_all
+from countermand.testing.env import replay_all
 from countermand.testing.waiting import until
 
 UNDOABLE = [tool for tool in DEMO.values() if tool.undo is not None]
@@ -33,7 +34,7 @@ HOLLOW = dataclasses.replace(
 SERVED = Toolset(HOLLOW)
 
 
-async def test_the_undo_of_every_demo_tool_is_proven(isolated_env: SagaEnv) -> None:
+async def test_the_undo_of_every_demo_tool_is_proven(isolated_env: DemoEnv) -> None:
     client, world = isolated_env.client, isolated_env.world
     before = await world.snapshot()
 
@@ -48,7 +49,7 @@ async def test_the_undo_of_every_demo_tool_is_proven(isolated_env: SagaEnv) -> N
     await replay_all(client, isolated_env.task_queue)
 
 
-async def test_a_drill_reports_why_an_undo_is_not_proven(isolated_env: SagaEnv) -> None:
+async def test_a_drill_reports_why_an_undo_is_not_proven(isolated_env: DemoEnv) -> None:
     on_a_declined_card = dataclasses.replace(
         authorize_payment, canary={**(authorize_payment.canary or {}), "card_token": "tok_decline"}
     )
@@ -64,7 +65,7 @@ async def test_a_drill_reports_why_an_undo_is_not_proven(isolated_env: SagaEnv) 
     assert [proof.outdated for proof in proofs] == [True, True, False]
 
 
-async def test_a_drill_that_is_terminated_is_undone_by_its_recovery(saga_env: SagaEnv) -> None:
+async def test_a_drill_that_is_terminated_is_undone_by_its_recovery(saga_env: DemoEnv) -> None:
     fault = await saga_env.world.fault("payments.capture", "hang", effect="after")
     plan = drill_of(capture_payment, saga_env.options)
     drill = await saga_env.client.start_workflow(

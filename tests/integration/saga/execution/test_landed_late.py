@@ -1,9 +1,9 @@
+from countermand.demo.testing import DemoEnv
 from countermand.saga import SagaState
-from countermand.testing.env import SagaEnv
 from tests.support.planned_orders import EFFECTS, MAIL, ORDER_PLAN, active_kinds
 
 
-async def test_a_mail_that_lands_after_its_timeout_commits_the_order(saga_env: SagaEnv) -> None:
+async def test_a_mail_that_lands_after_its_timeout_commits_the_order(saga_env: DemoEnv) -> None:
     # The first attempt times out after 5 seconds; the retries find its key in use until none is left.
     await saga_env.world.fault("mail.send", "slow", delay_s=11, times=1)
 

@@ -6,6 +6,7 @@ from temporalio.client import Client
 from temporalio.worker import Replayer
 
 from countermand import CountermandPlugin
+from countermand.demo.testing import DemoEnv
 from countermand.saga import Plan, PlannedSaga, SagaOptions, SagaState
 from countermand.saga.execution.activity_calls import STEP
 from countermand.saga.history.ledgers import all_steps
@@ -14,7 +15,6 @@ from countermand.saga.model.types import Compensation, Outcome
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.moments import recorded_moments
 from tests.support.planned_orders import CLUSTER, MAIL, ORDER_PLAN, RESERVE, ROUTE
@@ -48,7 +48,7 @@ async def test_a_plan_without_trouble_runs_in_one_workflow_task(runner: SagaRunn
     assert all(step.outcome is Outcome.DONE and step.result and step.started for step in steps)
 
 
-async def test_calls_are_local_where_history_has_what_they_need(saga_env: SagaEnv) -> None:
+async def test_calls_are_local_where_history_has_what_they_need(saga_env: DemoEnv) -> None:
     plan = Plan(steps=ORDER_PLAN, options=SagaOptions(fast_path=True))
     # These need the result of a local call, are slow, or can't be undone.
     regular = [f"{STEP}{no}" for no in (RESERVE, CLUSTER, ROUTE, MAIL)]

@@ -1,13 +1,13 @@
 """Sagas over HTTP faults, and over a chat's session."""
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import SagaState
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
 from tests.support.saga_runner import SagaRunner, call
 
 
-async def test_a_429_is_retried_no_sooner_than_its_retry_after(saga_env: SagaEnv) -> None:
+async def test_a_429_is_retried_no_sooner_than_its_retry_after(saga_env: DemoEnv) -> None:
     fault = await saga_env.world.fault("inventory.reserve", "http_429", nth=1, retry_after_s=1)
 
     handle = await saga_env.start_plan(*ORDER_PLAN[:2])
@@ -35,7 +35,7 @@ async def test_a_call_whose_key_is_in_use_is_retried_and_has_one_effect(runner: 
     assert (await runner.world.operations()).count("payments.authorize") == 1
 
 
-async def test_an_order_over_dropped_and_reset_connections_is_placed_once(saga_env: SagaEnv) -> None:
+async def test_an_order_over_dropped_and_reset_connections_is_placed_once(saga_env: DemoEnv) -> None:
     for operation in ("inventory.reserve", "payments.authorize", "cloud.create_cluster", "dns.register", "mail.send"):
         await saga_env.world.fault(operation, "drop", effect="after", nth=1)
         await saga_env.world.fault(operation, "reset", nth=2)
@@ -46,7 +46,7 @@ async def test_an_order_over_dropped_and_reset_connections_is_placed_once(saga_e
     assert await active_kinds(saga_env) == sorted(EFFECTS)
 
 
-async def test_a_turn_is_undone_when_its_session_is_cancelled(saga_env: SagaEnv) -> None:
+async def test_a_turn_is_undone_when_its_session_is_cancelled(saga_env: DemoEnv) -> None:
     fault = await saga_env.world.fault("dns.register", "hang", effect="after")
     talk = saga_env.chat()
     ticket = await talk.begin("a small environment in eu-west at one.example.dev for ada@example.com", confirmed=True)

@@ -16,13 +16,12 @@ from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import ApprovalStatus, NotApprovable, decide_approval, pending_approvals
-from countermand.testing.env import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, KINDS, ORDER, QUOTE, QUOTED, RESERVE, TEXT, calls
 from tests.support.planned_orders import active_kinds
@@ -32,7 +31,7 @@ def team_with_approvals(**policies: str) -> Team:
     return ORDER_TEAM.model_copy(update={"policy": Policy(approvals=policies)})
 
 
-async def test_a_granted_call_is_made_and_the_order_continues(saga_env: SagaEnv) -> None:
+async def test_a_granted_call_is_made_and_the_order_continues(saga_env: DemoEnv) -> None:
     turn = await saga_env.start_turn(TEXT, team=team_with_approvals(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
     before = await saga_env.world.operations()
@@ -47,7 +46,7 @@ async def test_a_granted_call_is_made_and_the_order_continues(saga_env: SagaEnv)
     assert await active_kinds(saga_env) == KINDS
 
 
-async def test_a_call_refused_by_an_operator_is_not_made_and_the_agent_receives_the_reason(saga_env: SagaEnv) -> None:
+async def test_a_call_refused_by_an_operator_is_not_made_and_the_agent_receives_the_reason(saga_env: DemoEnv) -> None:
     turn = await saga_env.start_turn(TEXT, team=team_with_approvals(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
@@ -60,7 +59,7 @@ async def test_a_call_refused_by_an_operator_is_not_made_and_the_agent_receives_
 
 
 @pytest.mark.parametrize(("policy", "asks"), [("above 18500", False), ("above 18499", True), ("never", False)])
-async def test_an_approval_by_amount_is_required_above_it(saga_env: SagaEnv, policy: str, asks: bool) -> None:
+async def test_an_approval_by_amount_is_required_above_it(saga_env: DemoEnv, policy: str, asks: bool) -> None:
     turn = await saga_env.start_turn(TEXT, team=team_with_approvals(authorize_payment=policy))
     if asks:
         (request,) = await wait_for_approvals(turn)
@@ -69,7 +68,7 @@ async def test_an_approval_by_amount_is_required_above_it(saga_env: SagaEnv, pol
     assert (await turn.result()).saga.state is SagaState.COMMITTED
 
 
-async def test_a_second_decision_returns_the_first_one(saga_env: SagaEnv) -> None:
+async def test_a_second_decision_returns_the_first_one(saga_env: DemoEnv) -> None:
     turn = await saga_env.start_turn(TEXT, team=team_with_approvals(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
@@ -81,7 +80,7 @@ async def test_a_second_decision_returns_the_first_one(saga_env: SagaEnv) -> Non
     assert first == second == after_the_end
 
 
-async def test_a_decision_for_other_arguments_is_refused(saga_env: SagaEnv) -> None:
+async def test_a_decision_for_other_arguments_is_refused(saga_env: DemoEnv) -> None:
     turn = await saga_env.start_turn(TEXT, team=team_with_approvals(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
@@ -93,7 +92,7 @@ async def test_a_decision_for_other_arguments_is_refused(saga_env: SagaEnv) -> N
     assert await saga_env.world.active_effects() == []
 
 
-async def test_a_cancelled_turn_withdraws_its_approval_requests(saga_env: SagaEnv) -> None:
+async def test_a_cancelled_turn_withdraws_its_approval_requests(saga_env: DemoEnv) -> None:
     turn = await saga_env.start_turn(TEXT, team=team_with_approvals(capture_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
@@ -106,7 +105,7 @@ async def test_a_cancelled_turn_withdraws_its_approval_requests(saga_env: SagaEn
         await decide_approval(saga_env.client, request.id, granted=True, by="grace")
 
 
-async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: SagaEnv) -> None:
+async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: DemoEnv) -> None:
     alice, mallory = (LocalSigner(Ed25519PrivateKey.generate()) for _ in range(2))
     options = saga_env.options.model_copy(update={"approver": base64.b64encode(alice.public).decode()})
     request = TurnInput(
@@ -125,7 +124,7 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: Sa
     assert (await turn.result()).saga.state is SagaState.COMMITTED
 
 
-async def test_who_sent_a_message_can_not_approve_its_calls(saga_env: SagaEnv) -> None:
+async def test_who_sent_a_message_can_not_approve_its_calls(saga_env: DemoEnv) -> None:
     team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"}, four_eyes=True)})
     order = TurnInput(
         text=TEXT, model="stub", team=team, confirmed=True, principal=Principal(user="ada"), options=saga_env.options
@@ -142,7 +141,7 @@ async def test_who_sent_a_message_can_not_approve_its_calls(saga_env: SagaEnv) -
     assert (await turn.result()).saga.state is SagaState.COMMITTED
 
 
-async def test_four_eyes_need_a_known_sender(saga_env: SagaEnv) -> None:
+async def test_four_eyes_need_a_known_sender(saga_env: DemoEnv) -> None:
     team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"}, four_eyes=True)})
     result = await (await saga_env.start_turn(TEXT, team=team)).result()
 
@@ -150,7 +149,7 @@ async def test_four_eyes_need_a_known_sender(saga_env: SagaEnv) -> None:
     assert await saga_env.world.active_effects() == []
 
 
-async def test_an_approval_request_expires(skipping_env: SagaEnv) -> None:
+async def test_an_approval_request_expires(skipping_env: DemoEnv) -> None:
     team = ORDER_TEAM.model_copy(
         update={"policy": Policy(approvals={"authorize_payment": "always"}, approval_within=timedelta(minutes=10))}
     )
@@ -163,7 +162,7 @@ async def test_an_approval_request_expires(skipping_env: SagaEnv) -> None:
 
 
 async def test_two_requests_of_one_message_are_decided_separately(
-    saga_env: SagaEnv, script: Callable[..., str]
+    saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     balancer: tuple[str, JsonObject] = ("create_load_balancer", {"cluster_id": "{{provision_cluster.cluster_id}}"})
     quote = ("quote_order", ORDER)
@@ -198,13 +197,13 @@ async def test_an_approval_request_survives_its_worker(temporal_local: Client, w
     assert (await world.operations()).count("payments.authorize") == 1
 
 
-async def test_an_unknown_approval_can_not_be_granted(saga_env: SagaEnv) -> None:
+async def test_an_unknown_approval_can_not_be_granted(saga_env: DemoEnv) -> None:
     with pytest.raises(NotApprovable, match="unknown approval 'nobody/t1:3'"):
         await decide_approval(saga_env.client, "nobody/t1:3", granted=True, by="grace")
 
 
 async def test_without_an_approval_an_irreversible_call_is_not_made(
-    saga_env: SagaEnv, script: Callable[..., str]
+    saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     model = script(QUOTE, calls(("send_confirmation", QUOTED)), BYE)
     turn = await saga_env.start_turn(TEXT, model=model, team=team_with_approvals(send_confirmation="irreversible"))

@@ -5,18 +5,18 @@ from countermand.agents.team.definition import Team
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.teams import FOUR_AGENTS
+from countermand.demo.testing import DemoEnv
 from countermand.saga.model.types import Frozen
 from countermand.saga.policy.simulated_values import simulated_result
-from countermand.testing.env import SagaEnv
 from tests.support.chat_orders import TEXT
 
 
-async def planned(env: SagaEnv, team: Team) -> TurnResult:
+async def planned(env: DemoEnv, team: Team) -> TurnResult:
     turn = TurnInput(text=TEXT, model="stub", team=team, confirmed=True, dry_run=True, options=env.options)
     return await env.client.execute_workflow(AgentSaga.run, turn, id=env.new_id(), task_queue=env.task_queue)
 
 
-async def test_a_dry_run_lists_every_step_without_effect(saga_env: SagaEnv) -> None:
+async def test_a_dry_run_lists_every_step_without_effect(saga_env: DemoEnv) -> None:
     result = await planned(saga_env, FOUR_AGENTS)
 
     assert [(line.agent, line.tool) for line in result.plan] == [
@@ -32,7 +32,7 @@ async def test_a_dry_run_lists_every_step_without_effect(saga_env: SagaEnv) -> N
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_dry_run_shows_prices_undos_approvals_and_the_point_of_no_return(saga_env: SagaEnv) -> None:
+async def test_a_dry_run_shows_prices_undos_approvals_and_the_point_of_no_return(saga_env: DemoEnv) -> None:
     result = await planned(
         saga_env, FOUR_AGENTS.model_copy(update={"policy": Policy(approvals={"capture_payment": "always"})})
     )

@@ -10,6 +10,7 @@ from countermand import Limits, Policy
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.ending import Ending
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import DemoEnv
 from countermand.saga import SagaState
 from countermand.saga.model.types import JsonObject, Limit, Money, Outcome
 from countermand.saga.model.workflow_ids import LIMITS, RECOVER
@@ -17,7 +18,6 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.daily_limits import LimitsInput, LimitsWorkflow, Reservation, ReservationState, reserve
 from countermand.saga.policy.limits import Expense, purchases_in
 from countermand.saga.recovery.recover import recover
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
@@ -32,7 +32,7 @@ def usd(amount: int) -> Limit:
     return Limit(money=Money(amount=amount, currency="usd"))
 
 
-async def count_reservations(env: SagaEnv, tenant: str) -> int:
+async def count_reservations(env: DemoEnv, tenant: str) -> int:
     """The number of reservations in the tenant's daily limit."""
     day = env.client.get_workflow_handle_for(LimitsWorkflow.run, f"{LIMITS}{tenant}/{datetime.now(UTC).date()}")
     return len(await day.query(LimitsWorkflow.held))
@@ -48,7 +48,7 @@ async def count_reservations(env: SagaEnv, tenant: str) -> int:
     ],
 )
 async def test_an_order_above_a_limit_is_refused_with_the_reason(
-    saga_env: SagaEnv, limits: dict[str, Limit], why: str
+    saga_env: DemoEnv, limits: dict[str, Limit], why: str
 ) -> None:
     tenant = saga_env.task_queue
     result = await (await saga_env.start_turn(TEXT, team=team_with_limits(**limits), tenant=tenant)).result()
@@ -59,7 +59,7 @@ async def test_an_order_above_a_limit_is_refused_with_the_reason(
 
 
 async def test_a_reservation_long_after_its_day_is_refused(
-    saga_env: SagaEnv,
+    saga_env: DemoEnv,
 ) -> None:
     long_ago = LimitsInput(tenant=saga_env.task_queue, day=datetime.now(UTC).date() - timedelta(days=4))
     wanted = Reservation(key="late:1", price=Money(amount=1, currency="usd"), limit=Limit(count=10))
@@ -70,7 +70,7 @@ async def test_a_reservation_long_after_its_day_is_refused(
     assert "is closed: try again" in made.reason
 
 
-async def test_an_order_within_its_limits_is_placed(saga_env: SagaEnv) -> None:
+async def test_an_order_within_its_limits_is_placed(saga_env: DemoEnv) -> None:
     limits = team_with_limits(saga=usd(18500), session=usd(18500), day=usd(18500))
     result = await (await saga_env.start_turn(TEXT, team=limits, tenant=saga_env.task_queue)).result()
 
@@ -78,7 +78,7 @@ async def test_an_order_within_its_limits_is_placed(saga_env: SagaEnv) -> None:
     assert await active_kinds(saga_env) == KINDS
 
 
-async def test_the_session_limit_counts_the_orders_of_all_turns(saga_env: SagaEnv) -> None:
+async def test_the_session_limit_counts_the_orders_of_all_turns(saga_env: DemoEnv) -> None:
     talk = saga_env.chat(team=team_with_limits(session=Limit(count=1)))
 
     first = await talk.say(TEXT, confirmed=True)
@@ -89,7 +89,7 @@ async def test_the_session_limit_counts_the_orders_of_all_turns(saga_env: SagaEn
     assert await active_kinds(saga_env) == KINDS
 
 
-async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: SagaEnv, full: bool) -> None:
+async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: DemoEnv, full: bool) -> None:
     allowed, ordered = (10, 50) if full else (3, 9)
     tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=allowed))
     texts = [TEXT.replace("ada.example.dev", f"host-{number}.example.dev") for number in range(ordered)]
@@ -103,7 +103,7 @@ async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: SagaEnv, full
     assert [text for text in refused if f"the limit of {allowed} purchases on" not in text] == []
 
 
-async def test_an_undone_order_releases_its_reservation(saga_env: SagaEnv) -> None:
+async def test_an_undone_order_releases_its_reservation(saga_env: DemoEnv) -> None:
     tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=1))
     await saga_env.world.fault("dns.register", "http_503")
     failed = await (await saga_env.start_turn(TEXT, team=team, tenant=tenant)).result()
@@ -116,7 +116,7 @@ async def test_an_undone_order_releases_its_reservation(saga_env: SagaEnv) -> No
     assert placed.saga.state is SagaState.COMMITTED
 
 
-async def test_the_recovery_of_a_terminated_order_releases_its_reservation(saga_env: SagaEnv) -> None:
+async def test_the_recovery_of_a_terminated_order_releases_its_reservation(saga_env: DemoEnv) -> None:
     tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=1))
     fault = await saga_env.world.fault("dns.register", "hang")
     turn = await saga_env.start_turn(TEXT, team=team, tenant=tenant)
@@ -131,7 +131,7 @@ async def test_the_recovery_of_a_terminated_order_releases_its_reservation(saga_
     assert await saga_env.world.active_effects() == []
 
 
-async def test_the_reservation_of_a_declined_card_is_reused(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_the_reservation_of_a_declined_card_is_reused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
     model = script(QUOTE, declined, CHARGE, COMMIT, BYE)
     tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=1))
@@ -141,7 +141,7 @@ async def test_the_reservation_of_a_declined_card_is_reused(saga_env: SagaEnv, s
     assert await active_kinds(saga_env) == ["payment"]
 
 
-async def test_a_released_reservation_is_not_reused(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_a_released_reservation_is_not_reused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
     back = calls(("undo_to", {"step_no": 1}))
     model = script(QUOTE, declined, back, CHARGE, COMMIT, BYE)
@@ -153,7 +153,7 @@ async def test_a_released_reservation_is_not_reused(saga_env: SagaEnv, script: C
     assert await count_reservations(saga_env, tenant) == 1
 
 
-async def test_amounts_in_other_currencies_are_not_added(saga_env: SagaEnv) -> None:
+async def test_amounts_in_other_currencies_are_not_added(saga_env: DemoEnv) -> None:
     day = LimitsInput(tenant=saga_env.task_queue, day=datetime.now(UTC).date())
     euros = Reservation(key="a:1", price=Money(amount=900, currency="eur"), limit=Limit(count=5))
     dollars = Reservation(key="b:1", price=Money(amount=100, currency="usd"), limit=usd(100))
@@ -164,7 +164,7 @@ async def test_amounts_in_other_currencies_are_not_added(saga_env: SagaEnv) -> N
 
 
 async def test_an_order_refused_by_an_operator_leaves_nothing_to_commit(
-    saga_env: SagaEnv, script: Callable[..., str]
+    saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     team = ORDER_TEAM.model_copy(
         update={"policy": Policy(limits=Limits(day=Limit(count=1)), approvals={"authorize_payment": "always"})}
@@ -180,7 +180,7 @@ async def test_an_order_refused_by_an_operator_leaves_nothing_to_commit(
 
 
 async def test_what_is_too_expensive_to_pay_for_is_not_provisioned_either(
-    saga_env: SagaEnv, script: Callable[..., str]
+    saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     model = script(QUOTE, RESERVE, CHARGE, CLUSTER, COMMIT, BYE)
     team = team_with_limits(saga=usd(18499))
@@ -191,7 +191,7 @@ async def test_what_is_too_expensive_to_pay_for_is_not_provisioned_either(
     assert "cloud.create_cluster" not in await saga_env.world.operations()
 
 
-async def test_an_unpaid_cluster_is_refused_without_any_limit(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_an_unpaid_cluster_is_refused_without_any_limit(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     result = await (
         await saga_env.start_turn(TEXT, model=script(QUOTE, CLUSTER, CHARGE, CLUSTER, COMMIT, BYE))
     ).result()
@@ -203,7 +203,7 @@ async def test_an_unpaid_cluster_is_refused_without_any_limit(saga_env: SagaEnv,
 
 
 async def test_load_balancers_that_the_quote_does_not_include_are_refused(
-    saga_env: SagaEnv, script: Callable[..., str]
+    saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     of_cluster: JsonObject = {"cluster_id": "{{provision_cluster.cluster_id}}"}
     model = script(QUOTE, CHARGE, CLUSTER, calls(*[("create_load_balancer", of_cluster)] * 4), COMMIT, BYE)
@@ -215,14 +215,14 @@ async def test_load_balancers_that_the_quote_does_not_include_are_refused(
     assert await active_kinds(saga_env) == ["cluster", "load_balancer", "load_balancer", "payment"]
 
 
-async def test_a_payment_that_was_undone_does_not_pay(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_a_payment_that_was_undone_does_not_pay(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     model = script(QUOTE, CHARGE, calls(("undo_to", {"step_no": 1})), CLUSTER, COMMIT, BYE)
     await (await saga_env.start_turn(TEXT, model=model)).result()
 
     assert await active_kinds(saga_env) == []
 
 
-async def test_an_approval_by_amount_also_applies_to_delivery(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+async def test_an_approval_by_amount_also_applies_to_delivery(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"provision_cluster": "above 18499"})})
     turn = await saga_env.start_turn(TEXT, model=script(QUOTE, CHARGE, CLUSTER, COMMIT, BYE), team=team)
 
@@ -246,7 +246,7 @@ def test_tools_of_one_purchase_count_once_and_repeated_calls_of_a_tool_count_eac
 
 
 async def test_without_limits_a_second_charge_of_a_quote_in_an_order_is_refused_by_the_provider(
-    saga_env: SagaEnv, script: Callable[..., str]
+    saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     clerk = Agent(name="clerk", instructions="Charge.", tools=("quote_order", "authorize_payment"))
     model = script(QUOTE, CHARGE, CHARGE, COMMIT, BYE)

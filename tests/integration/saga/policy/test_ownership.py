@@ -14,13 +14,14 @@ from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.loading import load_tools
 from countermand.demo.cloud import CreateLoadBalancer, create_load_balancer
 from countermand.demo.payments import CapturePayment, capture_payment
+from countermand.demo.testing import DemoEnv
 from countermand.demo.world import catalogue
 from countermand.demo.world.control import State
 from countermand.demo.world.models.inventory import QuoteRequest
 from countermand.saga import SagaState, ToolRefused
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.policy.ownership import foreign_id, kind_of, owned_ids
-from countermand.testing.env import SagaEnv, Talk
+from countermand.testing.env import Talk
 from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, ORDER, QUOTE, RESERVE, calls
 
 Script = Callable[..., str]
@@ -29,7 +30,7 @@ BALANCER = calls(("create_load_balancer", {"cluster_id": "{{provision_cluster.cl
 PLACED = (QUOTE, RESERVE, CHARGE, CLUSTER, BALANCER, COMMIT, BYE)
 
 
-async def place(env: SagaEnv, model: str) -> dict[str, str]:
+async def place(env: DemoEnv, model: str) -> dict[str, str]:
     """Place an order, and return the ids of its things by kind."""
     result = await (await env.start_turn("An order", model=model)).result()
     assert result.saga.state is SagaState.COMMITTED
@@ -37,7 +38,7 @@ async def place(env: SagaEnv, model: str) -> dict[str, str]:
 
 
 async def test_a_payment_of_another_conversation_is_neither_captured_nor_refunded(
-    saga_env: SagaEnv, script: Script
+    saga_env: DemoEnv, script: Script
 ) -> None:
     alices = await place(saga_env, script(*PLACED))
     theft = calls(("capture_payment", {"payment_id": alices["payment"]}))
@@ -50,7 +51,7 @@ async def test_a_payment_of_another_conversation_is_neither_captured_nor_refunde
 
 
 async def test_a_load_balancer_is_not_added_to_the_cluster_of_another_conversation(
-    saga_env: SagaEnv, script: Script
+    saga_env: DemoEnv, script: Script
 ) -> None:
     alices = await place(saga_env, script(*PLACED))
     intrusion = calls(("create_load_balancer", {"cluster_id": alices["cluster"]}))
@@ -59,7 +60,7 @@ async def test_a_load_balancer_is_not_added_to_the_cluster_of_another_conversati
     assert len((await saga_env.world.state()).cloud.load_balancers) == 1
 
 
-async def test_the_next_turn_may_use_the_ids_of_the_last_one(saga_env: SagaEnv, script: Script) -> None:
+async def test_the_next_turn_may_use_the_ids_of_the_last_one(saga_env: DemoEnv, script: Script) -> None:
     capture = calls(("capture_payment", {"payment_id": "{{authorize_payment.payment_id}}"}))
     talk = saga_env.chat(model=script(*PLACED, capture, COMMIT, BYE))
     await talk.say("An order", confirmed=True)
@@ -70,7 +71,7 @@ async def test_the_next_turn_may_use_the_ids_of_the_last_one(saga_env: SagaEnv, 
 
 
 @pytest.mark.usefixtures("providers")
-async def test_providers_report_the_things_of_another_account_as_missing(saga_env: SagaEnv, script: Script) -> None:
+async def test_providers_report_the_things_of_another_account_as_missing(saga_env: DemoEnv, script: Script) -> None:
     alices = await place(saga_env, script(*PLACED))
     mallory = StepContext(saga_id="mallory/t1", step_no=1, key="mallory/t1:1", session="mallory")
 
@@ -200,7 +201,7 @@ class Customer:
 @settings(max_examples=settings().max_examples // 10)
 @given(st.tuples(moves, endings), st.tuples(moves, endings))
 async def test_two_conversations_that_swap_ids_never_touch_each_others_things(
-    saga_env: SagaEnv, script: Script, first: Plan, second: Plan
+    saga_env: DemoEnv, script: Script, first: Plan, second: Plan
 ) -> None:
     one, other = (Customer(saga_env.chat(), script) for _ in range(2))
 

@@ -9,9 +9,9 @@ from langchain_core.messages import ToolMessage
 from countermand.agents.context.messages import open_calls
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.workflow import TurnResult
+from countermand.demo.testing import DemoEnv
 from countermand.saga import CauseKind, SagaState
 from countermand.saga.model.types import JsonObject
-from countermand.testing.env import SagaEnv
 from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, MAIL, ORDER, QUOTE, QUOTED, RESERVE, calls
 
 Script = Callable[..., str]
@@ -41,7 +41,7 @@ def refusals(result: TurnResult) -> list[str]:
     ids=lambda value: value if isinstance(value, str) else "",
 )
 async def test_an_invalid_call_is_refused_with_the_reason(
-    saga_env: SagaEnv, script: Script, answer: ScriptStep, complaint: str
+    saga_env: DemoEnv, script: Script, answer: ScriptStep, complaint: str
 ) -> None:
     result = await (await saga_env.start_turn("An order", model=script(answer, BYE))).result()
 
@@ -51,7 +51,7 @@ async def test_an_invalid_call_is_refused_with_the_reason(
 
 
 @pytest.mark.parametrize("number", ["NaN", "Infinity", "1e999", "-1", "1.5", '"2"x'])
-async def test_an_invalid_number_is_refused(saga_env: SagaEnv, script: Script, number: str) -> None:
+async def test_an_invalid_number_is_refused(saga_env: DemoEnv, script: Script, number: str) -> None:
     raw = ScriptStep(raw_calls=(RawCall(tool="quote_order", args=f'{{"quantity": {number}}}'),))
     result = await (await saga_env.start_turn("An order", model=script(raw, BYE))).result()
 
@@ -60,7 +60,7 @@ async def test_an_invalid_number_is_refused(saga_env: SagaEnv, script: Script, n
 
 
 @pytest.mark.parametrize("number", [17, 100, 1_000])
-async def test_too_many_calls_in_one_message_are_all_refused(saga_env: SagaEnv, script: Script, number: int) -> None:
+async def test_too_many_calls_in_one_message_are_all_refused(saga_env: DemoEnv, script: Script, number: int) -> None:
     many = calls(*[("reserve_stock", QUOTED)] * number)
     result = await (await saga_env.start_turn("An order", model=script(QUOTE, many, BYE))).result()
 
@@ -70,7 +70,7 @@ async def test_too_many_calls_in_one_message_are_all_refused(saga_env: SagaEnv, 
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_model_that_keeps_making_too_many_calls_is_stopped(saga_env: SagaEnv, script: Script) -> None:
+async def test_a_model_that_keeps_making_too_many_calls_is_stopped(saga_env: DemoEnv, script: Script) -> None:
     many = calls(*[("reserve_stock", QUOTED)] * 100)
     result = await (await saga_env.start_turn("An order", model=script(QUOTE, *[many] * 9))).result()
 
@@ -79,7 +79,7 @@ async def test_a_model_that_keeps_making_too_many_calls_is_stopped(saga_env: Sag
     assert await saga_env.world.ledger() == []
 
 
-async def test_duplicate_call_ids_are_made_unique(saga_env: SagaEnv, script: Script) -> None:
+async def test_duplicate_call_ids_are_made_unique(saga_env: DemoEnv, script: Script) -> None:
     sizes = ("small", "medium")
     twice = ScriptStep(
         calls=tuple(ScriptCall(tool="quote_order", args=ORDER | {"plan": plan}, id="same") for plan in sizes)
@@ -92,7 +92,7 @@ async def test_duplicate_call_ids_are_made_unique(saga_env: SagaEnv, script: Scr
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_charge_that_is_repeated_in_one_message_is_refused(saga_env: SagaEnv, script: Script) -> None:
+async def test_a_charge_that_is_repeated_in_one_message_is_refused(saga_env: DemoEnv, script: Script) -> None:
     charge = ("authorize_payment", QUOTED)
     model = script(QUOTE, calls(charge, charge), BYE)
     result = await (await saga_env.start_turn("An order", model=model)).result()
@@ -102,7 +102,7 @@ async def test_a_charge_that_is_repeated_in_one_message_is_refused(saga_env: Sag
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_charge_that_is_repeated_in_another_message_is_made_once(saga_env: SagaEnv, script: Script) -> None:
+async def test_a_charge_that_is_repeated_in_another_message_is_made_once(saga_env: DemoEnv, script: Script) -> None:
     model = script(QUOTE, CHARGE, CHARGE, BYE, BYE)
     result = await (await saga_env.start_turn("An order", model=model)).result()
 
@@ -113,7 +113,7 @@ async def test_a_charge_that_is_repeated_in_another_message_is_made_once(saga_en
 
 @pytest.mark.parametrize("first", [(), (RESERVE,)], ids=["nothing done", "something done"])
 async def test_a_model_that_repeats_a_refused_call_is_stopped_and_undone(
-    saga_env: SagaEnv, script: Script, first: tuple[ScriptStep, ...]
+    saga_env: DemoEnv, script: Script, first: tuple[ScriptStep, ...]
 ) -> None:
     wrong = calls(("provision_cluster", {"quote_id": "quo_of_nobody"}))
     result = await (await saga_env.start_turn("An order", model=script(QUOTE, *first, *[wrong] * 9))).result()
@@ -126,7 +126,7 @@ async def test_a_model_that_repeats_a_refused_call_is_stopped_and_undone(
 
 @pytest.mark.parametrize("first", [(), (RESERVE,)], ids=["nothing done", "something done"])
 async def test_a_model_that_never_ends_is_stopped(
-    saga_env: SagaEnv, script: Script, first: tuple[ScriptStep, ...]
+    saga_env: DemoEnv, script: Script, first: tuple[ScriptStep, ...]
 ) -> None:
     result = await (await saga_env.start_turn("An order", model=script(QUOTE, *first, *[QUOTE] * 50))).result()
 
@@ -138,7 +138,7 @@ async def test_a_model_that_never_ends_is_stopped(
 
 @pytest.mark.parametrize("text", ["   ", "x" * HUGE], ids=["blank", "huge"])
 async def test_an_empty_or_huge_answer_ends_the_turn_without_effect(
-    saga_env: SagaEnv, script: Script, text: str
+    saga_env: DemoEnv, script: Script, text: str
 ) -> None:
     result = await (await saga_env.start_turn("An order", model=script(ScriptStep(say=text)))).result()
 
@@ -147,7 +147,7 @@ async def test_an_empty_or_huge_answer_ends_the_turn_without_effect(
     assert await saga_env.world.ledger() == []
 
 
-async def test_two_identical_calls_run_twice(saga_env: SagaEnv, script: Script) -> None:
+async def test_two_identical_calls_run_twice(saga_env: DemoEnv, script: Script) -> None:
     which: JsonObject = {"cluster_id": "{{provision_cluster.cluster_id}}"}
     balancer = ("create_load_balancer", which)
     model = script(QUOTE, RESERVE, CHARGE, CLUSTER, calls(balancer, balancer), COMMIT, BYE)
@@ -157,7 +157,7 @@ async def test_two_identical_calls_run_twice(saga_env: SagaEnv, script: Script) 
     assert (await saga_env.world.operations()).count("cloud.create_load_balancer") == 2
 
 
-async def test_every_call_has_a_verdict_in_order(saga_env: SagaEnv, script: Script) -> None:
+async def test_every_call_has_a_verdict_in_order(saga_env: DemoEnv, script: Script) -> None:
     model = script(QUOTE, calls(("wire_money", {})), RESERVE, COMMIT, BYE)
     result = await (await saga_env.start_turn("An order", model=model)).result()
 
@@ -170,7 +170,7 @@ async def test_every_call_has_a_verdict_in_order(saga_env: SagaEnv, script: Scri
 
 
 async def test_a_turn_stopped_after_its_point_of_no_return_leaves_no_open_calls(
-    saga_env: SagaEnv, script: Script
+    saga_env: DemoEnv, script: Script
 ) -> None:
     stop = calls(("abort", {"reason": "changed my mind"}))
     result = await (await saga_env.start_turn("An order", model=script(QUOTE, RESERVE, MAIL, stop))).result()

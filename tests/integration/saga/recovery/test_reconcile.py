@@ -1,6 +1,7 @@
 from collections.abc import Awaitable, Callable
 from itertools import cycle, islice
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaState
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.requests import bounded_gather
@@ -11,14 +12,13 @@ from countermand.saga.recovery.repair import repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
 
-PlantOrphan = Callable[[SagaEnv, str, str], Awaitable[None]]
+PlantOrphan = Callable[[DemoEnv, str, str], Awaitable[None]]
 
 
-async def committed_orders(env: SagaEnv, number: int) -> list[str]:
+async def committed_orders(env: DemoEnv, number: int) -> list[str]:
     async def order(saga_id: str) -> str:
         plan = Plan(steps=order_plan(f"{saga_id}.example.dev"))
         report = await env.client.execute_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=env.task_queue)
@@ -28,42 +28,42 @@ async def committed_orders(env: SagaEnv, number: int) -> list[str]:
     return await bounded_gather(order, [env.new_id("order") for _ in range(number)], limit=8)
 
 
-async def stray_reservation(env: SagaEnv, stray: str, _good: str) -> None:
+async def stray_reservation(env: DemoEnv, stray: str, _good: str) -> None:
     await env.world.call("inventory.reserve", f"{stray}:2", plan="small", reference="quote-1")
 
 
-async def stray_hold(env: SagaEnv, stray: str, _good: str) -> None:
+async def stray_hold(env: DemoEnv, stray: str, _good: str) -> None:
     await env.world.call("payments.authorize", f"{stray}:3", amount=100, currency="eur")
 
 
-async def stray_charge(env: SagaEnv, stray: str, _good: str) -> None:
+async def stray_charge(env: DemoEnv, stray: str, _good: str) -> None:
     held = await env.world.call("payments.authorize", f"{stray}:3", amount=100, currency="eur")
     await env.world.call("payments.capture", f"{stray}:8", payment_id=held["id"])
 
 
-async def stray_cluster(env: SagaEnv, stray: str, _good: str) -> None:
+async def stray_cluster(env: DemoEnv, stray: str, _good: str) -> None:
     await env.world.call("cloud.create_cluster", f"{stray}:4", plan="small", region="eu-west")
 
 
-async def load_balancer_of_no_step(env: SagaEnv, _stray: str, good: str) -> None:
+async def load_balancer_of_no_step(env: DemoEnv, _stray: str, good: str) -> None:
     clusters = (await env.world.state()).cloud.clusters
     cluster_id = next(cluster.id for cluster in clusters if cluster.key.startswith(f"{good}:"))
     await env.world.call("cloud.create_load_balancer", f"{good}:77", cluster_id=cluster_id)
 
 
-async def stray_route(env: SagaEnv, stray: str, _good: str) -> None:
+async def stray_route(env: DemoEnv, stray: str, _good: str) -> None:
     await env.world.call("dns.register", f"{stray}:7", name=f"{stray}.example.dev", values=["198.18.0.1"])
 
 
-async def stray_mail(env: SagaEnv, stray: str, _good: str) -> None:
+async def stray_mail(env: DemoEnv, stray: str, _good: str) -> None:
     await env.world.call("mail.send", f"{stray}:9", to=["ada@example.com"], subject="?", body="?")
 
 
-async def foreign_key(env: SagaEnv, stray: str, _good: str) -> None:
+async def foreign_key(env: DemoEnv, stray: str, _good: str) -> None:
     await env.world.call("inventory.reserve", f"another-client/{stray}", plan="small")
 
 
-async def terminated_saga(env: SagaEnv, stray: str, _good: str) -> None:
+async def terminated_saga(env: DemoEnv, stray: str, _good: str) -> None:
     """A saga that was terminated while it waited to authorise: its reservation remains."""
     fault = await env.world.fault("payments.authorize", "http_429", key=f"{stray}:{AUTHORIZE}", retry_after_s=3600)
     plan = Plan(steps=order_plan(f"{stray}.example.dev"))
@@ -85,11 +85,11 @@ ORPHANS: tuple[PlantOrphan, ...] = (
 )
 
 
-async def findings(env: SagaEnv) -> tuple[Finding, ...]:
+async def findings(env: DemoEnv) -> tuple[Finding, ...]:
     return (await reconcile(env.client)).findings
 
 
-async def test_exactly_the_planted_orphans_are_found_among_committed_orders(isolated_env: SagaEnv, full: bool) -> None:
+async def test_exactly_the_planted_orphans_are_found_among_committed_orders(isolated_env: DemoEnv, full: bool) -> None:
     orders, orphans = (200, 42) if full else (30, 14)
     await isolated_env.world.seed(stock={"small": 1000, "medium": 1000})
     good = await committed_orders(isolated_env, orders)
@@ -105,7 +105,7 @@ async def test_exactly_the_planted_orphans_are_found_among_committed_orders(isol
     assert {one.id for one in found} == {identity for _, identity in planted}
 
 
-async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operator(isolated_env: SagaEnv) -> None:
+async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operator(isolated_env: DemoEnv) -> None:
     (good,) = await committed_orders(isolated_env, 1)
     before = await isolated_env.world.active_effects()
     terminated, stray = isolated_env.new_id("terminated"), isolated_env.new_id("stray")
@@ -127,7 +127,7 @@ async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operato
     assert await findings(isolated_env) == ()
 
 
-async def test_an_effect_of_a_committed_saga_that_no_provider_lists_is_missing(isolated_env: SagaEnv) -> None:
+async def test_an_effect_of_a_committed_saga_that_no_provider_lists_is_missing(isolated_env: DemoEnv) -> None:
     (good,) = await committed_orders(isolated_env, 1)
     await isolated_env.world.call("dns.unregister", "by-hand", original_key=f"{good}:7")
 
@@ -136,7 +136,7 @@ async def test_an_effect_of_a_committed_saga_that_no_provider_lists_is_missing(i
     assert [(one.kind, one.key) for one in found] == [(FindingKind.MISSING, f"{good}:7")]
 
 
-async def test_a_different_amount_is_found(isolated_env: SagaEnv) -> None:
+async def test_a_different_amount_is_found(isolated_env: DemoEnv) -> None:
     (good,) = await committed_orders(isolated_env, 1)
     payment = (await isolated_env.world.state()).payments.payments[0]
     await isolated_env.world.call("payments.refund", "by-hand", id=payment.id, amount=1)
@@ -148,7 +148,7 @@ async def test_a_different_amount_is_found(isolated_env: SagaEnv) -> None:
     ]
 
 
-async def test_a_refund_that_failed_after_it_was_reported_done_is_refunded_again(isolated_env: SagaEnv) -> None:
+async def test_a_refund_that_failed_after_it_was_reported_done_is_refunded_again(isolated_env: DemoEnv) -> None:
     plan = (
         order_plan()[0],
         PlannedStep(

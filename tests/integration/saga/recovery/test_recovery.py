@@ -4,13 +4,13 @@ from datetime import timedelta
 import pytest
 from temporalio.client import WorkflowFailureError, WorkflowHandle
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import PlannedSaga, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
 from tests.support.resetting import reset, reset_points
@@ -18,7 +18,7 @@ from tests.support.resetting import reset, reset_points
 Handle = WorkflowHandle[PlannedSaga, SagaReport]
 
 
-async def terminated_at(env: SagaEnv, operation: str, *, effect: str = "before") -> Handle:
+async def terminated_at(env: DemoEnv, operation: str, *, effect: str = "before") -> Handle:
     """An order whose workflow was terminated while it waited for a hanging operation."""
     fault = await env.world.fault(operation, "hang", effect=effect)
     handle = await env.start_plan(*ORDER_PLAN)
@@ -30,7 +30,7 @@ async def terminated_at(env: SagaEnv, operation: str, *, effect: str = "before")
     return handle
 
 
-async def recovered(env: SagaEnv, saga_id: str) -> SagaReport:
+async def recovered(env: DemoEnv, saga_id: str) -> SagaReport:
     return await env.client.get_workflow_handle_for(RecoverySaga.run, f"{RECOVER}{saga_id}").result()
 
 
@@ -39,7 +39,7 @@ async def recovered(env: SagaEnv, saga_id: str) -> SagaReport:
     "operation", ["inventory.reserve", "payments.authorize", "cloud.create_cluster", "dns.register", "payments.capture"]
 )
 @pytest.mark.parametrize("effect", ["before", "after"])
-async def test_a_terminated_saga_is_undone_by_its_recovery(saga_env: SagaEnv, operation: str, effect: str) -> None:
+async def test_a_terminated_saga_is_undone_by_its_recovery(saga_env: DemoEnv, operation: str, effect: str) -> None:
     handle = await terminated_at(saga_env, operation, effect=effect)
 
     assert await recover(saga_env.client, handle.id)
@@ -51,7 +51,7 @@ async def test_a_terminated_saga_is_undone_by_its_recovery(saga_env: SagaEnv, op
     assert undos == sorted(undos, reverse=True)
 
 
-async def test_concurrent_janitors_start_one_recovery(saga_env: SagaEnv) -> None:
+async def test_concurrent_janitors_start_one_recovery(saga_env: DemoEnv) -> None:
     handle = await terminated_at(saga_env, "dns.register", effect="after")
 
     started = await asyncio.gather(*(recover(saga_env.client, handle.id) for _ in range(4)))
@@ -63,7 +63,7 @@ async def test_concurrent_janitors_start_one_recovery(saga_env: SagaEnv) -> None
     assert len(voids) == 1
 
 
-async def test_a_sweep_recovers_a_terminated_saga_and_leaves_a_committed_one_unchanged(saga_env: SagaEnv) -> None:
+async def test_a_sweep_recovers_a_terminated_saga_and_leaves_a_committed_one_unchanged(saga_env: DemoEnv) -> None:
     committed = await saga_env.run_plan(*ORDER_PLAN)
     before = await active_kinds(saga_env)
     terminated = await terminated_at(saga_env, "dns.register")
@@ -80,7 +80,7 @@ async def test_a_sweep_recovers_a_terminated_saga_and_leaves_a_committed_one_unc
     assert not await recover(saga_env.client, committed.id)
 
 
-async def test_a_running_saga_is_not_recovered(saga_env: SagaEnv) -> None:
+async def test_a_running_saga_is_not_recovered(saga_env: DemoEnv) -> None:
     fault = await saga_env.world.fault("dns.register", "slow", delay_s=3)
     handle = await saga_env.start_plan(*ORDER_PLAN)
     await until(lambda: saga_env.world.fired(fault))
@@ -90,7 +90,7 @@ async def test_a_running_saga_is_not_recovered(saga_env: SagaEnv) -> None:
     assert (await handle.result()).state is SagaState.COMMITTED
 
 
-async def test_a_terminated_recovery_is_resumed(saga_env: SagaEnv) -> None:
+async def test_a_terminated_recovery_is_resumed(saga_env: DemoEnv) -> None:
     handle = await terminated_at(saga_env, "dns.register")
     fault = await saga_env.world.fault("payments.void", "hang")
     await recover(saga_env.client, handle.id)
@@ -110,7 +110,7 @@ async def test_a_terminated_recovery_is_resumed(saga_env: SagaEnv) -> None:
 
 
 async def test_a_saga_reset_after_its_recovery_and_terminated_again_is_recovered_again(
-    saga_env: SagaEnv,
+    saga_env: DemoEnv,
 ) -> None:
     handle = await terminated_at(saga_env, "dns.register")
     assert await recover(saga_env.client, handle.id)
@@ -130,7 +130,7 @@ async def test_a_saga_reset_after_its_recovery_and_terminated_again_is_recovered
     assert not await recover(saga_env.client, handle.id)
 
 
-async def test_a_saga_that_times_out_is_recovered(saga_env: SagaEnv) -> None:
+async def test_a_saga_that_times_out_is_recovered(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("dns.register", "hang", effect="after")
     handle = await saga_env.start_plan(*ORDER_PLAN, run_timeout=timedelta(seconds=2))
     with pytest.raises(WorkflowFailureError):
@@ -145,7 +145,7 @@ async def test_a_saga_that_times_out_is_recovered(saga_env: SagaEnv) -> None:
     assert detail.state is SagaState.COMPENSATED
 
 
-async def test_a_saga_terminated_after_its_mail_was_sent_counts_as_committed(saga_env: SagaEnv) -> None:
+async def test_a_saga_terminated_after_its_mail_was_sent_counts_as_committed(saga_env: DemoEnv) -> None:
     handle = await terminated_at(saga_env, "mail.send", effect="after")
 
     await recover(saga_env.client, handle.id)

@@ -10,6 +10,7 @@ import pytest
 from temporalio.client import WorkflowExecutionStatus, WorkflowHandle
 from temporalio.service import RPCError
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport, SagaState
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.history.ledgers import describe_workflow
@@ -19,13 +20,12 @@ from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.planned_orders import AUTHORIZE, CAPTURE, EFFECTS, QUOTE, ROUTE, order_plan
 from tests.support.resetting import reset, reset_points
 
 Handle = WorkflowHandle[PlannedSaga, SagaReport]
-Begin = Callable[[SagaEnv], Awaitable[Handle]]
+Begin = Callable[[DemoEnv], Awaitable[Handle]]
 
 RACED = 4
 """Sagas that are recovered concurrently."""
@@ -34,20 +34,20 @@ SLOW_CALL_S = 0.4
 """How long a slow call takes; its effect comes at the end of it."""
 
 
-async def begin_committed(env: SagaEnv, *, local: bool = False) -> Handle:
+async def begin_committed(env: DemoEnv, *, local: bool = False) -> Handle:
     saga_id = env.new_id("order")
     plan = Plan(steps=order_plan(f"{saga_id}.example.dev"), options=SagaOptions(fast_path=local))
     return await env.client.start_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=env.task_queue)
 
 
-async def begin_compensated(env: SagaEnv, *, local: bool = False) -> Handle:
+async def begin_compensated(env: DemoEnv, *, local: bool = False) -> Handle:
     saga_id = env.new_id("order")
     await env.world.fault("payments.capture", "decline", key=f"{saga_id}:{CAPTURE}")
     plan = Plan(steps=order_plan(f"{saga_id}.example.dev"), options=SagaOptions(fast_path=local))
     return await env.client.start_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=env.task_queue)
 
 
-async def begin_cancelled(env: SagaEnv) -> Handle:
+async def begin_cancelled(env: DemoEnv) -> Handle:
     handle = await begin_committed(env)
     await events_reached(handle, 30)
     await handle.cancel()
@@ -65,7 +65,7 @@ async def events_reached(handle: Handle, index: int) -> None:
             return
 
 
-async def final_state_of(env: SagaEnv, saga_id: str) -> SagaState:
+async def final_state_of(env: DemoEnv, saga_id: str) -> SagaState:
     """Recover a saga if necessary; returns how it ended."""
     handle = env.client.get_workflow_handle_for(PlannedSaga.run, saga_id)
     if (await handle.describe()).status is WorkflowExecutionStatus.COMPLETED:
@@ -76,7 +76,7 @@ async def final_state_of(env: SagaEnv, saga_id: str) -> SagaState:
     return (await env.client.get_workflow_handle_for(RecoverySaga.run, f"{RECOVER}{saga_id}").result()).state
 
 
-async def terminated_after(env: SagaEnv, begin: Begin, index: int) -> tuple[str, SagaState]:
+async def terminated_after(env: DemoEnv, begin: Begin, index: int) -> tuple[str, SagaState]:
     handle = await begin(env)
     await events_reached(handle, index)
     try:
@@ -87,11 +87,11 @@ async def terminated_after(env: SagaEnv, begin: Begin, index: int) -> tuple[str,
     return handle.id, await final_state_of(env, handle.id)
 
 
-async def _undone(env: SagaEnv, operation: str) -> bool:
+async def _undone(env: DemoEnv, operation: str) -> bool:
     return operation in await env.world.operations()
 
 
-async def assert_ledger_agrees(env: SagaEnv, ends: Iterable[tuple[str, SagaState]]) -> None:
+async def assert_ledger_agrees(env: DemoEnv, ends: Iterable[tuple[str, SagaState]]) -> None:
     """Wait for late attempts; then compare the world's effects with how each saga ended."""
     after = asyncio.get_running_loop().time() + SLOW_CALL_S + 0.2
 
@@ -120,7 +120,7 @@ async def assert_ledger_agrees(env: SagaEnv, ends: Iterable[tuple[str, SagaState
     ids=["committed", "compensated", "cancelled", "committed locally", "compensated locally"],
 )
 async def test_a_saga_terminated_after_any_event_ends_without_effects_or_committed(
-    saga_env: SagaEnv, begin: Begin, first: int, full: bool
+    saga_env: DemoEnv, begin: Begin, first: int, full: bool
 ) -> None:
     whole = await begin(saga_env)
     await whole.result()
@@ -135,7 +135,7 @@ async def test_a_saga_terminated_after_any_event_ends_without_effects_or_committ
     )
 
 
-async def test_residuals_are_held_wherever_the_workflow_is_terminated(saga_env: SagaEnv, full: bool) -> None:
+async def test_residuals_are_held_wherever_the_workflow_is_terminated(saga_env: DemoEnv, full: bool) -> None:
     await saga_env.world.fault("payments.capture", "decline")
     await saga_env.world.fault("dns.unregister", "decline")
     whole = await begin_committed(saga_env)
@@ -173,7 +173,7 @@ async def test_residuals_are_held_wherever_the_workflow_is_terminated(saga_env: 
     ids=["committed", "compensated", "cancelled", "committed locally", "compensated locally"],
 )
 async def test_a_saga_reset_to_any_workflow_task_ends_as_before(
-    saga_env: SagaEnv, begin: Begin, end: SagaState, full: bool
+    saga_env: DemoEnv, begin: Begin, end: SagaState, full: bool
 ) -> None:
     handle = await begin(saga_env)
     assert (await handle.result()).state is end
@@ -189,7 +189,7 @@ async def test_a_saga_reset_to_any_workflow_task_ends_as_before(
         await assert_ledger_agrees(saga_env, [(handle.id, end)])
 
 
-async def test_an_undo_in_flight_at_a_reset_is_not_overtaken(saga_env: SagaEnv) -> None:
+async def test_an_undo_in_flight_at_a_reset_is_not_overtaken(saga_env: DemoEnv) -> None:
     in_flight = await saga_env.world.fault("dns.unregister", "slow", delay_s=2, times=1)
     handle = await begin_compensated(saga_env)
     await until(lambda: saga_env.world.fired(in_flight))
@@ -207,7 +207,7 @@ async def test_an_undo_in_flight_at_a_reset_is_not_overtaken(saga_env: SagaEnv) 
     await assert_ledger_agrees(saga_env, [(handle.id, report.state)])
 
 
-async def test_the_closed_run_of_a_reset_saga_is_not_recovered_while_the_new_run_is_active(saga_env: SagaEnv) -> None:
+async def test_the_closed_run_of_a_reset_saga_is_not_recovered_while_the_new_run_is_active(saga_env: DemoEnv) -> None:
     fault = await saga_env.world.fault("dns.register", "slow", delay_s=2, times=2)
     handle = await begin_committed(saga_env)
     await until(lambda: saga_env.world.fired(fault))
@@ -227,7 +227,7 @@ async def test_the_closed_run_of_a_reset_saga_is_not_recovered_while_the_new_run
     assert not await recover(saga_env.client, handle.id)
 
 
-async def test_two_concurrent_janitors_refund_each_saga_once(saga_env: SagaEnv, full: bool) -> None:
+async def test_two_concurrent_janitors_refund_each_saga_once(saga_env: DemoEnv, full: bool) -> None:
     """Four sagas at a time; a thousand with ``--full``."""
     waves = 250 if full else 1
     await saga_env.world.seed(stock={"medium": waves * RACED})
@@ -239,7 +239,7 @@ async def test_two_concurrent_janitors_refund_each_saga_once(saga_env: SagaEnv, 
     assert await saga_env.world.active_effects() == []
 
 
-async def race(env: SagaEnv) -> None:
+async def race(env: DemoEnv) -> None:
     """Terminate the sagas once all have charged; two janitors sweep until all are recovered."""
     plan = (
         *order_plan()[:AUTHORIZE],

@@ -14,12 +14,12 @@ from temporalio.client import (
 )
 from typing_extensions import override
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import PlannedSaga, SagaReport, SagaState, ToolRefused
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.hand_written import ChangesItsMind
 from tests.support.moments import Act, recorded_moments
@@ -32,7 +32,7 @@ from tests.support.scripted_saga import ScriptedSaga
 class SlowJanitor(Interceptor):
     """Resets a lost saga and lets it commit after its history was read and before its recovery is started."""
 
-    def __init__(self, env: SagaEnv, saga_id: str) -> None:
+    def __init__(self, env: DemoEnv, saga_id: str) -> None:
         self._env = env
         self._saga_id = saga_id
 
@@ -55,7 +55,7 @@ class SlowJanitor(Interceptor):
         assert (await handle.result()).state is SagaState.COMMITTED
 
 
-async def test_a_recovery_leaves_a_saga_alone_that_was_reset_since_its_history_was_read(saga_env: SagaEnv) -> None:
+async def test_a_recovery_leaves_a_saga_alone_that_was_reset_since_its_history_was_read(saga_env: DemoEnv) -> None:
     fault = await saga_env.world.fault("dns.register", "hang")
     saga = await saga_env.start_plan(*ORDER_PLAN)
     await until(lambda: saga_env.world.fired(fault))

@@ -7,6 +7,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga import Plan, PlannedSaga, SagaReport, SagaState
 from countermand.saga.audit.keys import LocalSigner
@@ -18,13 +19,11 @@ from countermand.saga.recovery.residuals import NoSuchResidual, ResidualsUnrespo
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import list_sagas, read_residuals, read_saga
 from countermand.saga.recovery.sweep import SweepInput, sweep
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds
 
 
-async def failed_undo_of_route(env: SagaEnv, fault: str = "decline") -> SagaReport:
+async def failed_undo_of_route(env: DemoEnv, fault: str = "decline") -> SagaReport:
     """An order that fails at its capture while the DNS route can't be undone."""
     await env.world.fault("payments.capture", "decline")
     await env.world.fault("dns.unregister", fault)
@@ -35,12 +34,12 @@ def decision(choice: Choice, reason: str = "") -> Decision:
     return Decision(step_no=ROUTE, choice=choice, by="grace", reason=reason)
 
 
-async def is_listed(env: SagaEnv, saga_id: str, state: SagaState) -> bool:
+async def is_listed(env: DemoEnv, saga_id: str, state: SagaState) -> bool:
     """Whether the list of sagas in a state has this one."""
     return saga_id in {line.id for line in await list_sagas(env.client, state=state, prefix=saga_id, limit=10)}
 
 
-async def test_an_undo_that_keeps_failing_blocks_no_other_and_is_the_only_residual(saga_env: SagaEnv) -> None:
+async def test_an_undo_that_keeps_failing_blocks_no_other_and_is_the_only_residual(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env, "http_503")
 
     assert report.state is SagaState.NEEDS_ATTENTION
@@ -49,7 +48,7 @@ async def test_an_undo_that_keeps_failing_blocks_no_other_and_is_the_only_residu
     assert {step.no: step.compensation for step in report.steps}[ROUTE] is Compensation.FAILED
 
 
-async def test_a_retry_resolves_the_residual_once_the_provider_is_back(saga_env: SagaEnv) -> None:
+async def test_a_retry_resolves_the_residual_once_the_provider_is_back(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
     still_down = await decide(saga_env.client, report.id, decision(Choice.RETRY))
     await until(lambda: is_listed(saga_env, report.id, SagaState.NEEDS_ATTENTION))
@@ -68,7 +67,7 @@ async def test_a_retry_resolves_the_residual_once_the_provider_is_back(saga_env:
     assert not await is_listed(saga_env, report.id, SagaState.NEEDS_ATTENTION)
 
 
-async def test_a_repeated_decision_is_carried_out_once(saga_env: SagaEnv) -> None:
+async def test_a_repeated_decision_is_carried_out_once(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
     await saga_env.world.clear_faults()
 
@@ -81,7 +80,7 @@ async def test_a_repeated_decision_is_carried_out_once(saga_env: SagaEnv) -> Non
     assert (await saga_env.world.operations()).count("dns.unregister") == 1
 
 
-async def test_giving_up_needs_a_reason_and_leaves_the_saga_in_need_of_attention(saga_env: SagaEnv) -> None:
+async def test_giving_up_needs_a_reason_and_leaves_the_saga_in_need_of_attention(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
     with pytest.raises(NoSuchResidual, match="--reason"):
         await decide(saga_env.client, report.id, decision(Choice.GIVE_UP))
@@ -94,13 +93,13 @@ async def test_giving_up_needs_a_reason_and_leaves_the_saga_in_need_of_attention
     assert [residual.step_no for residual in detail.residuals] == [ROUTE]
 
 
-async def failed_undo_of_route_and_hold(env: SagaEnv) -> SagaReport:
+async def failed_undo_of_route_and_hold(env: DemoEnv) -> SagaReport:
     """As ``failed_undo_of_route``, but the hold on the card can't be undone either."""
     await env.world.fault("payments.void", "decline")
     return await failed_undo_of_route(env)
 
 
-async def test_terminated_residuals_are_resumed_with_their_decisions(saga_env: SagaEnv) -> None:
+async def test_terminated_residuals_are_resumed_with_their_decisions(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route_and_hold(saga_env)
     await decide(saga_env.client, report.id, decision(Choice.GIVE_UP, "the zone was sold"))
     held = saga_env.client.get_workflow_handle_for(ResidualsWorkflow.run, f"{RESIDUALS}{report.id}")
@@ -119,7 +118,7 @@ async def test_terminated_residuals_are_resumed_with_their_decisions(saga_env: S
     assert await active_kinds(saga_env) == ["route"]
 
 
-async def test_terminated_residuals_can_be_decided(saga_env: SagaEnv) -> None:
+async def test_terminated_residuals_can_be_decided(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
     # Before their first workflow task there is nothing to resume from.
     await until(lambda: read_residuals(saga_env.client, f"{RESIDUALS}{report.id}"))
@@ -130,7 +129,7 @@ async def test_terminated_residuals_can_be_decided(saga_env: SagaEnv) -> None:
     assert await saga_env.world.active_effects() == []
 
 
-async def test_a_cancel_does_not_release_residuals(saga_env: SagaEnv) -> None:
+async def test_a_cancel_does_not_release_residuals(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
     held = saga_env.client.get_workflow_handle_for(ResidualsWorkflow.run, f"{RESIDUALS}{report.id}")
     await held.cancel()
@@ -142,7 +141,7 @@ async def test_a_cancel_does_not_release_residuals(saga_env: SagaEnv) -> None:
 
 
 async def test_without_a_worker_nothing_is_decided(temporal_local: Client, world: WorldUnderTest) -> None:
-    env = SagaEnv(client=temporal_local, task_queue=f"test-{uuid.uuid4().hex[:12]}", world=world)
+    env = DemoEnv(client=temporal_local, task_queue=f"test-{uuid.uuid4().hex[:12]}", world=world)
     async with providers_at(world.url), build_worker(env.client, task_queue=env.task_queue):
         report = await failed_undo_of_route(env)
 
@@ -150,7 +149,7 @@ async def test_without_a_worker_nothing_is_decided(temporal_local: Client, world
         await decide(env.client, report.id, decision(Choice.RETRY))
 
 
-async def test_a_step_without_a_residual_can_not_be_decided(saga_env: SagaEnv) -> None:
+async def test_a_step_without_a_residual_can_not_be_decided(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
 
     with pytest.raises(NoSuchResidual, match="step 2 has no residual"):
@@ -162,7 +161,7 @@ async def test_a_step_without_a_residual_can_not_be_decided(saga_env: SagaEnv) -
 
 
 @pytest.mark.parametrize("revoked", [False, True])
-async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: SagaEnv, revoked: bool) -> None:
+async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: DemoEnv, revoked: bool) -> None:
     alice, mallory = (LocalSigner(Ed25519PrivateKey.generate()) for _ in range(2))
     options = saga_env.options.model_copy(update={"approver": base64.b64encode(alice.public).decode()})
     plan, saga_id = Plan(steps=ORDER_PLAN, options=options), saga_env.new_id()

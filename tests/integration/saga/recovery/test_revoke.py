@@ -2,15 +2,15 @@ import asyncio
 
 import pytest
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import SagaState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import NotRevocable, revoke
-from countermand.testing.env import SagaEnv
 from tests.integration.saga.recovery.test_recovery import recovered, terminated_at
 from tests.support.planned_orders import MAIL, ORDER_PLAN
 
 
-async def test_revoking_a_committed_saga_undoes_all_but_the_mail(saga_env: SagaEnv) -> None:
+async def test_revoking_a_committed_saga_undoes_all_but_the_mail(saga_env: DemoEnv) -> None:
     committed = await saga_env.run_plan(*ORDER_PLAN)
 
     report = await revoke(saga_env.client, committed.id, by="ada", actor="operator:ada", reason="changed my mind")
@@ -22,7 +22,7 @@ async def test_revoking_a_committed_saga_undoes_all_but_the_mail(saga_env: SagaE
     assert undos == sorted(undos, reverse=True)
 
 
-async def test_a_repeated_revocation_undoes_once(saga_env: SagaEnv) -> None:
+async def test_a_repeated_revocation_undoes_once(saga_env: DemoEnv) -> None:
     committed = await saga_env.run_plan(*ORDER_PLAN)
 
     reports = await asyncio.gather(
@@ -36,7 +36,7 @@ async def test_a_repeated_revocation_undoes_once(saga_env: SagaEnv) -> None:
     assert (await saga_env.world.operations()).count("payments.refund") == 1
 
 
-async def test_an_order_committed_by_its_recovery_can_be_revoked(saga_env: SagaEnv) -> None:
+async def test_an_order_committed_by_its_recovery_can_be_revoked(saga_env: DemoEnv) -> None:
     terminated = await terminated_at(saga_env, "mail.send", effect="after")
     await recover(saga_env.client, terminated.id)
     with pytest.raises(NotRevocable, match="is still running"):
@@ -49,7 +49,7 @@ async def test_an_order_committed_by_its_recovery_can_be_revoked(saga_env: SagaE
     assert [effect.kind for effect in await saga_env.world.active_effects()] == ["message"]
 
 
-async def test_only_a_committed_saga_can_be_revoked(saga_env: SagaEnv) -> None:
+async def test_only_a_committed_saga_can_be_revoked(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("dns.register", "http_503")
     failed = await saga_env.run_plan(*ORDER_PLAN)
 

@@ -5,11 +5,11 @@ from temporalio.client import Client
 from temporalio.contrib.pydantic import pydantic_data_converter
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
+from countermand.demo.testing import DemoEnv
 from countermand.runtime.worker import build_worker
 from countermand.saga import Plan, SagaReport, SagaState
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.recovery.stuck import STUCK_AT_ATTEMPT, Stuck, StuckCause, stuck_workflows
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.planned_orders import ORDER_PLAN
 from tests.support.toolset import SHARED
@@ -24,7 +24,7 @@ class BrokenRelease:
         raise RuntimeError(f"a bug in a new release, hit by a plan of {len(plan.steps)} steps")
 
 
-async def stuck_as(env: SagaEnv, workflow_id: str) -> Stuck:
+async def stuck_as(env: DemoEnv, workflow_id: str) -> Stuck:
     """Why a workflow is stuck, once its task has failed often enough."""
     found: list[Stuck] = []
 
@@ -38,9 +38,9 @@ async def stuck_as(env: SagaEnv, workflow_id: str) -> Stuck:
 
 
 async def test_a_saga_whose_workflow_task_keeps_failing_is_reported_and_resumes_once_fixed(
-    saga_env: SagaEnv,
+    saga_env: DemoEnv,
 ) -> None:
-    released = SagaEnv(client=saga_env.client, task_queue=f"{saga_env.task_queue}-released", world=saga_env.world)
+    released = DemoEnv(client=saga_env.client, task_queue=f"{saga_env.task_queue}-released", world=saga_env.world)
     fault = await saga_env.world.fault("dns.register", "http_503", times=1)
     async with build_worker(released.client, task_queue=released.task_queue):
         handle = await released.start_plan(*ORDER_PLAN)

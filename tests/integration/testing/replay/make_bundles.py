@@ -12,6 +12,7 @@ from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.server import serve_world
 from countermand.runtime.worker import build_worker
 from countermand.saga import Plan, PlannedSaga, PlannedStep
@@ -21,7 +22,6 @@ from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing import servers
 from countermand.testing.replay.bundle import record, save
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 
 FOLDER = Path(__file__).parent / "bundles"
 QUEUE = "golden"

@@ -11,10 +11,10 @@ import pytest
 from countermand.agents.team.packs import Pack
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
 from countermand.demo.rerun import WorldRerun, run_in_world
+from countermand.demo.testing import DemoEnv
 from countermand.demo.world.faults import FaultRequest
 from countermand.saga import CauseKind, SagaState, StepContext
 from countermand.saga.model.errors import ToolMissing
-from countermand.testing.env import SagaEnv
 from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, record
 from countermand.testing.replay.check import check
 from tests.integration.testing.replay.make_bundles import FOLDER
@@ -60,7 +60,7 @@ async def test_a_lost_response_is_lost_again_after_the_effect() -> None:
     assert [line.step_no for line in result.ledger if line.direction == "undo"] == [3, 2]
 
 
-async def test_a_refused_local_call_is_refused_again(saga_env: SagaEnv) -> None:
+async def test_a_refused_local_call_is_refused_again(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("payments.authorize", "decline")
     env = dataclasses.replace(saga_env, fast_path=True)
     recorded = await env.run_plan(*ORDER_PLAN)
@@ -71,7 +71,7 @@ async def test_a_refused_local_call_is_refused_again(saga_env: SagaEnv) -> None:
     assert not result.differences
 
 
-async def test_an_undo_that_failed_after_a_quick_one_fails_again(saga_env: SagaEnv) -> None:
+async def test_an_undo_that_failed_after_a_quick_one_fails_again(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("payments.capture", "decline")
     await saga_env.world.fault("inventory.release", "decline")
     env = dataclasses.replace(saga_env, fast_path=True)

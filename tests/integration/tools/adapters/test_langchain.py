@@ -7,10 +7,9 @@ from langchain_core.tools import BaseTool, ToolException, tool
 from pydantic import BaseModel
 from temporalio.client import Client
 
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.saga import PlannedStep, SagaState, ToolDeclarationError
 from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepContext
-from countermand.testing.env import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.adapters import from_langchain
 from tests.support.mcp_shop import Shop
 from tests.support.served_tools import served
@@ -45,7 +44,7 @@ def seats_left() -> int:
 
 
 @pytest.fixture
-async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
+async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
     async def find(call: StepContext, _args: JsonObject) -> Probed[Booking]:
         payment_id = f"pay-{call.step_key}"
         if payment_id in SHOP.paid:
@@ -60,7 +59,7 @@ async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator
         yield env
 
 
-async def test_a_langchain_tool_is_undone_by_another_with_a_field_of_its_result(house: SagaEnv) -> None:
+async def test_a_langchain_tool_is_undone_by_another_with_a_field_of_its_result(house: DemoEnv) -> None:
     report = await house.run_plan(
         PlannedStep(tool="seats_left"),
         PlannedStep(tool="book_seat", args={"amount": 149}),
@@ -74,7 +73,7 @@ async def test_a_langchain_tool_is_undone_by_another_with_a_field_of_its_result(
     assert SHOP.paid == {}
 
 
-async def test_a_tool_exception_confirmed_by_the_probe_is_a_refusal(house: SagaEnv) -> None:
+async def test_a_tool_exception_confirmed_by_the_probe_is_a_refusal(house: DemoEnv) -> None:
     report = await house.run_plan(PlannedStep(tool="book_seat", args={"amount": 5000}))
 
     assert report.steps[0].outcome is Outcome.REFUSED

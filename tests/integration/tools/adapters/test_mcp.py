@@ -7,11 +7,10 @@ from fastmcp import Client as McpClient
 from pydantic import ValidationError
 from temporalio.client import Client
 
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.saga import PlannedStep, SagaState, ToolDeclarationError
 from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepContext, StepReport
 from countermand.testing.contract import check_tool
-from countermand.testing.env import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.adapters import ExternalResult, from_mcp
 from countermand.tools.adapters.external_tools import Args
 from countermand.tools.options import Guarantees
@@ -36,7 +35,7 @@ def shop(opened: Shop) -> Shop:
 
 
 @pytest.fixture
-async def adapted(shop: Shop, temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
+async def adapted(shop: Shop, temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
     """A worker that serves the shop's tools."""
 
     async def find(call: StepContext, _args: JsonObject) -> Probed[ExternalResult]:
@@ -70,7 +69,7 @@ def ended(step: StepReport) -> tuple[str, Outcome | None, Compensation]:
     return step.tool, step.outcome, step.compensation
 
 
-async def test_two_tools_of_a_server_run_as_a_step_and_its_undo(adapted: SagaEnv, shop: Shop) -> None:
+async def test_two_tools_of_a_server_run_as_a_step_and_its_undo(adapted: DemoEnv, shop: Shop) -> None:
     report = await adapted.run_plan(PlannedStep(tool="charge", args={"amount": 149}), REFUSED)
 
     key = f"{report.id}:1"
@@ -80,14 +79,14 @@ async def test_two_tools_of_a_server_run_as_a_step_and_its_undo(adapted: SagaEnv
     assert shop.paid == {}
 
 
-async def test_a_committed_charge_remains(adapted: SagaEnv, shop: Shop) -> None:
+async def test_a_committed_charge_remains(adapted: DemoEnv, shop: Shop) -> None:
     report = await adapted.run_plan(PlannedStep(tool="charge", args={"amount": 149}))
 
     assert report.state is SagaState.COMMITTED
     assert shop.paid == {f"pay-{report.id}:1": 149}
 
 
-async def test_a_charge_whose_response_was_lost_is_retried_with_the_same_key(adapted: SagaEnv, shop: Shop) -> None:
+async def test_a_charge_whose_response_was_lost_is_retried_with_the_same_key(adapted: DemoEnv, shop: Shop) -> None:
     shop.lost_responses = 1
 
     report = await adapted.run_plan(PlannedStep(tool="charge", args={"amount": 149}))
@@ -96,7 +95,7 @@ async def test_a_charge_whose_response_was_lost_is_retried_with_the_same_key(ada
     assert len(shop.ledger) == 1
 
 
-async def test_a_charge_whose_outcome_stays_unknown_is_undone_by_its_key(adapted: SagaEnv, shop: Shop) -> None:
+async def test_a_charge_whose_outcome_stays_unknown_is_undone_by_its_key(adapted: DemoEnv, shop: Shop) -> None:
     shop.lost_responses = 3
 
     report = await adapted.run_plan(PlannedStep(tool="charge", args={"amount": 149}))
@@ -105,7 +104,7 @@ async def test_a_charge_whose_outcome_stays_unknown_is_undone_by_its_key(adapted
     assert shop.paid == {}
 
 
-async def test_an_error_that_the_probe_confirms_is_a_refusal_with_the_servers_message(adapted: SagaEnv) -> None:
+async def test_an_error_that_the_probe_confirms_is_a_refusal_with_the_servers_message(adapted: DemoEnv) -> None:
     report = await adapted.run_plan(PlannedStep(tool="charge_in_words", args={"amount": 5000}))
 
     assert ended(report.steps[0]) == ("charge_in_words", Outcome.REFUSED, Compensation.NONE)
@@ -113,7 +112,7 @@ async def test_an_error_that_the_probe_confirms_is_a_refusal_with_the_servers_me
     assert "too much for this card" in report.cause.message
 
 
-async def test_an_error_without_a_message_is_reported_as_such(adapted: SagaEnv) -> None:
+async def test_an_error_without_a_message_is_reported_as_such(adapted: DemoEnv) -> None:
     report = await adapted.run_plan(PlannedStep(tool="charge_in_words", args={"amount": 0}))
 
     assert report.cause is not None

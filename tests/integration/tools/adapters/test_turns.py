@@ -13,13 +13,12 @@ from countermand.agents.conversation.client import TeamNotServed
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.workflow import TurnResult
 from countermand.demo.client import providers_at
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import CauseKind, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, StepContext
-from countermand.testing.env import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.adapters import ExternalResult
 from countermand.tools.adapters.external_tools import ExternalTool, adapt
 from countermand.tools.decorator import tool
@@ -62,7 +61,7 @@ def existing(name: str) -> ExternalTool:
 
 
 @pytest.fixture
-async def desk(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
+async def desk(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
     tools = [
         adapt(
             existing(name),
@@ -82,7 +81,7 @@ async def desk(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[
         yield env
 
 
-async def play(env: SagaEnv, model: str) -> TurnResult:
+async def play(env: DemoEnv, model: str) -> TurnResult:
     return await (await env.start_turn("Do it", model=model, team=TEAM)).result()
 
 
@@ -104,7 +103,7 @@ CHARGE = calls(("f_charge", {"amount": 5}))
     ],
 )
 async def test_valid_arguments_reach_the_tool_unchanged_with_the_steps_key(
-    desk: SagaEnv, script: Script, name: str, args: JsonObject, keyed: str | None
+    desk: DemoEnv, script: Script, name: str, args: JsonObject, keyed: str | None
 ) -> None:
     result = await play(desk, script(CHARGE, calls((name, args)), COMMIT, BYE))
 
@@ -130,7 +129,7 @@ async def test_valid_arguments_reach_the_tool_unchanged_with_the_steps_key(
     ],
 )
 async def test_invalid_arguments_are_reported_to_the_model_and_earlier_steps_remain(
-    desk: SagaEnv, script: Script, name: str, args: JsonObject, reason: str
+    desk: DemoEnv, script: Script, name: str, args: JsonObject, reason: str
 ) -> None:
     result = await play(desk, script(CHARGE, calls((name, args)), COMMIT, BYE))
 
@@ -140,7 +139,7 @@ async def test_invalid_arguments_are_reported_to_the_model_and_earlier_steps_rem
     assert received == [("f_charge", {"amount": 5, "idempotency_key": f"{result.saga.id}:1"})]
 
 
-async def test_a_camel_cased_call_is_undone_by_its_key(desk: SagaEnv, script: Script) -> None:
+async def test_a_camel_cased_call_is_undone_by_its_key(desk: DemoEnv, script: Script) -> None:
     result = await play(desk, script(calls(("f_camel", {"amount": 7})), calls(("abort", {"reason": "no"})), BYE))
 
     key = f"{result.saga.id}:1"
@@ -170,7 +169,7 @@ SERVED = Toolset(look_up_name)
 
 
 async def test_a_custom_validator_that_raises_refuses_the_call_and_earlier_steps_remain(
-    desk: SagaEnv, script: Script
+    desk: DemoEnv, script: Script
 ) -> None:
     clerk = Agent(name="clerk", instructions="Do it.", tools=("f_charge", "look_up_name"))
     wrong = calls(("look_up_name", {"name": "eve"}))
@@ -182,17 +181,17 @@ async def test_a_custom_validator_that_raises_refuses_the_call_and_earlier_steps
 
 
 @pytest.fixture
-async def without_pack(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[SagaEnv]:
+async def without_pack(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
     """A worker without the external tools."""
     host = temporal_local.service_client.config.target_host
     client = await Client.connect(host, namespace=temporal_local.namespace, plugins=[CountermandPlugin(SHARED)])
     async with providers_at(world.url), build_worker(client, task_queue="without-pack"):
-        yield SagaEnv(client=client, task_queue="without-pack", world=world)
+        yield DemoEnv(client=client, task_queue="without-pack", world=world)
 
 
 @pytest.mark.usefixtures("desk")
 async def test_a_saga_with_a_tool_that_its_worker_does_not_serve_is_rejected_without_effect(
-    without_pack: SagaEnv, script: Script
+    without_pack: DemoEnv, script: Script
 ) -> None:
     result = await play(without_pack, script(CHARGE, COMMIT, BYE))
 
@@ -204,7 +203,7 @@ async def test_a_saga_with_a_tool_that_its_worker_does_not_serve_is_rejected_wit
     assert received == []
 
 
-async def test_a_session_rejects_a_team_with_an_unknown_tool(saga_env: SagaEnv) -> None:
+async def test_a_session_rejects_a_team_with_an_unknown_tool(saga_env: DemoEnv) -> None:
     team = Team(agents=(Agent(name="clerk", instructions="Do it.", tools=("wire_money",)),))
 
     with pytest.raises(TeamNotServed, match=r"unknown tool 'wire_money': load the pack .* COUNTERMAND_TOOLS="):

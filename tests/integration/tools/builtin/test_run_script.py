@@ -7,9 +7,9 @@ import pytest
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import DemoEnv
 from countermand.saga import ToolRefused
 from countermand.saga.model.types import JsonObject, StepContext
-from countermand.testing.env import SagaEnv
 from countermand.tools.builtin.run_script import Script, run_script
 from tests.support.chat_orders import BYE, TEXT, calls
 
@@ -36,7 +36,7 @@ for order in csv.DictReader(open("orders.csv")):
 
 
 async def test_a_dry_run_neither_runs_a_script_nor_waits_for_its_approval(
-    saga_env: SagaEnv, script: Callable[..., str]
+    saga_env: DemoEnv, script: Callable[..., str]
 ) -> None:
     model = script(calls(("run_script", PROPOSES_AN_ORDER)), BYE)
     turn = TurnInput(text=TEXT, model=model, team=TEAM, dry_run=True, options=saga_env.options)

@@ -11,9 +11,8 @@ from countermand.demo.client import providers_at
 from countermand.demo.order_real import PACK
 from countermand.demo.pack import DEMO
 from countermand.demo.simulated_accounts import ACCOUNTS
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.saga.model.toolset import Toolset
-from countermand.testing.env import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.served_tools import served
 
 SHORT = {"start_to_close": timedelta(seconds=4)}
@@ -33,6 +32,6 @@ async def _connected(world: WorldUnderTest) -> AsyncGenerator[None]:
 
 
 @pytest.fixture
-async def saga_env(temporal_local: Client, world: WorldUnderTest, real_tools: Toolset) -> AsyncGenerator[SagaEnv]:
+async def saga_env(temporal_local: Client, world: WorldUnderTest, real_tools: Toolset) -> AsyncGenerator[DemoEnv]:
     async with served(temporal_local, world, real_tools) as env:
         yield env

@@ -6,9 +6,10 @@ from countermand import Limits, Policy
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.order_real import ORDER_REAL
+from countermand.demo.testing import DemoEnv
 from countermand.saga import Plan, PlannedStep, SagaState
 from countermand.saga.model.types import Limit, Money
-from countermand.testing import SagaEnv, prove_rollback, until
+from countermand.testing import prove_rollback, until
 from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
 from tests.support.tool_calls import a_call
@@ -55,24 +56,24 @@ EFFECTS = (
 )
 
 
-async def in_effect(env: SagaEnv) -> list[tuple[str, str]]:
+async def in_effect(env: DemoEnv) -> list[tuple[str, str]]:
     return sorted((one.provider, one.kind) for one in await env.world.active_effects())
 
 
-async def test_the_team_places_the_order(saga_env: SagaEnv) -> None:
+async def test_the_team_places_the_order(saga_env: DemoEnv) -> None:
     result = await (await saga_env.start_turn(ORDER, team=ORDER_REAL)).result()
     assert result.saga.state is SagaState.COMMITTED, result.text
     assert await in_effect(saga_env) == sorted([*PLACED, ("smtp", "message")])
 
 
-async def test_a_rejected_mail_rolls_the_order_back(saga_env: SagaEnv) -> None:
+async def test_a_rejected_mail_rolls_the_order_back(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("smtp.send", "http_503")
     result = await (await saga_env.start_turn(ORDER, team=ORDER_REAL)).result()
     assert result.saga.state is SagaState.COMPENSATED, result.text
     assert await in_effect(saga_env) == []
 
 
-async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(saga_env: SagaEnv) -> None:
+async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(saga_env: DemoEnv) -> None:
     waiting = await saga_env.world.fault("stripe.capture_payment_intent", "http_429", retry_after_s=60)
     order = await saga_env.start_plan(*UNTIL_THE_MAIL)
     await until(lambda: saga_env.world.fired(waiting))
@@ -92,7 +93,7 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
     assert "other.example.net." in str(now.records)
 
 
-async def test_a_dry_run_plans_the_order_with_simulated_ids(saga_env: SagaEnv) -> None:
+async def test_a_dry_run_plans_the_order_with_simulated_ids(saga_env: DemoEnv) -> None:
     """No provider's id has the form of a simulated one, and a planned load balancer can't be waited for."""
     limits = Limits(saga=Limit(money=Money(amount=100_000, currency="usd")))
     team = ORDER_REAL.model_copy(update={"policy": Policy(limits=limits)})
@@ -125,7 +126,7 @@ def faults(*, full: bool) -> Iterator[tuple[str, str, str]]:
                 yield operation, kind, effect
 
 
-async def test_a_fault_leaves_a_whole_order_or_nothing(saga_env: SagaEnv, full: bool) -> None:
+async def test_a_fault_leaves_a_whole_order_or_nothing(saga_env: DemoEnv, full: bool) -> None:
     """Once, or for longer than a call is retried; an undo needs its provider again."""
     for operation, kind, effect in faults(full=full):
         for times in (1, 5) if full else (1,):
@@ -137,7 +138,7 @@ async def test_a_fault_leaves_a_whole_order_or_nothing(saga_env: SagaEnv, full: 
             assert (report.state, found) in [(SagaState.COMMITTED, PLACED), (SagaState.COMPENSATED, [])], shown
 
 
-async def test_the_order_leaves_nothing_wherever_it_fails(saga_env: SagaEnv, full: bool) -> None:
+async def test_the_order_leaves_nothing_wherever_it_fails(saga_env: DemoEnv, full: bool) -> None:
     async def snapshot() -> dict[str, object]:
         return {effect.id: effect for effect in await saga_env.world.active_effects()}
 

@@ -10,13 +10,12 @@ import pytest
 
 from countermand.demo import simulated_accounts as simulated
 from countermand.demo.order_real import PACK
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.demo.world.wires.routes import AWS, STRIPE
 from countermand.demo.world.wires.smtp import PASSWORD
 from countermand.saga import PlannedStep, SagaState
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.testing import SagaEnv
-from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.providers.aws.connection import AwsAccount
 from countermand.tools.providers.aws.connection import use_account as use_aws
 from countermand.tools.providers.mail.smtp import MailAccount
@@ -52,7 +51,7 @@ MAIL = PlannedStep(
 
 
 @pytest.fixture
-async def audited(saga_env: SagaEnv, tmp_path: Path) -> AsyncGenerator[SagaEnv]:
+async def audited(saga_env: DemoEnv, tmp_path: Path) -> AsyncGenerator[DemoEnv]:
     create_development_key(tmp_path)
     async with audited_sagas(saga_env.client, saga_env.world, tmp_path) as env:
         yield env
@@ -95,7 +94,7 @@ def found_in(places: dict[str, str]) -> list[tuple[str, str]]:
 
 
 async def test_no_credential_is_in_a_history_or_log(
-    audited: SagaEnv, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    audited: DemoEnv, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caplog.set_level(logging.DEBUG)
     for operation in ("stripe.create_payment_intent", "ec2.RunInstances"):

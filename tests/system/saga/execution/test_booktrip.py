@@ -9,10 +9,10 @@ from pydantic import BaseModel
 from temporalio.client import Client
 
 from countermand.demo.client import providers_at
+from countermand.demo.testing import WorldUnderTest
 from countermand.saga import SagaReport, SagaState
 from countermand.saga.model.types import Compensation, Outcome
 from countermand.saga.recovery.sagas import read_saga
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.faulty_tools import CallFault
 from tests.support.saga_runner import Call, SagaRunner, call
 from tests.support.shared_cases import read_json

@@ -4,9 +4,9 @@ import asyncio
 
 from pydantic import BaseModel
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import PlannedStep, SagaState
 from countermand.saga.model.types import JsonObject
-from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.planned_orders import ORDER_PLAN, active_kinds
 from tests.support.saga_runner import SagaRunner, call
@@ -28,7 +28,7 @@ def test_every_incident_is_covered() -> None:
     assert injected == set(INCIDENTS)
 
 
-async def test_inc_01_a_purchase_confirmed_three_times_is_charged_once(saga_env: SagaEnv) -> None:
+async def test_inc_01_a_purchase_confirmed_three_times_is_charged_once(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("payments.authorize", "drop", effect="after", nth=1)
     talk = saga_env.chat()
 
@@ -45,7 +45,7 @@ async def test_inc_03_a_retried_call_charges_once(runner: SagaRunner) -> None:
     assert (await runner.world.operations()).count("payments.authorize") == INCIDENTS["inc-03"]["charges_for_o3"]
 
 
-async def test_inc_05_a_retry_after_a_lost_response_authorises_once(saga_env: SagaEnv) -> None:
+async def test_inc_05_a_retry_after_a_lost_response_authorises_once(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("payments.authorize", "reset", effect="after", nth=1)
 
     await saga_env.run_plan(*ORDER_PLAN[:3])
@@ -77,7 +77,7 @@ async def test_inc_11_each_of_several_payments_is_voided(runner: SagaRunner) -> 
     assert len(await runner.world.active_effects()) == INCIDENTS["inc-11"]["net_charged"]
 
 
-async def test_inc_13_a_hold_is_voided_and_a_capture_is_refunded(saga_env: SagaEnv) -> None:
+async def test_inc_13_a_hold_is_voided_and_a_capture_is_refunded(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("dns.register", "decline", nth=1)
     await saga_env.run_plan(*ORDER_PLAN)
     before_capture = await saga_env.world.operations()
@@ -90,7 +90,7 @@ async def test_inc_13_a_hold_is_voided_and_a_capture_is_refunded(saga_env: SagaE
     assert len(await active_kinds(saga_env)) == INCIDENTS["inc-13"]["net_charged"]
 
 
-async def test_inc_15_a_declined_payment_releases_the_stock(saga_env: SagaEnv) -> None:
+async def test_inc_15_a_declined_payment_releases_the_stock(saga_env: DemoEnv) -> None:
     start = (await saga_env.world.state()).inventory.plans
     await saga_env.world.fault("payments.authorize", "decline")
 
@@ -117,7 +117,7 @@ async def test_inc_19_a_resource_created_during_a_cancel_is_removed(runner: Saga
     assert [effect.key for effect in await runner.world.active_effects()] == [again.report.steps[0].key]
 
 
-async def test_inc_21_an_overwritten_record_is_restored(saga_env: SagaEnv) -> None:
+async def test_inc_21_an_overwritten_record_is_restored(saga_env: DemoEnv) -> None:
     await saga_env.world.seed(records=[{"name": "ada.example.dev", "type": "A", "values": ["192.0.2.7"]}])
     await saga_env.world.fault("payments.capture", "decline")
 
@@ -128,7 +128,7 @@ async def test_inc_21_an_overwritten_record_is_restored(saga_env: SagaEnv) -> No
     assert [record.values for record in records] == [["192.0.2.7"]]
 
 
-async def test_inc_23_a_cancel_before_the_mail_undoes_everything(saga_env: SagaEnv) -> None:
+async def test_inc_23_a_cancel_before_the_mail_undoes_everything(saga_env: DemoEnv) -> None:
     fault = await saga_env.world.fault("payments.capture", "slow", effect="after", delay_s=3)
     handle = await saga_env.start_plan(*ORDER_PLAN)
     await until(lambda: saga_env.world.fired(fault))
@@ -152,7 +152,7 @@ async def test_inc_25_a_failed_undo_is_reported_and_does_not_stop_the_others(run
     assert finished.undone == [1]
 
 
-async def test_inc_27_no_confirmation_is_sent_for_an_order_that_failed(saga_env: SagaEnv) -> None:
+async def test_inc_27_no_confirmation_is_sent_for_an_order_that_failed(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("payments.capture", "decline")
     await saga_env.run_plan(*ORDER_PLAN)
     early: tuple[PlannedStep | tuple[PlannedStep, ...], ...] = (*ORDER_PLAN[:-2], ORDER_PLAN[-1], ORDER_PLAN[-2])

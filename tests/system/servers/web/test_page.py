@@ -18,10 +18,10 @@ from countermand.agents.swarm.batch_store import split_into_pages
 from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.state import SwarmState
 from countermand.demo.teams import ORDER_TEAM
+from countermand.demo.testing import WorldUnderTest
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.policy.approvals import NotApprovable, decide_approval, pending_approvals
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from tests.support.redis_servers import RedisServer
 from tests.support.web_servers import DEADLINE, HEADERS, Served, serve
 

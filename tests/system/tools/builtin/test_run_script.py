@@ -5,9 +5,9 @@ from collections.abc import Callable
 import pytest
 from countermand.agents.guard.ownership import owned_ids
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import SagaState
 from countermand.saga.policy.approvals import decide_approval
-from countermand.testing.env import SagaEnv
 from countermand.tools.builtin.run_script import Script, TextFile, run_script, run_scripts_in
 from countermand.tools.sandbox import bwrap
 from tests.integration.tools.builtin.test_run_script import CALL, PROPOSES_AN_ORDER, TEAM
@@ -28,7 +28,7 @@ def _bubblewrap() -> None:
     [(None, SagaState.COMMITTED, ["payment", "reservation"]), ("http_503", SagaState.COMPENSATED, [])],
 )
 async def test_a_script_proposes_steps_and_the_saga_runs_them(
-    saga_env: SagaEnv, script: Callable[..., str], fault: str | None, state: SagaState, kinds: list[str]
+    saga_env: DemoEnv, script: Callable[..., str], fault: str | None, state: SagaState, kinds: list[str]
 ) -> None:
     if fault is not None:
         await saga_env.world.fault("payments.authorize", fault)

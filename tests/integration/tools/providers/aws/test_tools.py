@@ -2,10 +2,10 @@
 
 import pytest
 
+from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import ProbeAnswer
 from countermand.testing.contract import check_tool
-from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.providers.aws.tools import (
     AwaitLoadBalancer,
     BalanceInstances,

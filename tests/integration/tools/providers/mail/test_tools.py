@@ -2,12 +2,11 @@
 
 import pytest
 
+from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.saga import PlannedStep, SagaState
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import Outcome
-from countermand.testing import SagaEnv
 from countermand.testing.contract import check_tool
-from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.providers.mail.smtp import MailAccount
 from countermand.tools.providers.mail.tools import SendMail, send_mail
 from tests.support.tool_calls import a_call, again
@@ -39,7 +38,7 @@ async def test_a_mail_that_the_server_rejects_was_not_sent(world: WorldUnderTest
     assert await world.ledger() == []
 
 
-async def test_a_saga_reports_a_mail_of_unknown_outcome(saga_env: SagaEnv) -> None:
+async def test_a_saga_reports_a_mail_of_unknown_outcome(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("smtp.send", "reset", effect="after", nth=1)
     args = (await a_mail()).model_dump(mode="json")
     report = await saga_env.run_plan(PlannedStep(tool="send_mail", waive_approval="a test", args=args))

@@ -1,9 +1,10 @@
 """Sagas on the world's Stripe: nothing remains after a rollback, and strays are found."""
 
+from countermand.demo.testing import DemoEnv
 from countermand.saga import Plan, PlannedStep, SagaState
 from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.reconcile import FindingKind, reconcile
-from countermand.testing import SagaEnv, prove_rollback
+from countermand.testing import prove_rollback
 from countermand.tools.providers.stripe.tools import HoldCardPayment, hold_card_payment
 
 HOLD = PlannedStep(
@@ -13,7 +14,7 @@ HOLD = PlannedStep(
 CAPTURE = PlannedStep(tool="capture_card_payment", results={"payment_id": (1, "payment_id")})
 
 
-async def test_a_payment_is_undone_wherever_its_saga_fails(saga_env: SagaEnv) -> None:
+async def test_a_payment_is_undone_wherever_its_saga_fails(saga_env: DemoEnv) -> None:
     async def in_effect() -> dict[str, object]:
         return {effect.id: effect for effect in await saga_env.world.active_effects()}
 
@@ -21,7 +22,7 @@ async def test_a_payment_is_undone_wherever_its_saga_fails(saga_env: SagaEnv) ->
     assert len(points) == 8
 
 
-async def test_reconcile_finds_the_payments_that_no_saga_keeps(saga_env: SagaEnv) -> None:
+async def test_reconcile_finds_the_payments_that_no_saga_keeps(saga_env: DemoEnv) -> None:
     kept, stray = await saga_env.run_plan(HOLD, CAPTURE), StepContext(saga_id="stray", step_no=1, key="stray:1")
     held = await hold_card_payment.forward(stray, HoldCardPayment.model_validate(HOLD.args))
     assert kept.state is SagaState.COMMITTED

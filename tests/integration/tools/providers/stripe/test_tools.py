@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
+from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import Money, ProbeAnswer
 from countermand.testing.contract import check_tool
 from countermand.testing.waiting import until
-from countermand.testing.worlds import WorldUnderTest
 from countermand.tools.providers.stripe.tools import (
     CaptureCardPayment,
     HoldCardPayment,
