@@ -4,16 +4,18 @@ from datetime import UTC, datetime
 
 from pydantic import Field
 from temporalio import activity
-from temporalio.client import Client
+from temporalio.client import Client, WorkflowExecution
 
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.ledgers import quoted
+from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.types import UNFINISHED, Frozen, SagaOptions, SagaState
+from countermand.saga.model.types import UNFINISHED, Frozen, SagaOptions
 from countermand.saga.model.workflow_ids import saga_id_of, workflow_ids_of
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import NOT_OF_THE_GATEWAY
 from countermand.saga.recovery.stuck import stuck_workflows
+from countermand.saga.recovery.unaudited import resume_append
 
 
 class SweepInput(Frozen):
@@ -45,7 +47,7 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
     began = datetime.now(UTC)
     unfinished = f"SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))}) AND ExecutionStatus != 'Running'"
     closed_early = "ExecutionStatus IN ('Terminated', 'TimedOut')"
-    cut_off = f"SagaState = {quoted(SagaState.NEEDS_ATTENTION)} AND {closed_early}"
+    cut_off = f"SagaState IS NOT NULL AND {closed_early}"
     # A plan's workflow publishes its state with its first workflow task, and may have made local calls in it.
     in_first_task = f"WorkflowType = {quoted(PLANNED_SAGA)} AND SagaState IS NULL AND {closed_early}"
     query = f"(({unfinished}) OR ({cut_off}) OR ({in_first_task})) AND {NOT_OF_THE_GATEWAY}"
@@ -53,13 +55,18 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
         query += f" AND CloseTime >= '{look.since.isoformat()}'"
     if look.saga_id is not None:
         query += f" AND WorkflowId IN ({', '.join(map(quoted, workflow_ids_of(look.saga_id)))})"
-    candidates = {saga_id_of(execution.id) async for execution in client.list_workflows(query)}
+    candidates: dict[str, list[WorkflowExecution]] = {}
+    async for run in client.list_workflows(query):
+        candidates.setdefault(saga_id_of(run.id), []).append(run)
     recovered: list[str] = []
     problems: list[str] = []
     for saga_id in sorted(candidates):
         try:
             if await recover(client, saga_id, look.options):
                 recovered.append(saga_id)
+            for run in candidates[saga_id]:
+                if run.typed_search_attributes.get(SAGA_STATE) not in UNFINISHED:
+                    await resume_append(client, run)
         except Exception as error:  # noqa: BLE001 - it is reported, and the next sweep tries again
             problems.append(f"{saga_id}: {type(error).__name__}: {error}")
     stuck = await stuck_workflows(client, everything=look.since is None)
