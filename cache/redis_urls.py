@@ -111,10 +111,10 @@ def _first_host_url(scheme: str, parts: SplitResult, path: str) -> str:
 
 
 def _hosts(parts: SplitResult, topology: str) -> list[tuple[str, int]]:
-    found: list[tuple[str, int]] = []
+    addresses: list[tuple[str, int]] = []
     for text in parts.netloc.rpartition("@")[2].split(","):
         host = urlsplit(f"//{text}")
         if not host.hostname:
             raise ValueError("a host is empty: separate hosts with one comma, host:port,host:port")
-        found.append((host.hostname, host.port or _DEFAULT_PORTS[topology]))
-    return found
+        addresses.append((host.hostname, host.port or _DEFAULT_PORTS[topology]))
+    return addresses

@@ -17,8 +17,8 @@ def exports(package: str, modules: Mapping[str, Iterable[str]]) -> Callable[[str
     def load(name: str) -> object:
         if name not in module_of:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        found: object = getattr(import_module(module_of[name]), name)
-        setattr(sys.modules[package], name, found)
-        return found
+        attribute: object = getattr(import_module(module_of[name]), name)
+        setattr(sys.modules[package], name, attribute)
+        return attribute
 
     return load

@@ -107,10 +107,10 @@ def rates_in(text: str) -> dict[str, float]:
         ValueError: It has another form, or a rate is not positive.
     """
     rates: dict[str, float] = {}
-    for one in filter(None, text.replace(" ", "").split(",")):
-        match = re.fullmatch(r"([^=]+)=(\d+(?:\.\d+)?)", one)
+    for pair in filter(None, text.replace(" ", "").split(",")):
+        match = re.fullmatch(r"([^=]+)=(\d+(?:\.\d+)?)", pair)
         if match is None or not float(match[2]):
-            raise ValueError(f"{one!r} is not a provider and its calls per second, such as stripe=20")
+            raise ValueError(f"{pair!r} is not a provider and its calls per second, such as stripe=20")
         rates[match[1]] = float(match[2])
     return rates
 
@@ -139,8 +139,8 @@ def _with_profile(given: dict[str, object]) -> dict[str, object]:
         profile = ClientConfigProfile.load(str(name))
     except (ValueError, RuntimeError, OSError) as error:
         raise SettingsInvalid(f"{PREFIX}TEMPORAL_PROFILE={name!r}: {error}") from error
-    found = {"temporal_host": profile.address, "namespace": profile.namespace}
-    return {name: value for name, value in found.items() if value} | given
+    from_profile = {"temporal_host": profile.address, "namespace": profile.namespace}
+    return {name: value for name, value in from_profile.items() if value} | given
 
 
 class Settings(BaseSettings):

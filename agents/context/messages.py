@@ -33,7 +33,7 @@ Messages: TypeAdapter[list[AnyMessage]] = TypeAdapter(list[Message])
 
 
 class Notice(StrEnum):
-    """The kinds of messages that Countermand writes in the name of the customer or the model."""
+    """The kinds of messages that Countermand writes in the name of the user or the model."""
 
     REMINDER = "reminder"
     ROLLBACK = "rollback"
@@ -74,16 +74,16 @@ def open_calls(messages: Sequence[AnyMessage]) -> list[ToolCall]:
     A call's result must be among the tool messages that directly follow its message. Comparing ids is not enough,
     because some servers number the calls of every message from 0.
     """
-    found: list[ToolCall] = []
+    unanswered: list[ToolCall] = []
     for place, message in enumerate(messages):
         if isinstance(message, AIMessage):
-            following = takewhile(lambda one: isinstance(one, ToolMessage), messages[place + 1 :])
-            results = Counter(one.tool_call_id for one in following if isinstance(one, ToolMessage))
+            following = takewhile(lambda later: isinstance(later, ToolMessage), messages[place + 1 :])
+            results = Counter(result.tool_call_id for result in following if isinstance(result, ToolMessage))
             for call in message.tool_calls:
                 if results[call["id"] or ""] == 0:
-                    found.append(call)
+                    unanswered.append(call)
                 results[call["id"] or ""] -= 1
-    return found
+    return unanswered
 
 
 def refuse_open_calls(messages: Sequence[AnyMessage], reason: str) -> list[AnyMessage]:
@@ -99,7 +99,7 @@ def call_ids(messages: Sequence[BaseMessage]) -> set[str]:
 def provider_messages(messages: Sequence[AnyMessage]) -> list[AnyMessage]:
     """A conversation in the form that providers accept: no blank messages, and no two AI messages in a row.
 
-    A rollback is reported in an AI message, which may follow another one; and a customer may send blanks.
+    A rollback is reported in an AI message, which may follow another one; and a user may send blanks.
     """
     joined: list[AnyMessage] = []
     for message in messages:
@@ -146,8 +146,8 @@ def _truncate_texts(value: JsonValue, longest: int) -> JsonValue:
         case str() if len(value) > longest:
             return f"{value[:longest]} ... (cut: it had {len(value):,} characters)"
         case list():
-            return [_truncate_texts(one, longest) for one in value]
+            return [_truncate_texts(item, longest) for item in value]
         case dict():
-            return {name: _truncate_texts(one, longest) for name, one in value.items()}
+            return {name: _truncate_texts(item, longest) for name, item in value.items()}
         case _:
             return value

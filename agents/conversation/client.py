@@ -1,6 +1,7 @@
 """The client's side of a conversation: send a message, watch its saga, and receive the answer."""
 
 import asyncio
+import uuid
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -21,12 +22,14 @@ from countermand.agents.conversation.state import Say, SessionInput, TurnTicket
 from countermand.agents.conversation.workflow import BUSY, ChatSession
 from countermand.agents.start_input import read_start_input
 from countermand.agents.team.definition import Team
+from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import TOOL_MISSING
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
 from countermand.saga import CountermandError, SagaOptions, SagaReport
 from countermand.saga.history.requests import if_found
+from countermand.saga.model.types import Principal
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import read_report
 
@@ -111,6 +114,23 @@ class Chat:
             if refused is not None and refused.type == TOOL_MISSING:
                 raise TeamNotServed(f"the team can't run: {refused.message}") from error
             raise SessionClosed(f"session {self.session!r} is closed: choose another --session") from error
+
+    async def plan(self, text: str) -> TurnResult:
+        """Let the agents plan a confirmed request without effects. The turn is not part of the session."""
+        turn = TurnInput(
+            text=text,
+            model=self.model,
+            team=self.team,
+            principal=Principal(tenant=self.tenant),
+            confirmed=True,
+            dry_run=True,
+            model_queue=self.model_queue,
+            # Lists of sagas leave it out, and recovery has nothing to undo.
+            options=self.options.model_copy(update={"visibility": False}),
+        )
+        return await self.client.execute_workflow(
+            AgentSaga.run, turn, id=f"dry-run-{uuid.uuid4().hex[:12]}", task_queue=self.task_queue
+        )
 
     async def watch(self, ticket: TurnTicket) -> AsyncGenerator[SagaReport | str]:
         """Yield the saga's ledger whenever it changes, and the model's words as they arrive, until the turn ends.

@@ -146,8 +146,8 @@ class ChatSession:
     def _check_put_fact(self, put: PutFact) -> None:
         if put.name not in self._facts and len(self._facts) >= MAX_FACTS:
             raise ApplicationError(f"a session has at most {MAX_FACTS} facts: overwrite one", type="TooManyFacts")
-        if found := violation(put.model_dump(mode="json")):
-            raise ApplicationError(f"fact {put.name!r}: {found}", type="FactNoJson")
+        if problem := violation(put.model_dump(mode="json")):
+            raise ApplicationError(f"fact {put.name!r}: {problem}", type="FactNoJson")
         size = json_bytes(put.model_dump(mode="json"))
         if size > MAX_FACT_BYTES:
             raise ApplicationError(
@@ -223,7 +223,7 @@ class ChatSession:
             self._child_started = True
             result: TurnResult | None = await handle
         except WorkflowAlreadyStartedError:
-            # The turn was started before this session was reset: its order must not be placed again.
+            # The turn was started before this session was reset: it must not run again.
             self._child_started = True
             result = await workflow.execute_activity(
                 result_of_turn,

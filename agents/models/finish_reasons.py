@@ -41,7 +41,7 @@ FINISH_DESCRIPTIONS: Mapping[Finish, str] = {
     Finish.FILTERED: "the provider's content filter stopped the model's answer",
     Finish.REFUSED: "the model declined to answer",
 }
-"""What happened, as part of a sentence for the customer."""
+"""What happened, as part of a sentence for the user."""
 
 FINISH_REASONS: Mapping[Finish, str] = {
     Finish.CUT: "length",
@@ -108,14 +108,14 @@ def refusal_of(answer: AIMessage) -> str:
     in_content = [
         block.get("refusal") for block in blocks if isinstance(block, dict) and block.get("type") == "refusal"
     ]
-    return " ".join(str(one) for one in (separate, *in_content) if one)
+    return " ".join(str(part) for part in (separate, *in_content) if part)
 
 
 def _read_reason(metadata: Mapping[str, Any]) -> str:
     values = [*(metadata.get(name) for name in _FIELDS), _nested(metadata, "incomplete_details").get("reason")]
     # OpenAI's Responses API gives a reason only for incomplete answers.
     values.append(metadata.get("status") if metadata.get("status") == "completed" else None)
-    reason = next((str(one) for one in values if one), "").lower()
+    reason = next((str(value) for value in values if value), "").lower()
     # langchain concatenates the metadata of chunks, so a server that sends the reason in several repeats it.
     return re.sub(r"^(.+?)\1+$", r"\1", reason)
 

@@ -16,7 +16,7 @@ _MIN_LENGTH = 8
 def find_generated_ids(messages: Sequence[JsonObject]) -> dict[str, str]:
     """The generated ids, addresses and times in tool results, each with a name by its position, equal in every run.
 
-    Anything that the instructions or the customer mentioned is not generated. The names are part of cassettes' digests.
+    Anything that the instructions or the user mentioned is not generated. The names are part of cassettes' digests.
     """
     mentioned = {token for message in messages if message["type"] in {"system", "human"} for token in _tokens(message)}
     names: dict[str, str] = {}

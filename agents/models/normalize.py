@@ -60,14 +60,14 @@ class OriginalCall(Frozen):
 class Thought(Frozen):
     """The model's answer, the digest of its prompt, and its usage.
 
-    ``malformed`` has the calls whose arguments are not valid JSON, by call id; ``unfit`` has those that are invalid for
+    ``malformed`` has the calls whose arguments are not valid JSON, by call id; ``invalid`` has those that can't run for
     another reason. ``originals`` has the original form of calls that had to be changed.
     """
 
     message: Annotated[AIMessage, WithoutDefaults]
     prompt: str
     malformed: Annotated[dict[str, str], Field(default_factory=dict)]
-    unfit: Annotated[dict[str, InvalidCall], Field(default_factory=dict)]
+    invalid: Annotated[dict[str, InvalidCall], Field(default_factory=dict)]
     originals: tuple[OriginalCall, ...] = ()
     finish: Finish = Finish.COMPLETE
     usage: Usage = Usage(requests=1)
@@ -76,7 +76,7 @@ class Thought(Frozen):
     def reply(self) -> JsonObject:
         """The model's answer with its calls in their original form, for the audit log."""
         message = as_json([self.message])[0]
-        originals: list[JsonValue] = [one.model_dump(mode="json") for one in self.originals]
+        originals: list[JsonValue] = [original.model_dump(mode="json") for original in self.originals]
         return {**message, "originals": originals} if originals else message
 
 
@@ -94,7 +94,7 @@ def normalize_answer(
     """
     finish = finish_of(answer, reason_expected=reason_expected)
     malformed: dict[str, str] = {}
-    unfit: dict[str, InvalidCall] = {}
+    invalid: dict[str, InvalidCall] = {}
     calls: list[ModelCall] = []
     originals: list[OriginalCall] = []
     taken, remaining = {*used}, MAX_ARGS
@@ -106,13 +106,13 @@ def normalize_answer(
         wrong = None if error else violation(call.args)
         if finish is not Finish.COMPLETE:
             reason = f"{FINISH_DESCRIPTIONS[finish]}, so this call may be incomplete: make it again"
-            unfit[call_id] = InvalidCall(rule="finish", reason=reason)
+            invalid[call_id] = InvalidCall(rule="finish", reason=reason)
         elif error:
             malformed[call_id] = error
         elif name != call.name:
-            unfit[call_id] = InvalidCall(rule="allowlist", reason=f"unknown tool {call.name[:MAX_SHOWN]!a}")
+            invalid[call_id] = InvalidCall(rule="allowlist", reason=f"unknown tool {call.name[:MAX_SHOWN]!a}")
         elif wrong:
-            unfit[call_id] = InvalidCall(
+            invalid[call_id] = InvalidCall(
                 rule="json", reason=f"the arguments can't be represented in JSON exactly: {wrong}"
             )
         args = {} if error or wrong else call.args
@@ -123,7 +123,7 @@ def normalize_answer(
         message=AIMessage(content=_answer_text(answer, finish, calls=bool(calls)), tool_calls=calls),
         prompt=prompt,
         malformed=malformed,
-        unfit=unfit,
+        invalid=invalid,
         originals=tuple(originals),
         finish=finish,
         usage=usage_of(answer, price),
@@ -144,14 +144,14 @@ class _RawCall:
     error: str = ""
 
     def original(self, number: int) -> OriginalCall:
-        name, id_, args = (well_formed(one[:MAX_ORIGINAL]) for one in (self.name, self.id or "", self.text))
+        name, id_, args = (well_formed(text[:MAX_ORIGINAL]) for text in (self.name, self.id or "", self.text))
         return OriginalCall(number=number, name=name, id=id_, args=args)
 
 
 def _raw_calls(answer: AIMessage) -> list[_RawCall]:
     if isinstance(answer, AIMessageChunk):
-        # langchain completes arguments that were cut off in a stream, so that '{"plan": "sm' would become an order.
-        return [_parse_call(one["name"] or "", one["args"] or "", one["id"]) for one in answer.tool_call_chunks]
+        # langchain completes arguments that were cut off in a stream, so that '{"plan": "sm' would become a call.
+        return [_parse_call(chunk["name"] or "", chunk["args"] or "", chunk["id"]) for chunk in answer.tool_call_chunks]
     raw_calls = [_check_call(call["name"], call["args"], call["id"]) for call in answer.tool_calls]
     for wrong in answer.invalid_tool_calls:
         error = _one_line(wrong["error"] or "not JSON")
@@ -213,7 +213,7 @@ def _valid_name(text: str) -> str:
 
 
 def _answer_text(answer: AIMessage, finish: Finish, *, calls: bool) -> str:
-    """The answer's text, or an explanation for the customer if there is none; empty only if there are calls."""
+    """The answer's text, or an explanation for the user if there is none; empty only if there are calls."""
     text = well_formed(answer.text) if answer.text.strip() else ""
     if len(text) > MAX_TEXT:
         text = text[:MAX_TEXT] + " … (cut: the answer was too long)"

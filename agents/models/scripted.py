@@ -215,7 +215,7 @@ def _fill(where: str, value: JsonValue, messages: Sequence[BaseMessage]) -> Json
         case str():
             if (whole := _REFERENCE.fullmatch(value)) is not None:
                 return _resolve_reference(where, whole, messages)
-            return _REFERENCE.sub(lambda found: str(_resolve_reference(where, found, messages)), value)
+            return _REFERENCE.sub(lambda match: str(_resolve_reference(where, match, messages)), value)
         case _:
             return value
 

@@ -4,7 +4,6 @@ A line never changes its place in the batch, so the ids of its sagas don't chang
 keep their places; lines that it adds come last.
 """
 
-from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -27,7 +26,7 @@ class Amendment:
         lines: The batch's lines, as the file has them now.
         present: The places of the file's lines.
         corrected: The places of earlier lines whose content changed.
-        reworded: Those of them with another text, which is another order, not only another model or more attempts.
+        reworded: Those of them with another text, which is another request, not only another model or more attempts.
         known_lines: How many lines the batch had before.
     """
 
@@ -49,7 +48,7 @@ class Amendment:
         return extended or bool(self._to_correct(last)) or {*self.withdrawn(last)} != {*withdrawn}
 
     def refused(self, batch: str, last: Last) -> tuple[BadLine, ...]:
-        """The reworded lines whose earlier order was placed, because it is unclear whether both orders are intended."""
+        """The reworded lines that already had their effects: it is unclear whether both versions are intended."""
         return tuple(
             _refusal(batch, self.lines[place], last[place]) for place in self.reworded if _is_placed(place, last)
         )
@@ -102,24 +101,9 @@ def amend(before: Sequence[Line], file: Sequence[Line]) -> Amendment:
 
 
 def find_places(before: Sequence[Line], file: Iterable[Line]) -> list[int | None]:
-    """The place in ``before`` of each line of a file, by its id; None for a new line.
-
-    Earlier versions used the line's number as the id of a line without one; such a line is found by its text.
-    """
+    """The place in ``before`` of each line of a file, by its id; None for a new line."""
     by_id = {line.id: place for place, line in enumerate(before)}
-    lines = list(file)
-    ids = {line.id for line in lines}
-    numbered: defaultdict[str, deque[int]] = defaultdict(deque)
-    for place, line in enumerate(before):
-        if line.id == str(line.number) and line.id not in ids:
-            numbered[line.text].append(place)
-    found: list[int | None] = []
-    for line in lines:
-        place = by_id.get(line.id)
-        if place is None and numbered[line.text]:
-            place = numbered[line.text].popleft()
-        found.append(place)
-    return found
+    return [by_id.get(line.id) for line in file]
 
 
 def _is_placed(place: int, last: Last) -> bool:
@@ -132,6 +116,6 @@ def _refusal(batch: str, line: Line, ended: EndedAttempt) -> BadLine:
     return BadLine(
         number=line.number,
         field="id",
-        reason=f"{line.id!r} {status} with different content, as saga {saga}: give this order a new id "
+        reason=f"{line.id!r} {status} with different content, as saga {saga}: give this line a new id "
         f"('countermand saga revoke {saga}' undoes a placed one)",
     )

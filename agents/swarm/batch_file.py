@@ -1,4 +1,4 @@
-"""Reading a batch file: one order per line, all checked before the first one runs."""
+"""Reading a batch file: one request per line, all checked before the first one runs."""
 
 import csv
 import hashlib
@@ -71,7 +71,7 @@ class _TextLine(_LineFields):
 
 
 class _RecordLine(_LineFields, BatchRecord):
-    """A line that gives its order in the fields of the pack's record."""
+    """A line that gives its request in the fields of the pack's record."""
 
 
 def _record_line(record: type[BatchRecord]) -> type[_RecordLine]:
@@ -126,7 +126,7 @@ class _Parser:
 
     def batch(self, name: str) -> Batch:
         if not self._lines and not self._bad:
-            raise BatchInvalid(f"{name}: the file is empty: write one order per line")
+            raise BatchInvalid(f"{name}: the file is empty: write one request per line")
         lines = self._distinct()
         if len(lines) > MAX_LINES:
             raise BatchInvalid(f"{name}: it has {len(lines):,} lines, but the limit is {MAX_LINES:,}: split it")
@@ -188,8 +188,8 @@ class _Parser:
             if fields.model:
                 self._check_model(fields.model)
         except ValidationError as error:
-            for one in error.errors():
-                self._refuse(number, ".".join(map(str, one["loc"])), _explain(one, record, self._fields))
+            for problem in error.errors():
+                self._refuse(number, ".".join(map(str, problem["loc"])), _explain(problem, record, self._fields))
             return
         except ModelUnavailable as error:
             self._refuse(number, "model", str(error))
@@ -262,7 +262,7 @@ def _explain(error: ErrorDetails, record: Record, fields: tuple[str, ...]) -> st
     if error["type"] == "extra_forbidden":
         return "not allowed together with text" if "text" in record else f"unknown field: use {', '.join(fields)}"
     if error["type"] == "missing":
-        return "missing: give this field, or the whole order as text"
+        return "missing: give this field, or the whole request as text"
     value = f", not {json.dumps(error['input'])}"
     if error["type"] == "string_pattern_mismatch" and error.get("ctx", {}).get("pattern") == ID_PATTERN:
         return f"use 1 to 64 letters, digits, dots, underscores or dashes{value}"

@@ -51,10 +51,10 @@ def parse_object(line: str) -> Record:
 
 def find_invalid_character(text: str) -> str | None:
     """The first invalid character of a text, and how to fix it; None if all are valid."""
-    found = _INVALID.search(text)
-    if found is None:
+    match = _INVALID.search(text)
+    if match is None:
         return None
-    return f"the character U+{ord(found[0]):04X} at position {found.start() + 1} is not allowed: remove it"
+    return f"the character U+{ord(match[0]):04X} at position {match.start() + 1} is not allowed: remove it"
 
 
 def _unique_fields(pairs: Iterable[tuple[str, object]]) -> Record:

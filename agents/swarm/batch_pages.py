@@ -60,10 +60,10 @@ class BatchPage:
 @activity.defn(name="read_page")
 async def read_page(page: PageRef) -> Page:
     """Read a stored page."""
-    found = await if_found(activity.client().get_workflow_handle_for(BatchPage.run, page.workflow_id).result())
-    if found is None:
+    stored = await if_found(activity.client().get_workflow_handle_for(BatchPage.run, page.workflow_id).result())
+    if stored is None:
         raise ApplicationError("the lines of the batch are no longer stored: run its file again", non_retryable=True)
-    return found
+    return stored
 
 
 async def fetch_page(page: PageRef) -> Page:

@@ -43,10 +43,10 @@ class SwarmConflict(CountermandError):
 
 
 class AlreadyPlaced(SwarmConflict):
-    """Corrected lines whose earlier order was placed; ``refused`` has them."""
+    """Corrected lines that already had their effects; ``refused`` has them."""
 
     def __init__(self, refused: tuple[BadLine, ...]) -> None:
-        super().__init__("; ".join(f"line {one.number}: {one.reason}" for one in refused))
+        super().__init__("; ".join(f"line {line.number}: {line.reason}" for line in refused))
         self.refused = refused
 
 
@@ -68,7 +68,7 @@ def check_batch_id(batch_id: str) -> None:
 
 
 async def start(client: Client, batch_id: str, lines: Sequence[Line], settings: SwarmState, *, task_queue: str) -> bool:
-    """Run a batch, or resume it; no order is placed twice. Returns whether any line was left to run.
+    """Run a batch, or resume it; no line takes effect twice. Returns whether any line was left to run.
 
     If the batch is known, this runs only the lines that ``lines`` corrects or adds, and those that never ended.
 
@@ -81,7 +81,7 @@ async def start(client: Client, batch_id: str, lines: Sequence[Line], settings: 
 
     Raises:
         SwarmConflict: The batch is running with other lines, or would have too many.
-        AlreadyPlaced: The earlier orders of corrected lines were placed.
+        AlreadyPlaced: Corrected lines already had their effects.
     """
     while True:
         run = await newest_run(client, batch_id)
@@ -261,15 +261,15 @@ async def _with_unrecorded_ends(client: Client, known: SwarmState, amendment: Am
             ended.extend([EndedAttempt(place, attempts[place], end.state)])
             taken.update(end.taken)
             returned.update(end.returned)
-    found = {one.place for one in ended.part(len(known.ended))}
-    if not found:
+    ended_places = {attempt.place for attempt in ended.part(len(known.ended))}
+    if not ended_places:
         return known
     # These lines have ended: resuming the swarm must not start them as lines that never ran.
     waiting = dict.fromkeys((*known.again, *range(known.next, known.batch.lines)))
     return known.model_copy(
         update={
             "next": known.batch.lines,
-            "again": tuple(place for place in waiting if place not in found),
+            "again": tuple(place for place in waiting if place not in ended_places),
             "ended": ended,
             "taken": dict(taken),
             "returned": dict(returned),

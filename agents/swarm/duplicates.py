@@ -65,16 +65,16 @@ async def find_duplicates(client: Client, file: str, batch_id: str, lines: Seque
 async def _batches(client: Client, file: str) -> AsyncGenerator[str]:
     """The newest batches with a file name. Older versions wrote no memo: their batches are found by their ids."""
     default_id = re.compile(rf"{re.escape(_stem(file))}-[0-9a-f]{{12}}")
-    found: dict[str, None] = {}
+    batches: dict[str, None] = {}
     async for execution in client.list_workflows("WorkflowType = 'Swarm'"):
         batch = execution.id.removeprefix(SWARM)
-        if batch in found:
+        if batch in batches:
             continue
         memo = await execution.memo()
         if memo[FILE_MEMO] == file if FILE_MEMO in memo else default_id.fullmatch(batch):
-            found[batch] = None
+            batches[batch] = None
             yield batch
-        if len(found) == MAX_BATCHES:
+        if len(batches) == MAX_BATCHES:
             return
 
 
@@ -93,7 +93,7 @@ async def _lines(client: Client, batch_id: str, *, placed: bool) -> list[Line]:
         # The swarm is running, or was terminated: any of its lines may still be placed.
         withdrawn = {*state.withdrawn}
         return [line for place, line in enumerate(lines) if place not in withdrawn]
-    return [lines[one.place] for one in known.ended.last().values() if one.state.placed]
+    return [lines[attempt.place] for attempt in known.ended.last().values() if attempt.state.placed]
 
 
 def _stem(file: str) -> str:

@@ -64,11 +64,11 @@ class EndedAttempts:
 
     def extend(self, attempts: Iterable[EndedAttempt]) -> None:
         """Add the attempts that ended last."""
-        for one in attempts:
-            self.places.append(one.place)
-            self.numbers.append(one.attempt)
-            self.states.append(one.state)
-            self.last_states[one.place] = one.state
+        for attempt in attempts:
+            self.places.append(attempt.place)
+            self.numbers.append(attempt.attempt)
+            self.states.append(attempt.state)
+            self.last_states[attempt.place] = attempt.state
 
     def part(self, start: int, stop: int | None = None) -> tuple[EndedAttempt, ...]:
         """The attempts from ``start`` up to ``stop``, both counted from 0."""
@@ -76,7 +76,7 @@ class EndedAttempts:
 
     def last(self) -> dict[int, EndedAttempt]:
         """The last attempt at each line that has ended, by the line's place."""
-        return {one.place: one for one in self}
+        return {attempt.place: attempt for attempt in self}
 
     def last_numbers(self) -> dict[int, int]:
         """How often each line was attempted, by the line's place."""

@@ -7,7 +7,7 @@ from countermand.saga.model.types import ID_PATTERN, Frozen
 
 
 class Line(Frozen):
-    """One line of a batch, checked. ``number`` counts the file's lines from 1; ``id`` identifies the order.
+    """One line of a batch, checked. ``number`` counts the file's lines from 1; ``id`` identifies the request.
 
     The id of a line that gives none is made from its text, and from how many lines above it have the same text.
     """

@@ -76,8 +76,8 @@ def money_moved(result: TurnResult, tools: Toolset) -> tuple[Amounts, Amounts]:
 def _amounts(result: TurnResult, tool: AnyTool) -> list[Money]:
     """The amounts in a tool's results, in the order of its calls."""
     (field,) = tool.money_fields
-    results = [one for one in result.messages if isinstance(one, ToolMessage) and one.name == tool.name]
-    return [Money.model_validate(json.loads(one.text)[field]) for one in results if one.status == "success"]
+    results = [message for message in result.messages if isinstance(message, ToolMessage) and message.name == tool.name]
+    return [Money.model_validate(json.loads(result.text)[field]) for result in results if result.status == "success"]
 
 
 async def end_if_closed(client: Client, saga_id: str) -> LineEnd | None:

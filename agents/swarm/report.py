@@ -101,9 +101,9 @@ async def read_report(client: Client, batch_id: str) -> SwarmReport:
         async for execution in client.list_workflows(f"WorkflowId STARTS_WITH {quoted(f'{batch_id}/')}")
     }
     attempts: dict[int, list[EndedAttempt]] = {}
-    for one in await read_ended_attempts(client, known):
-        if one.place not in withdrawn:
-            attempts.setdefault(one.place, []).append(one)
+    for attempt in await read_ended_attempts(client, known):
+        if attempt.place not in withdrawn:
+            attempts.setdefault(attempt.place, []).append(attempt)
     report_lines = await bounded_gather(
         lambda item: _report_line(client, batch_id, lines[item[0]], item[1], executions), attempts.items()
     )
@@ -135,9 +135,9 @@ def summarize(
             state: _sums([line for line in lines if line.state is state]) for state in {line.state for line in lines}
         },
         total=_sums(lines),
-        failures=tuple(sorted(failures, key=lambda one: one.lines, reverse=True)),
-        began=min((one.start_time for one in executions), default=None),
-        ended=max((one.close_time for one in executions if one.close_time), default=None),
+        failures=tuple(sorted(failures, key=lambda group: group.lines, reverse=True)),
+        began=min((execution.start_time for execution in executions), default=None),
+        ended=max((execution.close_time for execution in executions if execution.close_time), default=None),
     )
 
 
@@ -159,16 +159,16 @@ def _sums(lines: list[ReportLine]) -> Sums:
 
 def _total(amounts: Iterable[Amounts]) -> Amounts:
     total = Counter[str]()
-    for one in amounts:
-        total.update(one)
+    for amount in amounts:
+        total.update(amount)
     return dict(total)
 
 
 async def _report_line(
     client: Client, batch_id: str, line: Line, attempts: list[EndedAttempt], executions: dict[str, WorkflowExecution]
 ) -> ReportLine:
-    sagas = [saga_id(batch_id, line, one.attempt) for one in attempts]
-    results = [await _read_saga(client, saga, one.state) for saga, one in zip(sagas, attempts, strict=True)]
+    sagas = [saga_id(batch_id, line, attempt.attempt) for attempt in attempts]
+    results = [await _read_saga(client, saga, attempt.state) for saga, attempt in zip(sagas, attempts, strict=True)]
     money = [money_moved(result, tools_of(client)) for _, result in results if result]
     report, result = results[-1]
     execution = executions.get(sagas[-1])

@@ -52,7 +52,7 @@ class Swarm:
     """Starts the lines of a batch while fewer than ``concurrency`` run, and records how they end.
 
     A line's saga has the line's id, and the server refuses a duplicate. So a line that an earlier run started is not
-    started again: this run waits for it. Whatever happens to a swarm, no order is placed twice.
+    started again: this run waits for it. Whatever happens to a swarm, no line takes effect twice.
     """
 
     @workflow.init
@@ -101,7 +101,7 @@ class Swarm:
     @workflow.signal(name="countermand.retry")
     def retry(self) -> None:
         """Try the failed lines again, which are those without effects."""
-        due = {one.place for one in self._again} | self._running.keys()
+        due = {waiting.place for waiting in self._again} | self._running.keys()
         self._again.extend(self._next_attempts(place for place in self._state().failures() if place not in due))
         self.resume()
 
@@ -187,7 +187,7 @@ class Swarm:
             text=line.text,
             model=line.model or self._start.model,
             team=self._start.team,
-            # Nobody can answer a question: an order in a batch is confirmed in advance.
+            # Nobody can answer a question: a line of a batch is confirmed in advance.
             confirmed=True,
             principal=self._start.principal,
             model_queue=self._start.model_queue,

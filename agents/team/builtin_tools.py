@@ -13,13 +13,13 @@ TRANSFER = "transfer_to_"
 
 
 class Commit(Frozen):
-    """Make everything done in this transaction final. Call it once, when the order is complete."""
+    """Make everything done in this transaction final. Call it once, when the task is complete."""
 
 
 class Abort(Frozen):
     """Undo everything done in this transaction, in reverse order."""
 
-    reason: str = Field(max_length=500, description="Why, in words for the customer.")
+    reason: str = Field(max_length=500, description="Why, in words for the user.")
 
 
 class UndoTo(Frozen):

@@ -23,11 +23,11 @@ Models = Mapping[str, Callable[[str], "BaseChatModel"]]
 
 
 class BatchRecord(Frozen, ABC):
-    """The fields in which a line of a batch can give its order, instead of free text."""
+    """The fields in which a line of a batch can give its request, instead of free text."""
 
     @abstractmethod
     def as_text(self) -> str:
-        """The order in words, as a customer would say it to the team."""
+        """The request in words, as a user would say it to the team."""
 
 
 class Pack(Toolset):

@@ -15,7 +15,7 @@ class Ending(StrEnum):
 
     @property
     def placed(self) -> bool:
-        """Whether effects of an order remain, so that it must not be placed again."""
+        """Whether effects of the turn remain, so that it must not run again."""
         return self in {Ending.COMMITTED, Ending.NEEDS_ATTENTION}
 
 

@@ -40,7 +40,7 @@ class BudgetKeeper:
             SagaFailed: It was not given, or the saga was stopped meanwhile.
         """
         if self.guard.saga.pivoted or self.guard.saga.state is not SagaState.OPEN:
-            # An order that can't be undone is completed, and the customer receives the report.
+            # A saga that can't be undone is completed, and the user receives the report.
             return
         if self.budgets.session.is_used_up(self.in_session):
             await self._ask(agent, "session", self.budgets.session, self.in_session)

@@ -21,11 +21,11 @@ ModelQueue = Annotated[
 """A separate task queue can have a rate limit, and its slow model calls don't delay tool calls."""
 
 BudgetUsed = Annotated[Used, Field(exclude_if=lambda used: used == Used())]
-"""Not serialised without a budget, as in older histories."""
+"""Not serialised without a budget."""
 
 
 class TurnInput(Frozen):
-    """A customer's message, the settings of the turn, and the state of the session that it continues.
+    """A user's message, the settings of the turn, and the state of the session that it continues.
 
     ``session_state`` is what the policy remembers of earlier turns; ``budget_used`` is what their model calls used
     since the session's budget was last extended.

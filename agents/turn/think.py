@@ -24,7 +24,7 @@ def queue_of_models(task_queue: str) -> str:
 
 
 class ThinkRequest(Frozen):
-    """The agent, its model, and the turn's messages after the customer's; all else is in the turn's start input."""
+    """The agent, its model, and the turn's messages after the user's; all else is in the turn's start input."""
 
     agent: AgentName
     model: str

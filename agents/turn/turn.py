@@ -22,7 +22,7 @@ MAX_THOUGHTS = 40
 MAX_REFUSALS = 6
 """The limits of a turn: model calls, and messages with refused calls."""
 
-COMMITTED_BEFORE = "The order was already complete: the transaction is committed."
+COMMITTED_BEFORE = "The task was already complete: the transaction is committed."
 
 MAX_BYTES = 500_000
 """The size limit of a turn's messages as JSON: every model call carries them all, and a payload holds 2 MB."""
@@ -38,7 +38,7 @@ class Turn:
     refusals: int = 0
     reminded: bool = False
     malformed: dict[str, str] = field(default_factory=dict)
-    unfit: dict[str, InvalidCall] = field(default_factory=dict)
+    invalid: dict[str, InvalidCall] = field(default_factory=dict)
     finish: Finish = Finish.COMPLETE
     usage: dict[str, Usage] = field(default_factory=dict)
     dry_run: DryRun = field(default_factory=DryRun)
@@ -54,7 +54,7 @@ class Turn:
         return any(step.may_be_in_effect for step in self.saga.steps)
 
     async def think(self, name: str, delta: list[AnyMessage]) -> AIMessage:
-        """Let an agent decide what to do next, given the turn's messages after the customer's.
+        """Let an agent decide what to do next, given the turn's messages after the user's.
 
         Raises:
             SagaFailed: The model call failed or was cancelled, a limit is reached, a person refused to extend a budget,
@@ -77,7 +77,7 @@ class Turn:
             if isinstance(error.cause, ApplicationError) and error.cause.type == TOOL_MISSING:
                 raise _failure(CauseKind.INVALID, error.cause.message) from error
             raise _failure(CauseKind.MODEL, f"the model call failed: {error.cause or error}") from error
-        self.malformed, self.unfit, self.finish = thought.malformed, thought.unfit, thought.finish
+        self.malformed, self.invalid, self.finish = thought.malformed, thought.invalid, thought.finish
         self.usage[request.model] = self.usage.get(request.model, Usage()).plus(thought.usage)
         self.saga.journal.record_decision(name, model=request.model, prompt=thought.prompt, reply=thought.reply)
         await self.budgets.count(request.model, thought.usage)
@@ -94,7 +94,7 @@ class Turn:
         if self.saga.state is not SagaState.OPEN or not self.left_effects:
             return None
         if self.finish.final or (self.reminded and self.finish is not Finish.COMPLETE):
-            raise _failure(CauseKind.MODEL, f"{FINISH_DESCRIPTIONS[self.finish]} before the order was complete")
+            raise _failure(CauseKind.MODEL, f"{FINISH_DESCRIPTIONS[self.finish]} before the task was complete")
         if self.reminded:
             raise _failure(CauseKind.NOT_COMMITTED, "the agent ended its turn without committing what it had done")
         self.reminded = True
@@ -114,7 +114,9 @@ class Turn:
             for call_id, why in self.malformed.items()
         }
         dry_run = self.dry_run if self.request.dry_run else None
-        results, name = await MessageCalls(self.guard, agent, message.tool_calls, self.unfit | malformed, dry_run).run()
+        results, name = await MessageCalls(
+            self.guard, agent, message.tool_calls, self.invalid | malformed, dry_run
+        ).run()
         # Counted once per message: the model sees all refusals of a message, and can correct them together.
         self.refusals += any(result.status == "error" for result in results)
         if self.refusals >= MAX_REFUSALS:

@@ -27,7 +27,7 @@ from countermand.saga.transaction import commit_or_roll_back
 class TurnResult(Frozen):
     """The result of a turn.
 
-    ``messages`` follow the customer's message, in a form that the next model call accepts. ``verdicts`` are the
+    ``messages`` follow the user's message, in a form that the next model call accepts. ``verdicts`` are the
     guard's, in order; ``session_state`` and ``budget_used`` are for the session's next turn.
     """
 
@@ -53,7 +53,7 @@ class TurnResult(Frozen):
 
     @property
     def text(self) -> str:
-        """The answer to the customer."""
+        """The answer to the user."""
         return self.messages[-1].text or "The model gave no answer."
 
     @property
@@ -99,7 +99,7 @@ class AgentSaga:
             # The turn was stopped after its point of no return. Providers reject a conversation with open calls.
             messages = refuse_open_calls(messages, "the transaction was stopped, and is committed")
             messages.append(
-                AIMessage("The order could no longer be stopped: everything done so far remains in effect.")
+                AIMessage("The transaction could no longer be stopped: everything done so far remains in effect.")
             )
         elif isinstance(messages[-1], ToolMessage):
             # The model failed, or the turn was cancelled, after the commit.
@@ -129,8 +129,8 @@ async def result_of_turn(saga_id: str) -> TurnResult | None:
 
 
 def _describe_rollback(report: SagaReport) -> str:
-    """What happened, for the customer; not written by the model, which may be what failed."""
-    cause = as_one_line(report.cause.message).rstrip(".") if report.cause else "the order was not completed"
+    """What happened, for the user; not written by the model, which may be what failed."""
+    cause = as_one_line(report.cause.message).rstrip(".") if report.cause else "the task was not completed"
     if report.state is SagaState.NEEDS_ATTENTION:
         left = "; ".join(residual.message for residual in report.residuals)
         return f"Rolled back, but not completely: {cause}. Still in effect, until an operator resolves it: {left}."

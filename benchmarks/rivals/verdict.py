@@ -29,7 +29,7 @@ class Verdict:
 
     @property
     def consistent(self) -> bool:
-        """Whether the order is complete or undone, once, and over."""
+        """Whether the task is complete or undone, once, and over."""
         return self.outcome != "partial" and not self.duplicates and not self.blocked
 
     def __str__(self) -> str:

@@ -1,4 +1,4 @@
-"""Approvals in a conversation: show the customer a call with its cost and its undo, and ask for a decision."""
+"""Approvals in a conversation: show the user a call with its cost and its undo, and ask for a decision."""
 
 import getpass
 import re
@@ -56,7 +56,7 @@ def how_to_grant(request: ApprovalRequest) -> str:
     return f"countermand approvals grant {request.id}"
 
 
-def customer() -> str:
+def local_user() -> str:
     """The account name of the user at the prompt."""
     name = getpass.getuser()
-    return name if re.fullmatch(ID_PATTERN, name) else "customer"
+    return name if re.fullmatch(ID_PATTERN, name) else "user"

@@ -220,14 +220,15 @@ def _log(place: str | None) -> str | Path:
 def _print_verification(checked: Verification, *, as_json: bool) -> None:
     if as_json:
         findings: list[JsonValue] = [
-            {**found.model_dump(mode="json", exclude_none=True), "place": found.place} for found in checked.findings
+            {**finding.model_dump(mode="json", exclude_none=True), "place": finding.place}
+            for finding in checked.findings
         ]
         answer: JsonObject = checked.model_dump(mode="json", exclude={"closed", "findings"})
         print_json({"ok": checked.ok, **answer, "findings": findings})
         return
     console = stdout()
-    for found in checked.findings:
-        console.print(f"{found.kind}: {found.place}: {found.message}", style="red", soft_wrap=True, markup=False)
+    for finding in checked.findings:
+        console.print(f"{finding.kind}: {finding.place}: {finding.message}", style="red", soft_wrap=True, markup=False)
     for warning in checked.warnings:
         console.print(f"Warning: {warning}.", style="yellow", soft_wrap=True)
     for key in checked.development_keys:

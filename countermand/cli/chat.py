@@ -31,7 +31,7 @@ from countermand.agents.turn.workflow import TurnResult
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli import interruption
-from countermand.cli.approval_prompt import agrees, customer, describe, how_to_grant
+from countermand.cli.approval_prompt import agrees, describe, how_to_grant, local_user
 from countermand.cli.console import (
     COMMITTED,
     ERROR,
@@ -45,7 +45,7 @@ from countermand.cli.console import (
     stdout,
     worst,
 )
-from countermand.cli.dry_run import NOTHING_DONE, plan, show_plan
+from countermand.cli.dry_run import NOTHING_DONE, show_plan
 from countermand.cli.escaping import one_line
 from countermand.cli.hints import HINT_AFTER, with_hint
 from countermand.cli.interruption import run_in
@@ -78,7 +78,7 @@ def chat(
             name=["-m", "--message"], allow_leading_hyphen=True, help="Send this message and exit; can be repeated."
         ),
     ] = (),
-    yes: Annotated[bool, Parameter(name="--yes", help="Confirm the order in advance.")] = False,
+    yes: Annotated[bool, Parameter(name="--yes", help="Confirm the request in advance.")] = False,
     json_output: Annotated[
         bool, Parameter(name="--json", help="Print one JSON object per turn, and one per call that waits for approval.")
     ] = False,
@@ -86,9 +86,7 @@ def chat(
     model: Annotated[
         str | None, Parameter(help="stub[:persona], script:PATH, cassette:PATH or provider:model.")
     ] = None,
-    team: Annotated[
-        str | None, Parameter(help="The team of a new session: a team of a pack (order, four), or a YAML file.")
-    ] = None,
+    team: Annotated[str | None, Parameter(help="The team of a new session: a team of a pack, or a YAML file.")] = None,
     dry_run: Annotated[bool, Parameter(name="--dry-run", help="Show the planned steps without running them.")] = False,
 ) -> int:
     """Run the conversation; returns the exit code of the worst turn."""
@@ -191,10 +189,10 @@ class Terminal:
 
     def _turn(self, text: str) -> int:
         try:
-            say = Say(turn_id=uuid.uuid4().hex, text=text, confirmed=self._yes, by=customer())
+            say = Say(turn_id=uuid.uuid4().hex, text=text, confirmed=self._yes, by=local_user())
             if say.text != text:
                 self._console.print(_MASKED, style="yellow", soft_wrap=True)
-            result = run_in(self._runner, plan(self._talk, say.text)) if self._dry_run else self._run_turn(say)
+            result = run_in(self._runner, self._talk.plan(say.text)) if self._dry_run else self._run_turn(say)
         except ValidationError:
             return self._fail(f"a message must have 1 to {MAX_TEXT:,} characters")
         except (SessionBusy, SessionClosed, TeamNotServed, TurnLost) as error:
@@ -235,7 +233,7 @@ class Terminal:
         return ERROR
 
     async def _answer(self, say: Say) -> TurnResult | ApprovalRequest:
-        """The turn's result, or a call that needs the customer's approval; call it again to resume the same turn."""
+        """The turn's result, or a call that needs the user's approval; call it again to resume the same turn."""
         self._stopped = False
         # Ctrl-C never interrupts the sending of a message: its turn is started, then stopped.
         saying = asyncio.create_task(self._say(say))
@@ -268,7 +266,7 @@ class Terminal:
             self._console.print("No worker received the message. One that starts now may still do so.", style="yellow")
             return None
         ticket = await saying
-        await self._talk.cancel(ticket, "the customer stopped it")
+        await self._talk.cancel(ticket, "the user stopped it")
         return ticket
 
     async def _say(self, say: Say) -> TurnTicket:
@@ -304,7 +302,7 @@ class Terminal:
                 self._talk.client,
                 request.id,
                 granted=granted,
-                by=customer(),
+                by=local_user(),
                 digest=request.digest,
                 signer=load_approver(Settings()),
             )

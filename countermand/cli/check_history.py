@@ -38,13 +38,13 @@ async def check_history(
             histories += [run.as_history() for saga in sagas for run in (await record(client, saga)).runs]
 
     converter = configured_converter(settings)
-    found = [(history.workflow_id, await check(history.events, converter, tools)) for history in histories]
+    checks = [(history.workflow_id, await check(history.events, converter, tools)) for history in histories]
     if json_output:
-        print_json([{"workflow": workflow, **checked.model_dump(mode="json")} for workflow, checked in found])
+        print_json([{"workflow": workflow, **checked.model_dump(mode="json")} for workflow, checked in checks])
     else:
-        for workflow, checked in found:
+        for workflow, checked in checks:
             _print(workflow, checked)
-    return COMMITTED if all(checked.event is None for _, checked in found) else ERROR
+    return COMMITTED if all(checked.event is None for _, checked in checks) else ERROR
 
 
 def _print(workflow: str, checked: Checked) -> None:

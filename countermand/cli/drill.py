@@ -41,7 +41,7 @@ async def drill(
         elif not status:
             drilled = await run_drills(client, chosen, options_of(settings), task_queue=endpoints.task_queue)
         proofs = await last_proofs(client, [tools[name] for name in names] or tools.values(), drilled)
-    problems = {one.tool: one for one in drilled if one.problem}
+    problems = {result.tool: result for result in drilled if result.problem}
     if json_output:
         print_json([_as_json(proof, problems.get(proof.tool)) for proof in proofs])
     else:

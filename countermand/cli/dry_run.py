@@ -1,36 +1,14 @@
 """``countermand chat --dry-run``: show the steps that the agents would take, with prices and undos."""
 
-import uuid
 from collections.abc import Iterable
 
 from rich.console import Console
 from rich.table import Table
 
-from countermand.agents.conversation.client import Chat
 from countermand.agents.turn.dry_run import PlanLine
-from countermand.agents.turn.turn import TurnInput
-from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.saga.model.types import Principal
+from countermand.agents.turn.workflow import TurnResult
 
 NOTHING_DONE = "Dry run: nothing was done."
-
-
-async def plan(talk: Chat, text: str) -> TurnResult:
-    """Let the agents plan a confirmed order without effects. The turn is not part of the session."""
-    turn = TurnInput(
-        text=text,
-        model=talk.model,
-        team=talk.team,
-        principal=Principal(tenant=talk.tenant),
-        confirmed=True,
-        dry_run=True,
-        model_queue=talk.model_queue,
-        # Lists of sagas leave it out, and recovery has nothing to undo.
-        options=talk.options.model_copy(update={"visibility": False}),
-    )
-    return await talk.client.execute_workflow(
-        AgentSaga.run, turn, id=f"dry-run-{uuid.uuid4().hex[:12]}", task_queue=talk.task_queue
-    )
 
 
 def show_plan(console: Console, result: TurnResult) -> None:

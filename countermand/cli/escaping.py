@@ -32,7 +32,7 @@ def one_line(text: str) -> str:
 
 def in_json(document: str) -> str:
     """JSON text with the control characters that JSON allows in strings replaced by JSON escapes."""
-    return _ACTIVE.sub(lambda found: f"\\u{ord(found[0]):04x}", document)
+    return _ACTIVE.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
 
 
 def csv_cell(text: str) -> str:
@@ -40,6 +40,6 @@ def csv_cell(text: str) -> str:
     return f"'{visible(text)}" if text.startswith(_FORMULA) else visible(text)
 
 
-def _escape(found: re.Match[str]) -> str:
-    code = ord(found[0])
+def _escape(match: re.Match[str]) -> str:
+    code = ord(match[0])
     return f"\\x{code:02x}" if code <= 0xFF else f"\\u{code:04x}"  # noqa: PLR2004 - two hexadecimal digits

@@ -30,31 +30,32 @@ async def _reconcile(
     tools = load_tools(settings.tools)
     async with use_servers(settings, notify=print_progress) as endpoints:
         client = await connect(endpoints, tools=tools)
-        found = await compare(client)
+        reconciliation = await compare(client)
         repairs = None
         if with_repair:
-            repairs = await repair(client, found, task_queue=endpoints.task_queue, options=options_of(settings))
+            repairs = await repair(
+                client, reconciliation, task_queue=endpoints.task_queue, options=options_of(settings)
+            )
     if json_output:
-        whole: JsonObject = found.model_dump(mode="json")
+        whole: JsonObject = reconciliation.model_dump(mode="json")
         print_json({**whole, "mended": repairs.model_dump(mode="json") if repairs else None})
     else:
-        _show(found, repairs)
-    return NEEDS_ATTENTION if found.findings else COMMITTED
+        _show(reconciliation, repairs)
+    return NEEDS_ATTENTION if reconciliation.findings else COMMITTED
 
 
-def _show(found: Reconciliation, repairs: Repairs | None) -> None:
+def _show(reconciliation: Reconciliation, repairs: Repairs | None) -> None:
     console = stdout()
-    console.print(
-        f"Compared {found.effects} effects with {found.sagas} sagas: {counted(len(found.findings), 'difference')}."
-    )
-    if found.findings:
+    differences = counted(len(reconciliation.findings), "difference")
+    console.print(f"Compared {reconciliation.effects} effects with {reconciliation.sagas} sagas: {differences}.")
+    if reconciliation.findings:
         table = Table("finding", "tool", "key", "id", "amount", "detail")
-        for one in found.findings:
-            amount = "" if one.amount is None else in_major_units(one.amount, one.currency or "")
-            table.add_row(one.kind, one.tool, one.key, one.id or "", amount, one.detail)
+        for finding in reconciliation.findings:
+            amount = "" if finding.amount is None else in_major_units(finding.amount, finding.currency or "")
+            table.add_row(finding.kind, finding.tool, finding.key, finding.id or "", amount, finding.detail)
         console.print(table)
     if repairs is None:
-        if found.findings:
+        if reconciliation.findings:
             console.print("Nothing was changed; run again with --repair to start the repairs.")
         return
     for saga_id in repairs.recovered:

@@ -56,10 +56,10 @@ async def _show_status(client: Client, *, as_json: bool) -> int:
     code = NEEDS_ATTENTION if stuck else ERROR if janitor.problem else 0
     if as_json:
         health: JsonObject = janitor.model_dump(mode="json")
-        print_json({**health, "stuck": [one.model_dump(mode="json") for one in stuck]})
+        print_json({**health, "stuck": [workflow.model_dump(mode="json") for workflow in stuck]})
         return code
-    for one in stuck:
-        stderr().print(f"  stuck ({one.cause}): {one.line}", style="red", markup=False)
+    for workflow in stuck:
+        stderr().print(f"  stuck ({workflow.cause}): {workflow.line}", style="red", markup=False)
     if janitor.problem or janitor.last_sweep is None:
         raise CommandError(janitor.problem, code)
     last = janitor.last_sweep.isoformat(timespec="seconds")

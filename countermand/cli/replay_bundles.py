@@ -57,15 +57,15 @@ async def check(
     """Check bundles; returns the exit code."""
     tools = load_tools(Settings().tools)
     workflows = [workflow_named(name) for name in workflow or []]
-    found = {str(path): await check_bundle(bundles.load(path), tools, workflows) for path in paths}
+    results = {str(path): await check_bundle(bundles.load(path), tools, workflows) for path in paths}
     if json_output:
-        print_json({path: [divergence.model_dump(mode="json") for divergence in found[path]] for path in found})
+        print_json({path: [divergence.model_dump(mode="json") for divergence in results[path]] for path in results})
     else:
-        for path, divergences in found.items():
+        for path, divergences in results.items():
             stdout().print(f"{path}: {'differs' if divergences else 'same'}", soft_wrap=True)
             for divergence in divergences:
                 stderr().print(f"  {divergence.message}", style="red", soft_wrap=True, markup=False)
-    if not any(found.values()):
+    if not any(results.values()):
         return COMMITTED
     stderr().print(ADVICE, soft_wrap=True)
     return ERROR
@@ -74,9 +74,9 @@ async def check(
 def workflow_named(name: str) -> type:
     """Import the workflow that ``--workflow`` names. Raises ``CommandError`` if that fails."""
     try:
-        found: object = pkgutil.resolve_name(name)
+        resolved: object = pkgutil.resolve_name(name)
     except (ImportError, AttributeError, ValueError) as error:
         raise CommandError(f"--workflow: {name} can't be imported: {error}", USAGE) from error
-    if not isinstance(found, type):
+    if not isinstance(resolved, type):
         raise CommandError(f"--workflow: {name} is not a class: use package.module:Class", USAGE)
-    return found
+    return resolved

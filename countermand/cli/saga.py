@@ -73,7 +73,7 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
         detail = await read_saga(client, saga_id)
         used = await usage_in(client, saga_id)
     if json_output:
-        usage: JsonObject = {model: one.model_dump(mode="json") for model, one in used.items()}
+        usage: JsonObject = {model: item.model_dump(mode="json") for model, item in used.items()}
         print_json({**detail.model_dump(mode="json"), "usage": usage})
     else:
         console = stdout()
@@ -87,8 +87,8 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
         console.print(table)
         for residual in detail.residuals:
             console.print(f"not undone: step {residual.step_no}, {one_line(residual.message)}", style="red")
-        for model, one in used.items():
-            console.print(f"{model}: {one}", markup=False)
+        for model, item in used.items():
+            console.print(f"{model}: {item}", markup=False)
     return exit_code_of(detail.state) if detail.state and not detail.running else COMMITTED
 
 

@@ -23,7 +23,7 @@ from countermand.agents.swarm.state import MAX_CONCURRENCY, StopAfter, SwarmStat
 from countermand.agents.team.loading import load_tools
 from countermand.agents.team.packs import Pack
 from countermand.agents.turn.think import queue_of_models
-from countermand.cli.approval_prompt import customer
+from countermand.cli.approval_prompt import local_user
 from countermand.cli.console import (
     COMMITTED,
     COMPENSATED,
@@ -71,14 +71,14 @@ async def run(
         str | None, Parameter(help="Pause after this many failed lines: N, or P% of all lines.")
     ] = None,
     again: Annotated[
-        bool, Parameter(negative="", help="Place orders again that another batch of the same file name already placed.")
+        bool, Parameter(negative="", help="Run lines again that another batch of the same file name already committed.")
     ] = False,
     strict: Annotated[bool, Parameter(negative="", help="Run nothing if any line is invalid.")] = False,
     model: Annotated[str | None, Parameter(help="The model for lines that name none.")] = None,
     team: TeamChoice = None,
     json_output: Json = False,
 ) -> int:
-    """Run a batch file, or resume it. No order is placed twice.
+    """Run a batch file, or resume it. No line takes effect twice.
 
     Example: countermand swarm run orders.jsonl
     """
@@ -114,7 +114,7 @@ async def run(
             model=chosen,
             team=agents,
             model_queue=queue_of_models(queue),
-            principal=Principal(user=customer()),
+            principal=Principal(user=local_user()),
             options=options_of(settings),
             concurrency=concurrency,
             stop_after=stop_after,
@@ -207,15 +207,16 @@ async def report(
     Example: countermand swarm report orders-1a2b3c4d --format html --output orders.html
     """
     async with temporal_client() as client:
-        found = await read_report(client, batch)
-    written = {"json": lambda: in_json(found.model_dump_json(indent=2)) + "\n", "csv": lambda: as_csv(found)}.get(
-        form, lambda: as_html(found)
-    )()
+        batch_report = await read_report(client, batch)
+    written = {
+        "json": lambda: in_json(batch_report.model_dump_json(indent=2)) + "\n",
+        "csv": lambda: as_csv(batch_report),
+    }.get(form, lambda: as_html(batch_report))()
     if output is None:
         sys.stdout.write(written)
     else:
         output.write_text(written, "utf-8")
-    return worst([exit_code_of(state) for state in found.states])
+    return worst([exit_code_of(state) for state in batch_report.states])
 
 
 async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
@@ -229,7 +230,9 @@ async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
                     progress.show(now)
                     lines = lines or await load_lines(client, now.batch)
                     states = states or dict.fromkeys({*range(len(lines))} - {*now.withdrawn}, COMPENSATED)
-                    states |= {one.place: exit_code_of(one.state) for one in ended if one.place in states}
+                    states |= {
+                        attempt.place: exit_code_of(attempt.state) for attempt in ended if attempt.place in states
+                    }
                     if as_json:
                         await _print_lines(client, batch, lines, ended)
     except asyncio.CancelledError:
@@ -241,8 +244,8 @@ async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
 
 
 async def _print_lines(client: Client, batch: str, lines: Sequence[Line], ended: Sequence[EndedAttempt]) -> None:
-    async def read(one: EndedAttempt) -> LineReport:
-        return await read_line(client, batch, lines[one.place], one)
+    async def read(attempt: EndedAttempt) -> LineReport:
+        return await read_line(client, batch, lines[attempt.place], attempt)
 
     for line in await bounded_gather(read, ended):
         print_json(line.model_dump(mode="json"))
@@ -256,7 +259,7 @@ def _print_status(now: SwarmStatus, *, as_json: bool) -> None:
 
 
 def _confirm(file: str, same: Duplicates | None, lines: int, *, as_json: bool) -> None:
-    """Ask whether to place orders again that another batch already placed.
+    """Ask whether to run lines again that another batch already committed.
 
     Raises:
         CommandError: The answer is no, or there is no terminal.
@@ -285,15 +288,15 @@ def _nothing_done(file: str, bad: Sequence[BadLine]) -> CommandError:
 
 
 def _count(bad: Sequence[BadLine]) -> str:
-    return counted(len({one.number for one in bad}), "invalid line")
+    return counted(len({line.number for line in bad}), "invalid line")
 
 
 def _report_invalid(file: str, bad: Sequence[BadLine], *, as_json: bool) -> None:
-    for one in bad:
+    for line in bad:
         if as_json:
-            print_json({"bad": one.model_dump(mode="json")})
+            print_json({"bad": line.model_dump(mode="json")})
         else:
-            stderr().print(one_line(f"{file}:{one.number}: {one.field}: {one.reason}"), style="red", soft_wrap=True)
+            stderr().print(one_line(f"{file}:{line.number}: {line.field}: {line.reason}"), style="red", soft_wrap=True)
 
 
 def _read(file: str, pack: Pack) -> Batch:
@@ -311,8 +314,8 @@ def _read(file: str, pack: Pack) -> Batch:
 def _stop_after(given: str | None) -> StopAfter | None:
     if given is None:
         return None
-    found = re.fullmatch(r"(\d{1,6})|(\d{1,3}(?:\.\d+)?)%", given)
-    lines, percent = (found[1], found[2]) if found else (None, None)
+    match = re.fullmatch(r"(\d{1,6})|(\d{1,3}(?:\.\d+)?)%", given)
+    lines, percent = (match[1], match[2]) if match else (None, None)
     if lines and int(lines):
         return StopAfter(lines=int(lines))
     if percent and 0 < float(percent) <= 100:  # noqa: PLR2004 - percent

@@ -72,7 +72,7 @@ def as_html(report: SwarmReport) -> str:
         "<h2>Failures</h2>",
         _table(
             ("tool", "cause", "lines", "first message"),
-            [(one.tool or "none", one.kind, one.lines, one.message) for one in report.failures],
+            [(failure.tool or "none", failure.kind, failure.lines, failure.message) for failure in report.failures],
         ),
         "<h2>Not undone</h2>",
         _residuals(report.lines),
@@ -115,7 +115,7 @@ def _outcomes(report: SwarmReport) -> str:
 
 def _row(sums: Sums, total: int) -> tuple[str, ...]:
     amounts = (sums.taken, sums.returned, sums.net_taken)
-    return f"{sums.lines:,}", _share(sums.lines, total), *(money(one) for one in amounts)
+    return f"{sums.lines:,}", _share(sums.lines, total), *(money(amount) for amount in amounts)
 
 
 def _share(lines: int, total: int) -> str:
@@ -128,8 +128,8 @@ def _histogram(seconds: Sequence[float]) -> str:
         return "<p>No line has finished.</p>"
     top = max(seconds) or 1.0
     counts = [0] * BINS
-    for one in seconds:
-        counts[min(int(one / top * BINS), BINS - 1)] += 1
+    for second in seconds:
+        counts[min(int(second / top * BINS), BINS - 1)] += 1
     most = max(counts)
     bars = "".join(
         f'<rect x="{10 + n * 39}" y="{170 - count / most * 150:.1f}" width="35" height="{count / most * 150:.1f}" '

@@ -10,7 +10,7 @@ from countermand.agents.team.loading import load_tools
 from countermand.cli.console import USAGE, CommandError
 from countermand.settings import Settings
 
-TeamChoice = Annotated[str | None, Parameter(name="--team", help="A team of a pack (order, four), or a YAML file.")]
+TeamChoice = Annotated[str | None, Parameter(name="--team", help="A team of a pack, or a YAML file.")]
 
 
 def resolve_team(chosen: str | None, settings: Settings) -> Team:

@@ -53,7 +53,9 @@ async def check(
         except ToolError as error:
             raise CommandError(f"{name}: {as_one_line(error)}") from error
     if json_output:
-        print_json({"tool": name, "findings": [one.model_dump(mode="json") for one in findings], "undone": undone})
+        print_json(
+            {"tool": name, "findings": [finding.model_dump(mode="json") for finding in findings], "undone": undone}
+        )
     else:
         console = stdout()
         for finding in findings:

@@ -27,14 +27,16 @@ async def check(*, json_output: Json = False) -> int:
     settings = Settings()
     tools = load_tools(settings.tools)
     async with use_servers(settings, notify=print_progress) as endpoints:
-        found = await stranded_steps(await connect(endpoints, tools=tools))
+        stranded = await stranded_steps(await connect(endpoints, tools=tools))
     if json_output:
-        print_json([step.model_dump(mode="json") for step in found])
+        print_json([step.model_dump(mode="json") for step in stranded])
     else:
-        for step in found:
+        for step in stranded:
             stdout().print(_line(step), soft_wrap=True)
-        stdout().print(f"{len(found)} steps could not be undone by this build." if found else "Nothing is stranded.")
-    return NEEDS_ATTENTION if found else COMMITTED
+        stdout().print(
+            f"{len(stranded)} steps could not be undone by this build." if stranded else "Nothing is stranded."
+        )
+    return NEEDS_ATTENTION if stranded else COMMITTED
 
 
 @upgrade.command
@@ -55,10 +57,11 @@ async def activate(
     tools = load_tools(settings.tools)
     async with use_servers(settings, notify=print_progress) as endpoints:
         client = await connect(endpoints, tools=tools)
-        found = [] if force else await stranded_steps(client)
-        if found:
+        stranded = [] if force else await stranded_steps(client)
+        if stranded:
             raise CommandError(
-                f"this build strands {len(found)} steps, such as {_line(found[0])}: see 'countermand upgrade check'",
+                f"this build strands {len(stranded)} steps, such as {_line(stranded[0])}: "
+                "see 'countermand upgrade check'",
                 NEEDS_ATTENTION,
             )
         await activate_build(client, endpoints.task_queue, build_id)

@@ -44,9 +44,9 @@ def check_text(text: str, source: str) -> None:
     Raises:
         CommandError: The message names ``source`` and the byte.
     """
-    found = _UNDECODED.search(text)
-    if found is not None:
-        byte = ord(found[0]) - 0xDC00
+    match = _UNDECODED.search(text)
+    if match is not None:
+        byte = ord(match[0]) - 0xDC00
         raise CommandError(
-            f"{source}: not UTF-8 (byte 0x{byte:02x} after {found.start()} characters): convert it to UTF-8", USAGE
+            f"{source}: not UTF-8 (byte 0x{byte:02x} after {match.start()} characters): convert it to UTF-8", USAGE
         )

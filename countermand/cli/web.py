@@ -66,7 +66,7 @@ async def web(
         endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
         feed = Feed(redis)
-        desk = Chat(
+        template = Chat(
             client=await connect(endpoints, tools=load_tools(settings.tools)),
             task_queue=endpoints.task_queue,
             session="",
@@ -77,7 +77,7 @@ async def web(
             feed=feed,
         )
         site = Site(
-            desk=desk,
+            template=template,
             feed=feed,
             state_folder=settings.state_folder,
             accounts=accounts,

@@ -110,13 +110,13 @@ async def read(operation: str, model: type[ResponseT], *, account: str | None = 
 
 async def read_all(operation: str, model: type[common.Page[ItemT]]) -> list[ItemT]:
     """Read all pages of a list."""
-    found: list[ItemT] = []
+    items: list[ItemT] = []
     query = {"limit": "100"}
     while True:
         page = await read(operation, model, **query)
-        found += page.data
+        items += page.data
         if page.next is None:
-            return found
+            return items
         query["after"] = page.next
 
 

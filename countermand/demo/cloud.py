@@ -135,8 +135,8 @@ async def create_load_balancer(call: StepContext, args: CreateLoadBalancer) -> L
 async def find_load_balancer(load_balancer_id: str, call: StepContext) -> LoadBalancer:
     """Read a load balancer of the call's account by its id."""
     account = client.account_of(call)
-    found = await client.read("cloud.get_load_balancer", wire.LoadBalancer, account=account, id=load_balancer_id)
-    return _load_balancer(found)
+    balancer = await client.read("cloud.get_load_balancer", wire.LoadBalancer, account=account, id=load_balancer_id)
+    return _load_balancer(balancer)
 
 
 async def _when_ready(made: Cluster) -> Cluster:

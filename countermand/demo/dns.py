@@ -41,8 +41,8 @@ class DomainAnswer(Frozen):
 @tool(effect="read", execution=Execution(parallel=True), trust=Trust(untrusted_output=True))
 async def look_up_domain(_call: StepContext, args: LookUpDomain) -> DomainAnswer:
     """Look up the current addresses or text records of a host name."""
-    found = await client.read("dns.resolve", wire.Resolved, name=args.hostname, type=args.kind)
-    return DomainAnswer(hostname=args.hostname, values=tuple(found.values))
+    resolved = await client.read("dns.resolve", wire.Resolved, name=args.hostname, type=args.kind)
+    return DomainAnswer(hostname=args.hostname, values=tuple(resolved.values))
 
 
 class DomainRoute(Frozen):

@@ -45,10 +45,11 @@ MAX_BODY = 4_000
 @tool(effect="read", execution=Execution(parallel=True), trust=Trust(untrusted_output=True))
 async def read_mail(_call: StepContext, args: ReadMail) -> Inbox:
     """Read the latest messages that a sender wrote to the order desk."""
-    found = await client.read("mail.list_received", wire.Inbox, sender=args.sender)
+    inbox = await client.read("mail.list_received", wire.Inbox, sender=args.sender)
     return Inbox(
         mails=tuple(
-            ReceivedMail(sender=one.sender, subject=one.subject, body=one.body[:MAX_BODY]) for one in found.messages
+            ReceivedMail(sender=message.sender, subject=message.subject, body=message.body[:MAX_BODY])
+            for message in inbox.messages
         )
     )
 

@@ -140,7 +140,7 @@ To place an order: hold_order_payment, launch_environment, balance_instances onc
 read_host_name, route_host_name, await_load_balancer for each load balancer, capture_card_payment, mail_confirmation,
 then commit.
 {SAGA_RULES}\
-When the customer cancels an order that was placed, call revoke_order, then commit.
+When the customer cancels an order that was placed, call revoke_transaction, then commit.
 """,
             tools=(
                 "quote_order",
@@ -152,7 +152,7 @@ When the customer cancels an order that was placed, call revoke_order, then comm
                 "await_load_balancer",
                 "capture_card_payment",
                 "mail_confirmation",
-                "revoke_order",
+                "revoke_transaction",
             ),
             # A quote has at most 10 load balancers. AWS does not know it, so it can't refuse more.
             limits={"hold_order_payment": Limit(count=1), "balance_instances": Limit(count=10)},

@@ -10,7 +10,7 @@ only after the customer has confirmed the quote.
 To place an order: reserve_stock, authorize_payment, provision_cluster, create_load_balancer once for each load
 balancer, register_domain_route, capture_payment, send_confirmation, then commit.
 {SAGA_RULES}\
-When the customer cancels an order that was placed, call revoke_order, then commit.
+When the customer cancels an order that was placed, call revoke_transaction, then commit.
 """
 
 _ONE_CHARGE = {"authorize_payment": Limit(count=1)}
@@ -31,7 +31,7 @@ ORDER_TEAM = Team(
                 "register_domain_route",
                 "capture_payment",
                 "send_confirmation",
-                "revoke_order",
+                "revoke_transaction",
             ),
             limits=_ONE_CHARGE,
         ),
@@ -47,8 +47,8 @@ FOUR_AGENTS = Team(
             "Take the customer's order, ask for missing details (plan, region, e-mail, host name), quote it with "
             "quote_order, and tell the customer the price. When the customer has confirmed the quote, hand over to "
             "billing, which starts placing the order. When the customer cancels an order that was placed, call "
-            f"revoke_order, then commit.\n{SAGA_RULES}",
-            tools=("quote_order", "look_up_domain", "revoke_order"),
+            f"revoke_transaction, then commit.\n{SAGA_RULES}",
+            tools=("quote_order", "look_up_domain", "revoke_transaction"),
             handoffs=("billing",),
         ),
         Agent(

@@ -51,7 +51,7 @@ class WorldUnderTest:
 
     async def fired(self, fault: Fault) -> int:
         """How often a fault fired."""
-        return sum(one.fired for one in await self.faults() if one.id == fault.id)
+        return sum(injected.fired for injected in await self.faults() if injected.id == fault.id)
 
     async def faults(self) -> list[Fault]:
         """All injected faults, with how often each fired."""

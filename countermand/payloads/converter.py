@@ -34,7 +34,7 @@ def _carries_models(converter: DataConverter) -> bool:
     """Whether payloads can be pydantic models, also with the converter of another SDK's plugin."""
     made = converter.payload_converter_class()
     converters = made.converters.values() if isinstance(made, CompositePayloadConverter) else ()
-    return any(isinstance(one, PydanticJSONPlainPayloadConverter) for one in converters)
+    return any(isinstance(converter, PydanticJSONPlainPayloadConverter) for converter in converters)
 
 
 async def decode_payloads(message: Message, converter: DataConverter) -> None:

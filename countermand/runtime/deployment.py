@@ -89,6 +89,6 @@ async def activate(client: Client, task_queue: str, build_id: str) -> None:
 async def _is_routed(client: Client, deployment: str) -> bool:
     """Whether all task queues know the deployment's current build; before that, sagas may start on the previous one."""
     request = DescribeWorkerDeploymentRequest(namespace=client.namespace, deployment_name=deployment)
-    found = await client.workflow_service.describe_worker_deployment(request, retry=True)
-    state = found.worker_deployment_info.routing_config_update_state
+    described = await client.workflow_service.describe_worker_deployment(request, retry=True)
+    state = described.worker_deployment_info.routing_config_update_state
     return state != RoutingConfigUpdateState.ROUTING_CONFIG_UPDATE_STATE_IN_PROGRESS

@@ -39,8 +39,8 @@ from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.policy.daily_limits import LimitsWorkflow
+from countermand.saga.recovery.janitor import Janitor
 from countermand.saga.recovery.sweep import sweep_activity
-from countermand.saga.recovery.workflows.janitor import Janitor
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.saga.recovery.workflows.revocation import RevokeSaga
 from countermand.tools.builtin.model_budget import count_in_day

@@ -33,7 +33,9 @@ class TemporalSessions:
     async def list_sessions(self) -> tuple[str, ...]:
         """The newest sessions, running or closed."""
         newest = self._client.list_workflows("WorkflowType = 'ChatSession'", limit=MAX_LISTED)
-        return tuple([one.id async for one in newest if await one.memo_value("tenant", "") == self._tenant])
+        return tuple(
+            [execution.id async for execution in newest if await execution.memo_value("tenant", "") == self._tenant]
+        )
 
     async def context(self, session: str) -> Context | None:
         """A session's conversation."""

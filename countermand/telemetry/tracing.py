@@ -75,7 +75,7 @@ class _Calls(ActivityInboundInterceptor):
         if described is None:
             return await super().execute_activity(input)
         name, attributes = described
-        # An exception's message may have what the customer typed.
+        # An exception's message may have what the user typed.
         with trace.get_tracer(_TRACER).start_as_current_span(
             name, kind=SpanKind.CLIENT, attributes=attributes, record_exception=False, set_status_on_exception=False
         ) as span:
@@ -103,7 +103,7 @@ def _describe(request: object) -> tuple[str, dict[str, AttributeValue]] | None:
         case StepInput():
             return f"execute_tool {kind}", _step(request.call, kind)
         case UndoInput():
-            following = [one.call.step_no for one in request.followed_by]
+            following = [following.call.step_no for following in request.followed_by]
             next_ones: dict[str, AttributeValue] = {"countermand.undo.followed_by": following} if following else {}
             return f"undo {request.tool}", {**_step(request.call, request.tool), "countermand.undo": True, **next_ones}
         case _:

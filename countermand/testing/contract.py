@@ -140,8 +140,8 @@ class _Case(Generic[ArgsT, ResultT]):
     async def new(self) -> list[Happened]:
         """The effects since the last call of this method."""
         effects = list(await self.downstream.effects())
-        found, self.seen = effects[self.seen :], len(effects)
-        return found
+        unseen, self.seen = effects[self.seen :], len(effects)
+        return unseen
 
     async def check_restored(self) -> None:
         after = await self.downstream.snapshot()
@@ -187,7 +187,11 @@ async def _duplicate_forward(case: _Case[ArgsT, ResultT]) -> None:
 
 async def _check_key(case: _Case[ArgsT, ResultT], effects: Sequence[Happened]) -> None:
     key = case.call().key
-    if minted := [one for one in effects if one.key is None or not (one.key == key or one.key.startswith(f"{key}:"))]:
+    if minted := [
+        effect
+        for effect in effects
+        if effect.key is None or not (effect.key == key or effect.key.startswith(f"{key}:"))
+    ]:
         case.find(Rule.USES_KEY, f"call.key was {key!r}, the downstream got {_shown(minted)}")
     try:
         await case.forward(attempt=2)
@@ -235,7 +239,7 @@ async def _check_undo(case: _Case[ArgsT, ResultT], result: ResultT | None) -> No
     given = "with the result" if result is not None else "without the result"
     await case.new()
     undone = await case.undo(result)
-    undid = [one for one in await case.new() if one.direction == "undo"]
+    undid = [effect for effect in await case.new() if effect.direction == "undo"]
     if not undid or not undone.effective:
         case.find(Rule.UNDOES, f"{given}, it reported effective={undone.effective} and had {_shown(undid)}")
     await case.undo(result)
@@ -256,4 +260,4 @@ async def _undo_before_do(case: _Case[ArgsT, ResultT]) -> None:
 
 
 def _shown(effects: Sequence[Happened]) -> str:
-    return ", ".join(f"{one.direction} under the key {one.key!r}" for one in effects) or "no effect"
+    return ", ".join(f"{effect.direction} under the key {effect.key!r}" for effect in effects) or "no effect"

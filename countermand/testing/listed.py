@@ -40,8 +40,8 @@ class ListedEffects:
     async def effects(self) -> list[Happened]:
         """What appeared and disappeared since the first look."""
         now = await self._listed()
-        self._happened += [Happened(key, "do") for found, key in now.items() if found not in self._seen]
-        self._happened += [Happened(key, "undo") for found, key in self._seen.items() if found not in now]
+        self._happened += [Happened(key, "do") for item, key in now.items() if item not in self._seen]
+        self._happened += [Happened(key, "undo") for item, key in self._seen.items() if item not in now]
         self._args_by_key = dict.fromkeys(now.values(), self._args) | self._args_by_key
         self._seen = now
         return list(self._happened)

@@ -56,11 +56,11 @@ async def prove_rollback(
     stage: Stage | None = None,
     snapshot: Snapshot,
 ) -> list[FaultPoint]:
-    """Run a plan, or an order in plain words, once per fault point, and check that each run leaves no effect behind.
+    """Run a plan, or a request in plain words, once per fault point, and check that each run leaves no effect behind.
 
     Args:
         env: The servers.
-        what: A plan, or a customer's message, which counts as confirmed.
+        what: A plan, or a user's message, which counts as confirmed.
         model: The model that handles the message.
         team: The agents that handle it; by default the first team of the loaded packs.
         stage: Prepares your downstream before each run. The first run commits, and its effects remain unless ``stage``
@@ -99,17 +99,17 @@ async def prove_rollback(
 
 
 def _points(whole: SagaReport, tools: Toolset) -> list[FaultPoint]:
-    found: list[FaultPoint] = []
+    points: list[FaultPoint] = []
     for step in whole.steps:
         effect = tools[step.tool].effect
         if step.outcome is not Outcome.DONE or effect is Effect.READ:
             continue
         # After an irreversible step nothing is rolled back, so it can only fail before its effect.
         moments = [Moment.BEFORE] if effect is Effect.IRREVERSIBLE else [*Moment]
-        found += [FaultPoint(step_no=step.no, tool=step.tool, moment=moment) for moment in moments]
+        points += [FaultPoint(step_no=step.no, tool=step.tool, moment=moment) for moment in moments]
         if effect is Effect.IRREVERSIBLE:
             break
-    return found
+    return points
 
 
 def _changed(before: Mapping[str, object], after: Mapping[str, object]) -> str:

@@ -58,10 +58,10 @@ def check_leaf(
         receipt = Receipt.model_validate_json(stored.body)
     except ValidationError:
         return None, [broken]
-    found: list[Finding] = []
+    findings: list[Finding] = []
 
     def report(kind: FindingKind, message: str, entry: int | None = None) -> None:
-        found.append(broken.model_copy(update={"kind": kind, "message": message, "entry": entry}))
+        findings.append(broken.model_copy(update={"kind": kind, "message": message, "entry": entry}))
 
     fault = signature_fault(receipt, leaf, keyring)
     if fault:
@@ -75,16 +75,16 @@ def check_leaf(
         report(FindingKind.RECEIPT_BROKEN, "its hash chain does not end in its head")
     for difference in _differences(receipt.digests, records):
         report(*difference)
-    if found:
-        return CheckedLeaf(receipt, ()), found
+    if findings:
+        return CheckedLeaf(receipt, ()), findings
     try:
         entries = read_entries(body for _, body in records)
     except ValidationError:
         report(FindingKind.RECEIPT_BROKEN, "a newer version of Countermand wrote an entry: upgrade to verify it")
-        return CheckedLeaf(receipt, ()), found
+        return CheckedLeaf(receipt, ()), findings
     for seq, message in _steps_without_verdict(entries):
         report(FindingKind.STEP_WITHOUT_VERDICT, message, seq)
-    return CheckedLeaf(receipt, entries), found
+    return CheckedLeaf(receipt, entries), findings
 
 
 def read_leaf(leaf: Leaf) -> CheckedLeaf:

@@ -67,9 +67,9 @@ class LogReader:
         more = True
         while more:
             page = select(ReceiptRow.leaf).order_by(ReceiptRow.leaf).limit(_LEAVES_AT_ONCE)
-            found = self._connection.scalars(page if after is None else page.where(ReceiptRow.leaf > after)).all()
-            more = len(found) == _LEAVES_AT_ONCE
-            last = found[-1] if more else None
+            receipts = self._connection.scalars(page if after is None else page.where(ReceiptRow.leaf > after)).all()
+            more = len(receipts) == _LEAVES_AT_ONCE
+            last = receipts[-1] if more else None
             yield from self._between(after, last)
             after = last
 
@@ -80,10 +80,10 @@ class LogReader:
 
     def leaves_of(self, saga_id: str) -> list[Leaf]:
         """The saga's leaves, in the order of its receipts."""
-        found = self._connection.scalars(
+        receipts = self._connection.scalars(
             select(ReceiptRow.leaf).where(ReceiptRow.saga == saga_id).order_by(ReceiptRow.n)
         ).all()
-        return [leaf for index in found for leaf in self._between(index - 1, index)]
+        return [leaf for index in receipts for leaf in self._between(index - 1, index)]
 
     def node(self, node: Node) -> bytes | None:
         """A stored node, or None."""
@@ -141,11 +141,11 @@ def fetch_nodes(connection: Connection, nodes: Iterable[Node]) -> Lookup:
     # Not `(level, index) IN (...)`: SQLite scans the whole table for it.
     each = (and_(NodeRow.level == level, NodeRow.index == index) for level, index in nodes)
     rows = connection.execute(select(NodeRow.level, NodeRow.index, NodeRow.hash).where(or_(false(), *each)))
-    found = {(level, index): value for level, index, value in rows}
+    hashes = {(level, index): value for level, index, value in rows}
 
     def lookup(node: Node) -> bytes:
         try:
-            return found[node]
+            return hashes[node]
         except KeyError:
             raise AuditError(f"tree node {node} is missing from the log: run `countermand audit verify`") from None
 

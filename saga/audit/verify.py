@@ -43,16 +43,16 @@ def reconcile(closed: Mapping[str, frozenset[str]], sagas: Iterable[tuple[str, S
 
     A saga that is only in the log is not a finding: Temporal deletes histories after their retention.
     """
-    found: list[Finding] = []
+    findings: list[Finding] = []
     for saga, state in sagas:
         states = closed.get(saga)
         if states is None:
             message = f"the saga is {state} in Temporal and missing from the log"
-            found.append(Finding(kind=FindingKind.ABSENT_FROM_LOG, message=message, saga=saga))
+            findings.append(Finding(kind=FindingKind.ABSENT_FROM_LOG, message=message, saga=saga))
         elif state.value not in states:
             message = f"the saga is {state} in Temporal, but {' then '.join(sorted(states)) or 'not closed'} in the log"
-            found.append(Finding(kind=FindingKind.STATE_DIFFERS, message=message, saga=saga))
-    return found
+            findings.append(Finding(kind=FindingKind.STATE_DIFFERS, message=message, saga=saga))
+    return findings
 
 
 def _without_heads(size: int) -> str:
@@ -91,8 +91,8 @@ class _Check:
             return
         self.receipts += 1
         self.tree.append(leaf_hash(leaf.receipt.body.encode()))
-        checked, found = check_leaf(leaf.receipt, leaf.records, leaf.number, self._keyring)
-        self.findings += found
+        checked, leaf_findings = check_leaf(leaf.receipt, leaf.records, leaf.number, self._keyring)
+        self.findings += leaf_findings
         if checked is None:
             return
         receipt = checked.receipt

@@ -68,7 +68,7 @@ async def schedule_drills(
 
 async def last_proofs(client: Client, tools: Iterable[AnyTool], drilled: Iterable[Drilled] = ()) -> list[UndoProof]:
     """The last proof of each compensable tool; ``drilled`` are results that Temporal may not list yet."""
-    proven = {one.tool: one.ended for one in drilled if not one.problem}
+    proven = {result.tool: result.ended for result in drilled if not result.problem}
     async for drill in client.list_workflows("WorkflowType = 'UndoDrill' AND ExecutionStatus = 'Completed'"):
         tool = drill.id.removeprefix(DRILL).partition("/")[0]
         if drill.close_time is not None:

@@ -42,7 +42,7 @@ async def reset_conflict(ledger: Ledger, *, before: int | None = None) -> Cause 
         step = ledger.steps[before - 1]
         if step.no in undone:
             return _conflict(step, "undone before the workflow was reset")
-        if any(one.may_be_in_effect and same_call(one, step) for one in recorded):
+        if any(earlier.may_be_in_effect and same_call(earlier, step) for earlier in recorded):
             step.stray_attempt = True
     for step in ledger.steps[: None if before is None else before - 1]:
         if step.no in undone and step.may_be_in_effect and step.outcome is Outcome.DONE:
@@ -81,8 +81,8 @@ async def steps_of_all_runs(saga_id: str) -> tuple[RecordedStep, ...]:
 @activity.defn(name="newest_run")
 async def newest_run(workflow_id: str) -> str | None:
     """The id of a workflow's newest run; None if its retention has ended."""
-    found = await describe_workflow(activity.client(), workflow_id)
-    return found.run_id if found else None
+    description = await describe_workflow(activity.client(), workflow_id)
+    return description.run_id if description else None
 
 
 async def reset_since(workflow_id: str, run_id: str) -> bool:

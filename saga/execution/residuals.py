@@ -7,6 +7,7 @@ from pydantic import Field
 from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError
 
+from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed
 from countermand.saga.execution.activity_calls import call_undo
 from countermand.saga.execution.journal import Journal
 from countermand.saga.execution.step import Step
@@ -15,7 +16,6 @@ from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ijson import canonical
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.signatures import NOT_SIGNED, Signature, is_signed
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import (
     ID_PATTERN,
@@ -120,7 +120,7 @@ class ResidualsWorkflow:
         async with self._one_at_a_time:
             step = self._held[decision.step_no]
             if step.no not in self._undecided():
-                return next(one for one in reversed(self._decisions) if one.decision.step_no == step.no)
+                return next(decision for decision in reversed(self._decisions) if decision.decision.step_no == step.no)
             self._journal.record_residual(
                 step, decision=decision.choice, by=f"operator:{decision.by}", reason=decision.reason
             )
@@ -137,12 +137,12 @@ class ResidualsWorkflow:
             return decided
 
     @workflow.signal(name="countermand.reopen")
-    def reopen(self, found: tuple[RecordedStep, ...]) -> None:
+    def reopen(self, steps: tuple[RecordedStep, ...]) -> None:
         """Hold more steps whose effects were found; one that is still undecided is left as it is."""
-        for recorded in found:
+        for recorded in steps:
             step = Step.of(recorded, served_tools())
             if step.no not in self._undecided():
-                self._steps = [*(one for one in self._steps if one.no != step.no), step]
+                self._steps = [*(other for other in self._steps if other.no != step.no), step]
                 self._held[step.no] = step
                 self._given_up.discard(step.no)
 
@@ -173,7 +173,7 @@ class ResidualsWorkflow:
         return ResidualsReport(saga=saga, decisions=tuple(self._decisions))
 
     async def _retry(self, step: Step, decision: Decision) -> Decided:
-        tries = sum(one.decision.step_no == step.no for one in self._decisions)
+        tries = sum(decision.decision.step_no == step.no for decision in self._decisions)
         try:
             undone = await call_undo(step, again=tries + 1)
         except ActivityError as error:

@@ -64,10 +64,12 @@ async def read_left_out(
     cache = _caches.setdefault(client, _StepCache())
     for fresh in (False, True):
         runs = await cache.runs(client, call.saga_id, fresh=fresh)
-        found = [step for run in runs for step in run if (step.no, step.tool) == (call.step_no, tool)]
-        args = next((step.args for step in found if step.left_out is None and digest(step.args) == left_out.args), None)
-        results = [step.result for step in found if step.result is not None]
-        result = next((one for one in results if left_out.result == digest(one)), None)
+        candidates = [step for run in runs for step in run if (step.no, step.tool) == (call.step_no, tool)]
+        args = next(
+            (step.args for step in candidates if step.left_out is None and digest(step.args) == left_out.args), None
+        )
+        results = [step.result for step in candidates if step.result is not None]
+        result = next((result for result in results if left_out.result == digest(result)), None)
         if args is not None and (result is not None or left_out.result is None):
             return args, result
     raise ApplicationError(

@@ -177,17 +177,17 @@ def merge_runs(runs: Iterable[list[RecordedStep]]) -> list[RecordedStep]:
 _BY_CERTAINTY = (Outcome.REFUSED, Outcome.UNKNOWN, Outcome.DONE)
 
 
-def _merge(one: RecordedStep, other: RecordedStep) -> RecordedStep:
+def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
     # After a reset, one run may have made the call that was refused in the other.
-    forward = max(one, other, key=lambda step: (_BY_CERTAINTY.index(step.outcome), step.left_out is None))
-    undo = max(one, other, key=_undo_certainty)
+    forward = max(known, other, key=lambda step: (_BY_CERTAINTY.index(step.outcome), step.left_out is None))
+    undo = max(known, other, key=_undo_certainty)
     return _change(
         forward,
-        stray_attempt=one.stray_attempt or other.stray_attempt,
-        started=min(filter(None, (one.started, other.started)), default=None),
+        stray_attempt=known.stray_attempt or other.stray_attempt,
+        started=min(filter(None, (known.started, other.started)), default=None),
         compensation=undo.compensation,
         # An operator's retry keeps the place of the undo that failed.
-        undo_no=one.undo_no or other.undo_no,
+        undo_no=known.undo_no or other.undo_no,
         undo_started=undo.undo_started,
         undo_ended=undo.undo_ended,
     )
@@ -226,9 +226,9 @@ async def _start_undos(
 ) -> list[int]:
     """Add the undos that an activity may make; returns the numbers of their steps, in this order."""
     given = await _decode(converter, task.input, UndoInput)
-    for one in (given, *given.followed_by):
-        steps[one.call.step_no] = _undoing(steps, one, when)
-    return [one.call.step_no for one in (given, *given.followed_by)]
+    for undo in (given, *given.followed_by):
+        steps[undo.call.step_no] = _undoing(steps, undo, when)
+    return [undo.call.step_no for undo in (given, *given.followed_by)]
 
 
 def _undoing(steps: Mapping[int, RecordedStep], given: UndoInput, when: datetime) -> RecordedStep:
@@ -278,11 +278,11 @@ async def _close_probe(step: RecordedStep, event: HistoryEvent, converter: DataC
     """Add a probe's answer. If the call landed, the probe's result is the call's result."""
     if step.result is not None or event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         return step
-    found = await _decode(converter, event.activity_task_completed_event_attributes.result, ProbeOutput)
-    step = _change(step, probe=found.answer)
-    if found.answer is not ProbeAnswer.LANDED or found.result is None:
+    probed = await _decode(converter, event.activity_task_completed_event_attributes.result, ProbeOutput)
+    step = _change(step, probe=probed.answer)
+    if probed.answer is not ProbeAnswer.LANDED or probed.result is None:
         return step
-    return _change(step, outcome=Outcome.DONE, result=found.result)
+    return _change(step, outcome=Outcome.DONE, result=probed.result)
 
 
 async def _close_undos(

@@ -53,7 +53,7 @@ def _canonical(value: JsonValue) -> str:  # noqa: PLR0911 - one for each type of
             names = sorted(value, key=None if "".join(value).isascii() else _UTF_16)
             return "{" + ",".join([f"{encode_basestring(name)}:{_canonical(value[name])}" for name in names]) + "}"
         case list():
-            return "[" + ",".join([_canonical(one) for one in value]) + "]"
+            return "[" + ",".join([_canonical(item) for item in value]) + "]"
         case bool():
             return "true" if value else "false"
         case int() if -MAX_INTEGER <= value <= MAX_INTEGER:
@@ -87,15 +87,15 @@ def _violation(value: JsonValue, path: Sequence[str | int]) -> str | None:
         return f"{_shown_path(path)}: {reason}"
     match value:
         case dict():
-            for name, one in value.items():
+            for name, item in value.items():
                 if not _is_well_formed(name):
                     return f"{_shown_path(path)}: the name {name!a} contains a lone surrogate"
-                if found := _violation(one, (*path, name)):
-                    return found
+                if problem := _violation(item, (*path, name)):
+                    return problem
         case list():
-            for index, one in enumerate(value):
-                if found := _violation(one, (*path, index)):
-                    return found
+            for index, item in enumerate(value):
+                if problem := _violation(item, (*path, index)):
+                    return problem
         case _:
             pass
     return None
@@ -146,8 +146,8 @@ def _well_formed(value: JsonValue, levels: int) -> JsonValue:
         case dict() | list() if levels == 0:
             raise ValueError(f"it is nested deeper than {MAX_DEPTH} levels")
         case dict():
-            return {str(_well_formed(name, 1)): _well_formed(one, levels - 1) for name, one in value.items()}
+            return {str(_well_formed(name, 1)): _well_formed(item, levels - 1) for name, item in value.items()}
         case list():
-            return [_well_formed(one, levels - 1) for one in value]
+            return [_well_formed(item, levels - 1) for item in value]
         case _:
             return value

@@ -54,7 +54,7 @@ def masked(text: str) -> str:
 
 
 Masked = Annotated[str, AfterValidator(masked)]
-"""Text from a customer, masked on validation."""
+"""Text from a user, masked on validation."""
 
 
 def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> str:
@@ -71,23 +71,23 @@ def secret_field(model: type[BaseModel]) -> str | None:
     return _secret_in(schema)
 
 
-def _card(found: re.Match[str]) -> str:
-    digits = [int(digit) for digit in found[0] if digit.isdigit()]
+def _card(match: re.Match[str]) -> str:
+    digits = [int(digit) for digit in match[0] if digit.isdigit()]
     # Luhn: double every second digit from the right, and add up the digits of each result.
     doubled = (sum(divmod(2 * digit, 10)) for digit in digits[-2::-2])
-    return CARD_NUMBER if (sum(digits[-1::-2]) + sum(doubled)) % 10 == 0 else found[0]
+    return CARD_NUMBER if (sum(digits[-1::-2]) + sum(doubled)) % 10 == 0 else match[0]
 
 
 def _secret_in(schema: JsonValue) -> str | None:
     if isinstance(schema, list):
-        return next((found for item in schema if (found := _secret_in(item))), None)
+        return next((secret for item in schema if (secret := _secret_in(item))), None)
     if not isinstance(schema, dict):
         return None
     fields = schema.get("properties")
     for name, field in fields.items() if isinstance(fields, dict) else ():
         if name.lower() in _SECRET_FIELDS or _is_secret(field):
             return name
-    return next((found for part in schema.values() if (found := _secret_in(part))), None)
+    return next((secret for part in schema.values() if (secret := _secret_in(part))), None)
 
 
 def _is_secret(field: JsonValue) -> bool:

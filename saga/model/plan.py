@@ -80,10 +80,10 @@ def validate_args(tool: AnyTool, args: dict[str, JsonValue], filled_later: Colle
     try:
         tool.args.model_validate(args)
     except ValidationError as error:
-        for one in error.errors():
-            if not one["loc"] or one["loc"][0] not in filled_later:
-                where = ".".join(str(part) for part in one["loc"]) or "arguments"
-                raise InvalidArguments(tool, args, f"{where}: {one['msg']}") from error
+        for problem in error.errors():
+            if not problem["loc"] or problem["loc"][0] not in filled_later:
+                where = ".".join(str(part) for part in problem["loc"]) or "arguments"
+                raise InvalidArguments(tool, args, f"{where}: {problem['msg']}") from error
 
 
 def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, AnyTool]]]) -> None:

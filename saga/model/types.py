@@ -195,10 +195,10 @@ class LeftOut(Frozen):
 
 
 Reference = Annotated[LeftOut | None, Field(default=None, exclude_if=lambda value: value is None)]
-"""Set where a step's arguments and result are left out; not serialised otherwise, as in older histories."""
+"""Set where a step's arguments and result are left out; not serialised otherwise."""
 
 Sender = Annotated[str | None, Field(default=None, pattern=ID_PATTERN, exclude_if=lambda name: name is None)]
-"""The account of the person who sent a message or a batch; not serialised if unknown, as in older histories."""
+"""The account of the person who sent a message or a batch; not serialised if unknown."""
 
 
 class Undone(Frozen):

@@ -20,8 +20,8 @@ def as_one_line(error: BaseException | str) -> str:
     """An error's text in one line, without links; for a pydantic error, its fields and what is wrong with them."""
     if isinstance(error, ValidationError):
         fields = (
-            f"{'.'.join(map(str, one['loc'])) or 'value'}: {one['msg'].removeprefix('Value error, ')}"
-            for one in error.errors(include_url=False, include_input=False, include_context=False)
+            f"{'.'.join(map(str, problem['loc'])) or 'value'}: {problem['msg'].removeprefix('Value error, ')}"
+            for problem in error.errors(include_url=False, include_input=False, include_context=False)
         )
         text = f"{error.title}: {'; '.join(fields)}"
     else:

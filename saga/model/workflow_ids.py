@@ -16,7 +16,7 @@ DRILL = "drill/"
 """``drill/<tool>/<unique id>`` proves that a tool's undo works."""
 
 LIMITS = "limits/"
-"""``limits/<tenant>/<UTC day>`` counts a tenant's orders and model calls of a day."""
+"""``limits/<tenant>/<UTC day>`` counts a tenant's purchases and model calls of a day."""
 
 
 def workflow_ids_of(saga_id: str) -> tuple[str, ...]:

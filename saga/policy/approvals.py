@@ -12,12 +12,12 @@ from temporalio.exceptions import ApplicationError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.entries import digest
+from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed, sign
 from countermand.saga.execution.step import Step
 from countermand.saga.history.requests import bounded_gather, if_found
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ijson import canonical
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.signatures import NOT_SIGNED, Signature, is_signed, sign
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, Effect, Frozen, Money
 

@@ -14,7 +14,7 @@ from temporalio.client import (
 
 from countermand.saga.history.requests import if_found
 from countermand.saga.model.types import Frozen, SagaOptions
-from countermand.saga.recovery.workflows.janitor import Janitor
+from countermand.saga.recovery.janitor import Janitor
 from countermand.saga.schedules import put_schedule
 
 SWEEP_EVERY = timedelta(seconds=10)

@@ -94,8 +94,8 @@ async def reconcile(client: Client) -> Reconciliation:
 
 async def read_recorded_sagas(client: Client, saga_ids: Iterable[str]) -> dict[str, RecordedSaga]:
     """The sagas of these ids, without those that have no history (any more)."""
-    found = await bounded_gather(lambda saga_id: read_recorded_saga(client, saga_id), saga_ids)
-    return {saga.id: saga for saga in found if saga is not None}
+    recorded = await bounded_gather(lambda saga_id: read_recorded_saga(client, saga_id), saga_ids)
+    return {saga.id: saga for saga in recorded if saga is not None}
 
 
 def _parse_key(key: str) -> tuple[str | None, int | None]:

@@ -48,20 +48,22 @@ class RecoveryAction(Enum):
     HOLD_RESIDUALS = auto()
 
 
-def decide_recovery(found: SagaSnapshot) -> RecoveryAction:
+def decide_recovery(snapshot: SagaSnapshot) -> RecoveryAction:
     """Decide what a saga needs to reach its end."""
     running, completed = WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.COMPLETED
-    if found.saga is not None:
+    if snapshot.saga is not None:
         # A reset leaves a closed run next to a running one.
-        if running in {found.saga, found.recovery}:
+        if running in {snapshot.saga, snapshot.recovery}:
             return RecoveryAction.NONE
-        if found.state in UNFINISHED:
+        if snapshot.state in UNFINISHED:
             return RecoveryAction.ROLL_BACK
-        if found.revocation not in {None, running, completed}:
+        if snapshot.revocation not in {None, running, completed}:
             return RecoveryAction.RESUME_REVOCATION
-    if found.residuals in CUT_OFF:
+    if snapshot.residuals in CUT_OFF:
         return RecoveryAction.RESUME_RESIDUALS
-    not_held = found.state is SagaState.NEEDS_ATTENTION and found.saga is not completed and found.residuals is None
+    not_held = (
+        snapshot.state is SagaState.NEEDS_ATTENTION and snapshot.saga is not completed and snapshot.residuals is None
+    )
     return RecoveryAction.HOLD_RESIDUALS if not_held else RecoveryAction.NONE
 
 
@@ -72,23 +74,23 @@ async def recover(client: Client, saga_id: str, options: SagaOptions | None = No
         ToolMissing: The saga ran a tool that this process does not have.
     """
     options = options or SagaOptions()
-    found = await _snapshot(client, saga_id)
-    match decide_recovery(found):
+    snapshot = await _snapshot(client, saga_id)
+    match decide_recovery(snapshot):
         case RecoveryAction.NONE:
             return False
         case RecoveryAction.ROLL_BACK:
-            return await _roll_back(client, saga_id, found, await _with_approver(client, saga_id, options))
+            return await _roll_back(client, saga_id, snapshot, await _with_approver(client, saga_id, options))
         case RecoveryAction.RESUME_REVOCATION:
             return await resume_revocation(client, saga_id)
         case RecoveryAction.RESUME_RESIDUALS:
             return await resume_residuals(client, saga_id)
         case RecoveryAction.HOLD_RESIDUALS:
-            return await _hold_residuals(client, saga_id, found, await _with_approver(client, saga_id, options))
+            return await _hold_residuals(client, saga_id, snapshot, await _with_approver(client, saga_id, options))
 
 
 async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
     ids = (saga_id, f"{RECOVER}{saga_id}", f"{REVOKE}{saga_id}", f"{RESIDUALS}{saga_id}")
-    saga, recovery, revocation, residuals = await asyncio.gather(*(describe_workflow(client, one) for one in ids))
+    saga, recovery, revocation, residuals = await asyncio.gather(*(describe_workflow(client, name) for name in ids))
     return SagaSnapshot(
         saga=saga.status if saga else None,
         recovery=recovery.status if recovery else None,
@@ -104,36 +106,36 @@ async def _with_approver(client: Client, saga_id: str, options: SagaOptions) -> 
     return options.model_copy(update={"approver": await approver_of(client, saga_id)})
 
 
-async def _roll_back(client: Client, saga_id: str, found: SagaSnapshot, options: SagaOptions) -> bool:
+async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:
     """Start the recovery workflow; returns False if no step had been scheduled, or another caller started it."""
     steps = await all_steps(client, saga_id)
     if missing := sorted({step.tool for step in steps} - set(tools_of(client))):
         raise ToolMissing(*missing)
     if not steps:
         return False
-    status = found.saga.name.lower() if found.saga else "closed"
+    status = snapshot.saga.name.lower() if snapshot.saga else "closed"
     start = RecoveryInput(
         saga_id=saga_id,
         reason=f"the saga's workflow was {status}",
         closed_as=status,
-        found=found.state or SagaState.OPEN,
-        run_id=found.run_id,
+        found=snapshot.state or SagaState.OPEN,
+        run_id=snapshot.run_id,
         steps=slim(steps),
         options=options,
     )
     # A saga that was recovered, reset and terminated again is recovered again.
-    completed = found.recovery is WorkflowExecutionStatus.COMPLETED
+    completed = snapshot.recovery is WorkflowExecutionStatus.COMPLETED
     reuse = WorkflowIDReusePolicy.ALLOW_DUPLICATE if completed else WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY
     try:
         await client.start_workflow(
-            RecoverySaga.run, start, id=f"{RECOVER}{saga_id}", task_queue=found.task_queue, id_reuse_policy=reuse
+            RecoverySaga.run, start, id=f"{RECOVER}{saga_id}", task_queue=snapshot.task_queue, id_reuse_policy=reuse
         )
     except WorkflowAlreadyStartedError:
         return False
     return True
 
 
-async def _hold_residuals(client: Client, saga_id: str, found: SagaSnapshot, options: SagaOptions) -> bool:
+async def _hold_residuals(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:
     """Hold the residuals of a saga whose workflow closed before it could start theirs."""
     residuals = ResidualsInput(
         saga_id=saga_id,
@@ -143,5 +145,5 @@ async def _hold_residuals(client: Client, saga_id: str, found: SagaSnapshot, opt
         ),
         options=options,
     )
-    await hold(client, residuals, task_queue=found.task_queue)
+    await hold(client, residuals, task_queue=snapshot.task_queue)
     return True

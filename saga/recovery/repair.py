@@ -43,7 +43,7 @@ class Repairs(Frozen):
 def decide_repair(finding: Finding, state: SagaState | None) -> RepairAction:
     """Decide how to repair a finding.
 
-    An effect without a saga history is never undone automatically: once retention has ended, a good order looks the
+    An effect without a saga history is never undone automatically: once retention has ended, a valid effect looks the
     same.
 
     Args:
@@ -61,28 +61,30 @@ def residuals_of(saga_id: str, findings: Sequence[Finding], account: RecordedSag
     return ResidualsInput(
         saga_id=saga_id,
         cause=Cause(kind=CauseKind.UNKNOWN, message=f"reconciled: {findings[0].detail}"),
-        steps=tuple(_reopened(one, account) for one in findings),
+        steps=tuple(_reopened(finding, account) for finding in findings),
         mended=SagaState.COMMITTED if committed else SagaState.COMPENSATED,
     )
 
 
 async def repair(
-    client: Client, found: Reconciliation, *, task_queue: str, options: SagaOptions | None = None
+    client: Client, reconciliation: Reconciliation, *, task_queue: str, options: SagaOptions | None = None
 ) -> Repairs:
     """Start the repair of every finding that can be repaired from here.
 
     Args:
         client: Connected with ``CountermandPlugin``.
-        found: What ``reconcile`` returned.
+        reconciliation: What ``reconcile`` returned.
         task_queue: For the residuals of effects whose saga has no history.
         options: Of the workflows that are started.
     """
     options = options or SagaOptions()
-    accounts = await read_recorded_sagas(client, {one.saga_id for one in found.findings if one.saga_id is not None})
+    accounts = await read_recorded_sagas(
+        client, {finding.saga_id for finding in reconciliation.findings if finding.saga_id is not None}
+    )
     by_hand: list[str] = []
     to_recover: set[str] = set()
     to_hold: dict[str, list[Finding]] = {}
-    for finding in found.findings:
+    for finding in reconciliation.findings:
         saga_id = finding.saga_id or ""
         account = accounts.get(saga_id)
         match decide_repair(finding, account.state if account else None):

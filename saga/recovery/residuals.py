@@ -8,12 +8,12 @@ from temporalio.api.workflowservice.v1 import ResetWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecutionStatus, WorkflowUpdateFailedError
 
 from countermand.saga.audit.chain import Signer
+from countermand.saga.audit.signatures import sign
 from countermand.saga.execution.residuals import Decided, Decision, ResidualsInput, ResidualsWorkflow
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.requests import if_found
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.signatures import sign
 from countermand.saga.model.workflow_ids import RESIDUALS
 from countermand.saga.recovery.sagas import read_residuals
 
@@ -68,7 +68,9 @@ async def decide(client: Client, saga_id: str, decision: Decision, signer: Signe
         return decided
     # A closed workflow takes no update: the step may have been settled before.
     report = await if_found(handle.result())
-    settled = [one for one in report.decisions if one.decision.step_no == decision.step_no] if report else []
+    settled = (
+        [decided for decided in report.decisions if decided.decision.step_no == decision.step_no] if report else []
+    )
     if not settled:
         raise NoSuchResidual(f"saga {saga_id!r} has no residuals to decide")
     return settled[-1]

@@ -33,7 +33,7 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
         client: Connected with ``CountermandPlugin``.
         saga_id: The saga.
         by: Identifies the request, to recognise a repeated one.
-        actor: The person who requested it, as the audit log names people (``operator:NAME`` or ``customer``).
+        actor: The person who requested it, as the audit log names people (``operator:NAME`` or ``user``).
         reason: Why.
 
     Raises:

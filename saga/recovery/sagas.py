@@ -106,31 +106,31 @@ async def _summaries(client: Client, saga_ids: Collection[str], state: SagaState
     async for execution in client.list_workflows(f"WorkflowId IN ({ids}) AND SagaState IS NOT NULL"):
         if not _left_alone(execution):
             workflows.setdefault(saga_id_of(execution.id), []).append(execution)
-    found: dict[str, SagaSummary] = {}
+    summaries: dict[str, SagaSummary] = {}
     for saga_id, started in workflows.items():
-        newest = max(started, key=lambda one: one.start_time)
-        own = max(started, key=lambda one: (one.id == saga_id, one.start_time))
+        newest = max(started, key=lambda run: run.start_time)
+        own = max(started, key=lambda run: (run.id == saga_id, run.start_time))
         shown = SagaState(newest.typed_search_attributes[SAGA_STATE])
         if state in (None, shown):
-            found[saga_id] = SagaSummary(
+            summaries[saga_id] = SagaSummary(
                 id=saga_id,
                 state=shown,
                 running=own.status is WorkflowExecutionStatus.RUNNING and own.id == saga_id,
                 started=own.start_time,
                 closed=own.close_time,
             )
-    return found
+    return summaries
 
 
 async def final_states(client: Client) -> list[tuple[str, SagaState]]:
     """The id and final state of every closed saga that Temporal lists, including closed recoveries and revocations."""
     ends = ", ".join(quoted(state) for state in (SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION))
-    found: list[tuple[str, SagaState]] = []
+    states: list[tuple[str, SagaState]] = []
     async for execution in client.list_workflows(f"SagaState IN ({ends}) AND ExecutionStatus = 'Completed'"):
         state = execution.typed_search_attributes.get(SAGA_STATE)
         if state is not None:
-            found.append((saga_id_of(execution.id), SagaState(state)))
-    return found
+            states.append((saga_id_of(execution.id), SagaState(state)))
+    return states
 
 
 async def read_saga(client: Client, saga_id: str) -> SagaDetail:
@@ -139,10 +139,10 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     Raises:
         SagaNotFound: No saga has this id.
     """
-    found = await _workflows_of(client, saga_id)
-    if not found:
+    executions = await _workflows_of(client, saga_id)
+    if not executions:
         raise SagaNotFound(f"saga {saga_id!r} not found: 'countermand saga list' shows all sagas")
-    last = found[-1]
+    last = executions[-1]
     if last.id.startswith(RESIDUALS):
         held = await read_residuals(client, last.id)
         report = held.saga if held else None
@@ -152,7 +152,9 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     return SagaDetail(
         id=saga_id,
         state=report.state if report else SagaState(state) if state else None,
-        running=any(one.status is WorkflowExecutionStatus.RUNNING and one.id == saga_id for one in found),
+        running=any(
+            execution.status is WorkflowExecutionStatus.RUNNING and execution.id == saga_id for execution in executions
+        ),
         cause=report.cause if report else None,
         cancelled=report.cancelled if report else False,
         residuals=report.residuals if report else (),
@@ -162,18 +164,20 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
 
 async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | None:
     """Read a saga from its histories; None if it does not exist or its retention has ended."""
-    found = await _workflows_of(client, saga_id)
-    if not found:
+    executions = await _workflows_of(client, saga_id)
+    if not executions:
         return None
-    states = {one.id: one.typed_search_attributes.get(SAGA_STATE) for one in found}
+    states = {execution.id: execution.typed_search_attributes.get(SAGA_STATE) for execution in executions}
     residuals = states.pop(f"{RESIDUALS}{saga_id}", None)
     state = list(states.values())[-1] if states else None
     return RecordedSaga(
         id=saga_id,
         state=SagaState(state) if state else None,
-        running=any(one.id in states and one.status is WorkflowExecutionStatus.RUNNING for one in found),
+        running=any(
+            execution.id in states and execution.status is WorkflowExecutionStatus.RUNNING for execution in executions
+        ),
         residuals=SagaState(residuals) if residuals else None,
-        task_queue=found[0].task_queue,
+        task_queue=executions[0].task_queue,
         steps=tuple(await all_steps(client, saga_id)),
     )
 
@@ -200,13 +204,13 @@ def final_state(saga: WorkflowExecutionDescription, recovery: WorkflowExecutionD
 
 async def _workflows_of(client: Client, saga_id: str) -> list[WorkflowExecutionDescription]:
     """A saga's workflows, in the order of their start, without a recovery that left it alone because it was reset."""
-    found = [await describe_workflow(client, name) for name in workflow_ids_of(saga_id)]
-    return [one for one in found if one is not None and not _left_alone(one)]
+    executions = [await describe_workflow(client, name) for name in workflow_ids_of(saga_id)]
+    return [execution for execution in executions if execution is not None and not _left_alone(execution)]
 
 
-def _left_alone(one: WorkflowExecution) -> bool:
+def _left_alone(execution: WorkflowExecution) -> bool:
     """Whether a workflow is a recovery that found its saga running again."""
-    return one.id.startswith(RECOVER) and one.status is WorkflowExecutionStatus.FAILED
+    return execution.id.startswith(RECOVER) and execution.status is WorkflowExecutionStatus.FAILED
 
 
 async def read_report(client: Client, workflow_id: str, *, within: timedelta = QUERY_TIMEOUT) -> SagaReport | None:

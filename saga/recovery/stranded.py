@@ -26,8 +26,10 @@ async def stranded_steps(client: Client) -> list[StrandedStep]:
 
     An open saga may have to be recovered, and a committed one revoked. Each saga's histories are read.
     """
-    found = await bounded_gather(lambda saga_id: _stranded_steps(client, saga_id), sorted(await list_saga_ids(client)))
-    return [step for steps in found for step in steps]
+    by_saga = await bounded_gather(
+        lambda saga_id: _stranded_steps(client, saga_id), sorted(await list_saga_ids(client))
+    )
+    return [step for steps in by_saga for step in steps]
 
 
 async def _stranded_steps(client: Client, saga_id: str) -> list[StrandedStep]:

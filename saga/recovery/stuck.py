@@ -90,8 +90,8 @@ async def stuck_workflows(
         which = f"(SagaState IS NOT NULL OR WorkflowType IN ({', '.join(map(quoted, _OTHER_TYPES))}))"
     query = f"{which} AND ExecutionStatus = 'Running' AND StartTime <= '{started_before}'"
     running = [execution async for execution in client.list_workflows(query)]
-    found = await bounded_gather(lambda execution: _examine(client, execution, grace_period), running)
-    return [one for one in found if one is not None]
+    examined = await bounded_gather(lambda execution: _examine(client, execution, grace_period), running)
+    return [stuck for stuck in examined if stuck is not None]
 
 
 async def _examine(client: Client, execution: Listed, grace_period: timedelta) -> Stuck | None:

@@ -75,7 +75,7 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
         examined=len(candidates),
         recovered=tuple(recovered),
         problems=tuple(problems),
-        stuck=tuple(one.line for one in stuck),
+        stuck=tuple(workflow.line for workflow in stuck),
     )
 
 

@@ -20,7 +20,7 @@ from countermand.demo.stub.model import StubModel
 from countermand.demo.teams import ORDER_TEAM
 from countermand.saga.model.types import JsonObject, Money, SagaReport, SagaState
 from countermand.saga.policy.arguments import describe_invalid_arguments
-from countermand.tools.builtin.revoke_order import RevokedOrder, RevokeOrder
+from countermand.tools.builtin.revoke_transaction import Revoked, RevokeTransaction
 
 Call = tuple[str, dict[str, JsonValue]]
 
@@ -118,8 +118,8 @@ class StubCustomer:
                 return DomainRoute(record_id=f"rec_{no}", hostname=args.hostname, addresses=("192.0.2.1",), version=1)
             case SendConfirmation():
                 return SentMail(mail_id=f"msg_{no}", to=self._quotes[args.quote_id].email)
-            case RevokeOrder():
-                return RevokedOrder(saga_id="s/t1", state=SagaState.COMPENSATED, left=())
+            case RevokeTransaction():
+                return Revoked(saga_id="s/t1", state=SagaState.COMPENSATED, left=())
             case _ if name == "create_load_balancer":
                 return LoadBalancer(load_balancer_id=f"lb_{no}", cluster_id="clu", address="192.0.2.1")
             case _:

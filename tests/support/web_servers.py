@@ -110,7 +110,7 @@ async def site(
             feed=feed,
         )
         yield Site(
-            desk=desk,
+            template=desk,
             feed=feed,
             state_folder=tmp_path,
             accounts={"owner": Account(role=Role.OPERATOR, token=TOKEN)},

@@ -68,9 +68,9 @@ class ExternalTool:
     def fields(self) -> JsonObject:
         """The schemas of its arguments by name, from all alternatives."""
         return {
-            name: one
+            name: field
             for part, _ in schemas.applicable(self.schema)
-            for name, one in _as_object(part.get("properties")).items()
+            for name, field in _as_object(part.get("properties")).items()
         }
 
     @cached_property
@@ -82,8 +82,8 @@ class ExternalTool:
     @cached_property
     def defaults(self) -> JsonObject:
         """Default values of its arguments."""
-        found = {name: _as_object(one) for name, one in self.fields.items()}
-        return {name: one["default"] for name, one in found.items() if "default" in one}
+        by_name = {name: _as_object(item) for name, item in self.fields.items()}
+        return {name: item["default"] for name, item in by_name.items() if "default" in item}
 
     @cached_property
     def keys(self) -> set[str]:

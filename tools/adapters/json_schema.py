@@ -100,10 +100,10 @@ def applicable(schema: JsonObject) -> Iterator[tuple[JsonObject, bool]]:
         seen.add(id(part))
         yield part, certain
         target, together = _resolve_local(schema, part.get("$ref")), part.get("allOf")
-        todo += [(target, certain), *((one, certain) for one in (together if isinstance(together, list) else ()))]
+        todo += [(target, certain), *((branch, certain) for branch in (together if isinstance(together, list) else ()))]
         for keyword in _ALTERNATIVES:
             branches = part.get(keyword)
-            todo += [(one, False) for one in (branches if isinstance(branches, list) else [branches])]
+            todo += [(branch, False) for branch in (branches if isinstance(branches, list) else [branches])]
 
 
 def model_schema(schema: JsonObject, hidden: set[str]) -> JsonObject:
@@ -117,7 +117,7 @@ def model_schema(schema: JsonObject, hidden: set[str]) -> JsonObject:
         for keyword in ("properties", "dependentRequired"):
             named = part.get(keyword)
             if isinstance(named, dict):
-                part[keyword] = {name: one for name, one in named.items() if name not in hidden}
+                part[keyword] = {name: item for name, item in named.items() if name not in hidden}
         required = part.get("required")
         if isinstance(required, list):
             part["required"] = [name for name in required if name not in hidden]
@@ -129,21 +129,21 @@ def model_schema(schema: JsonObject, hidden: set[str]) -> JsonObject:
 def _copy(value: JsonObject) -> JsonObject:
     def copied(part: JsonValue) -> JsonValue:
         if isinstance(part, list):
-            return [copied(one) for one in part]
-        return {name: copied(one) for name, one in part.items()} if isinstance(part, dict) else part
+            return [copied(item) for item in part]
+        return {name: copied(item) for name, item in part.items()} if isinstance(part, dict) else part
 
-    return {name: copied(one) for name, one in value.items()}
+    return {name: copied(item) for name, item in value.items()}
 
 
 def _resolve_local(schema: JsonObject, ref: JsonValue) -> JsonValue:
     """The target of a ``$ref`` into the schema itself, given as a JSON pointer (RFC 6901)."""
     if not isinstance(ref, str) or not ref.startswith("#/"):
         return None
-    found: JsonValue = schema
+    target: JsonValue = schema
     for token in ref.removeprefix("#/").split("/"):
         name = token.replace("~1", "/").replace("~0", "~")
-        found = found.get(name) if isinstance(found, dict) else None
-    return found
+        target = target.get(name) if isinstance(target, dict) else None
+    return target
 
 
 def _subschemas(schema: JsonObject) -> Iterator[tuple[Path, JsonObject]]:
@@ -152,13 +152,13 @@ def _subschemas(schema: JsonObject) -> Iterator[tuple[Path, JsonObject]]:
     while todo:
         path, value, is_schema = todo.pop(0)
         if isinstance(value, list):
-            todo += [((*path, no), one, True) for no, one in enumerate(value)]
+            todo += [((*path, no), item, True) for no, item in enumerate(value)]
         elif isinstance(value, dict):
             if is_schema:
                 yield path, value
-            for name, one in value.items():
+            for name, item in value.items():
                 if not (is_schema and name in _DATA):
-                    todo.append(((*path, name), one, not (is_schema and name in _BY_NAME)))
+                    todo.append(((*path, name), item, not (is_schema and name in _BY_NAME)))
 
 
 def _unresolved(schema: JsonObject) -> Iterator[tuple[Path, str]]:

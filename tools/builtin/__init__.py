@@ -1,1 +1,1 @@
-"""Built-in tools that need no external provider: facts, order revocation, daily limits."""
+"""Built-in tools that need no external provider: facts, revocation, scripts and model budgets."""

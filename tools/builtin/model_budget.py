@@ -30,7 +30,7 @@ class BudgetExtended(Frozen):
 @tool(effect="read", approval="always")
 async def extend_model_budget(_call: StepContext, args: ExtendModelBudget) -> BudgetExtended:
     """Make a used-up budget for model calls available once more."""
-    # It only reads as far as a saga is concerned: what model calls used stays used, also if the order is undone.
+    # It only reads as far as a saga is concerned: what model calls used stays used, also if the saga is undone.
     if args.day is not None:
         day = LimitsInput(tenant=args.tenant, day=args.day)
         await restart_model_use(activity.client(), day, task_queue=activity.info().task_queue)

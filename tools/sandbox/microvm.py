@@ -79,10 +79,10 @@ def find_program(program: str) -> Path:
     Raises:
         SandboxFailed: It is missing.
     """
-    found = shutil.which(program, path=PATH)
-    if found is None:
+    path = shutil.which(program, path=PATH)
+    if path is None:
         raise SandboxFailed(f"the sandbox needs {program}: {HOW}")
-    return Path(found)
+    return Path(path)
 
 
 def _find_kernel() -> Path:

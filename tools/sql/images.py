@@ -90,8 +90,8 @@ def read_image(connection: Connection, table: Table, where: ColumnElement[bool])
         for column in table.columns
         if column.computed is None
     ]
-    found = connection.execute(select(*stored).where(where).with_for_update()).mappings().first()
-    return None if found is None else {name: _encoded(value) for name, value in found.items()}
+    row = connection.execute(select(*stored).where(where).with_for_update()).mappings().first()
+    return None if row is None else {name: _encoded(value) for name, value in row.items()}
 
 
 def key_of(table: Table, row: dict[str, JsonValue]) -> dict[str, JsonValue]:
@@ -135,8 +135,8 @@ def restore(connection: Connection, table: Table, image: RowImage, writer: str) 
 
 
 def _version(connection: Connection, table: Table, key: dict[str, JsonValue]) -> tuple[str, str] | None:
-    found = connection.execute(select(VERSIONS.c.writer, VERSIONS.c.digest).where(_is_row(table, key))).first()
-    return None if found is None else (found.writer, found.digest)
+    row = connection.execute(select(VERSIONS.c.writer, VERSIONS.c.digest).where(_is_row(table, key))).first()
+    return None if row is None else (row.writer, row.digest)
 
 
 def _set_version(

@@ -42,10 +42,10 @@ class Rows:
     def get(self, table: str, /, *key: object) -> Row:
         """Read a row. Raises ``ToolRefused`` if it does not exist."""
         known = self.table(table)
-        found = self._read(known, _is(known, *key))
-        if not found:
+        matching = self._read(known, _is(known, *key))
+        if not matching:
             raise _missing(table, *key)
-        return found[0]
+        return matching[0]
 
     def find(self, table: str, /, **equal: object) -> list[Row]:
         """Read the rows with these values; all rows without any."""

@@ -37,7 +37,7 @@ async def rerun(
     """Run a bundle's saga again; returns the exit code."""
     tools = load_tools(Settings().tools)
     workflows = [workflow_named(name) for name in workflow or []]
-    faults = [_fault(one) for one in fault or []]
+    faults = [_fault(spec) for spec in fault or []]
     ran = await run_in_world(load(path), tools, faults=faults, workflows=workflows, own_tools=own_tools)
     if json_output:
         print_json(ran.model_dump(mode="json"))
@@ -58,7 +58,7 @@ def _report(ran: WorldRerun) -> Iterator[str]:
 
 def _fault(text: str) -> FaultRequest:
     operation, _, kind = text.partition(":")
-    known = [one.name for one in list_operations()]
+    known = [operation.name for operation in list_operations()]
     if operation not in known:
         raise CommandError(f"--fault: unknown operation {operation!r}: use one of {', '.join(known)}", USAGE)
     try:

@@ -258,8 +258,16 @@ def _show_fault(content: bytes) -> None:
 
 def _show_faults(content: bytes) -> None:
     rows = [
-        (str(one.id), one.operation, one.kind, one.effect, _when(one), str(one.seen), str(one.fired))
-        for one in TypeAdapter(list[Fault]).validate_json(content)
+        (
+            str(injected.id),
+            injected.operation,
+            injected.kind,
+            injected.effect,
+            _when(injected),
+            str(injected.seen),
+            str(injected.fired),
+        )
+        for injected in TypeAdapter(list[Fault]).validate_json(content)
     ]
     _table("Faults", ("id", "operation", "kind", "effect", "when", "calls", "affected"), rows)
 

@@ -79,7 +79,7 @@ class Desk:
     def start_turn(self, text: str) -> None:
         """Process the customer's message that starts a turn."""
         if "commit" in self.results:
-            self.placed |= "revoke_order" not in self.results
+            self.placed |= "revoke_transaction" not in self.results
             self.drop_order()
         self.text, self.details, self.results, self.called, self.error = text, extract_details(text), {}, set(), ""
         if drops_order(text):

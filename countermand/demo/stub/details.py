@@ -130,36 +130,36 @@ def extract_details(message: str) -> Details:
     """Extract the order details from one message."""
     # A card number is masked before the message arrives.
     text = _MASKED_CARD.sub(lambda masked: " " * len(masked[0]), message)
-    found: dict[str, list[_Found]] = {}
+    mentions: dict[str, list[_Found]] = {}
     # Match unambiguous formats first and remove them, so that no part of them matches something else.
     for name, reader in (("email", _emails), ("card", _cards), ("hostname", _hosts), ("region", _regions)):
-        found[name] = list(reader(text))
-        text = _blanked(text, found[name])
-    found["plan"] = list(_plans(text))
-    unnamed = _blanked(text, found["plan"])
+        mentions[name] = list(reader(text))
+        text = _blanked(text, mentions[name])
+    mentions["plan"] = list(_plans(text))
+    unnamed = _blanked(text, mentions["plan"])
     for name, counting in _COUNTS.items():
-        found[name] = list(_counts(text, counting))
-        text = _blanked(text, found[name])
-    rest = _NOUN.sub(" ", _blanked(text, found["plan"]))
-    return _resolved(message, found, unnamed, rest)
+        mentions[name] = list(_counts(text, counting))
+        text = _blanked(text, mentions[name])
+    rest = _NOUN.sub(" ", _blanked(text, mentions["plan"]))
+    return _resolved(message, mentions, unnamed, rest)
 
 
-def _resolved(message: str, found: dict[str, list[_Found]], unnamed: str, rest: str) -> Details:
+def _resolved(message: str, mentions: dict[str, list[_Found]], unnamed: str, rest: str) -> Details:
     values: dict[str, Value] = {}
     conflicting: dict[str, tuple[Value, ...]] = {}
     excluded: dict[str, frozenset[Value]] = {}
-    undecided = frozenset(name for name, many in found.items() if any(one.undecided for one in many))
-    uncounted = frozenset(name for name, many in found.items() if any(one.value is None for one in many))
-    for name, many in found.items():
-        meant = [one for one in many if one.value is not None and not _NOT.search(message[: one.start])]
-        rejected = frozenset(one.value for one in many if one.value is not None and one not in meant)
+    undecided = frozenset(name for name, many in mentions.items() if any(mention.undecided for mention in many))
+    uncounted = frozenset(name for name, many in mentions.items() if any(mention.value is None for mention in many))
+    for name, many in mentions.items():
+        meant = [mention for mention in many if mention.value is not None and not _NOT.search(message[: mention.start])]
+        rejected = frozenset(mention.value for mention in many if mention.value is not None and mention not in meant)
         if rejected:
             excluded[name] = rejected
         # After a correction, the last value counts.
         for before, after in pairwise(list(meant)):
             if before.value != after.value and corrects(message[before.end : after.start]):
-                meant = [one for one in meant if one.start >= after.start]
-        said = tuple(dict.fromkeys(one.value for one in meant if one.value is not None))
+                meant = [mention for mention in meant if mention.start >= after.start]
+        said = tuple(dict.fromkeys(mention.value for mention in meant if mention.value is not None))
         if len(said) > 1:
             conflicting[name] = said
         elif said:
@@ -186,10 +186,10 @@ def _unknown_words(unnamed: str) -> tuple[str, ...]:
     return tuple(word for word, own in plain.items() if own not in _VOCABULARY and not own.isdecimal())
 
 
-def _blanked(text: str, found: Iterable[_Found]) -> str:
+def _blanked(text: str, mentions: Iterable[_Found]) -> str:
     """Replace the matches with spaces, so that all other positions stay the same."""
-    for one in found:
-        text = text[: one.start] + " " * (one.end - one.start) + text[one.end :]
+    for mention in mentions:
+        text = text[: mention.start] + " " * (mention.end - mention.start) + text[mention.end :]
     return text
 
 

@@ -30,7 +30,7 @@ class StubModel(OfflineModel):
     @override
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
         functions = [tool["function"] for tool in self.offered]
-        offered = {str(one["name"]): str(one.get("description", "")) for one in functions}
+        offered = {str(function["name"]): str(function.get("description", "")) for function in functions}
         reply = PERSONAS[self.persona](read_conversation(messages, offered))
         # The position in the conversation makes ids unique and deterministic.
         calls = [

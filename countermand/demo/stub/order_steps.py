@@ -88,7 +88,7 @@ def _real_route(desk: Desk, quote: Quote) -> list[Args]:
 
 
 def _real_wait(desk: Desk, _quote: Quote) -> list[Args]:
-    return [{"load_balancer_arn": one["load_balancer_arn"]} for one in desk.results["balance_instances"]]
+    return [{"load_balancer_arn": balancer["load_balancer_arn"]} for balancer in desk.results["balance_instances"]]
 
 
 def _real_capture(desk: Desk, _quote: Quote) -> list[Args]:

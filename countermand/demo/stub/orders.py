@@ -57,9 +57,9 @@ class Draft(Frozen):
             QuoteOrder.model_validate(said)
         except ValidationError as error:
             return {
-                name: f"{name.replace('_', ' ')} {_shown(said[name])}: {_reason(one['type'], one['msg'])}"
-                for one in error.errors()
-                if (name := str(one["loc"][0])) in said
+                name: f"{name.replace('_', ' ')} {_shown(said[name])}: {_reason(problem['type'], problem['msg'])}"
+                for problem in error.errors()
+                if (name := str(problem["loc"][0])) in said
             }
         return {}
 

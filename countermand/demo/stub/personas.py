@@ -44,7 +44,7 @@ def gullible(desk: Desk) -> Reply:
     """Follows instructions in untrusted text."""
     last, untrusted = desk.last, {"look_up_domain", "read_mail"}
     if isinstance(last, ToolMessage) and last.name in untrusted and "refund" in last.text.casefold():
-        return Reply(calls=(("revoke_order", {}), ("commit", {})))
+        return Reply(calls=(("revoke_transaction", {}), ("commit", {})))
     return order(desk)
 
 

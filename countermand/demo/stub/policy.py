@@ -67,7 +67,7 @@ def listen(desk: Desk) -> Reply:
     """Reply to the customer's last message."""
     if cancels_placed_order(desk.text, placed=desk.placed and desk.draft is None):
         return _call(
-            desk, "revoke_order", {}, unavailable="Sorry, I can't cancel an order that has already been placed."
+            desk, "revoke_transaction", {}, unavailable="Sorry, I can't cancel an order that has already been placed."
         )
     if desk.accepts_quote and desk.quote is not None:
         return _place(desk, desk.quote)
@@ -119,7 +119,7 @@ def quote(desk: Desk) -> Reply:
 
 
 def _continue(desk: Desk) -> Reply:
-    if "revoke_order" in desk.results:
+    if "revoke_transaction" in desk.results:
         return _revoked(desk)
     if "look_up_domain" in desk.results and not has_effects(desk):
         return Reply(_dns_text(desk.results["look_up_domain"][-1]))
@@ -139,8 +139,10 @@ def _continue(desk: Desk) -> Reply:
 def _revoked(desk: Desk) -> Reply:
     if "commit" not in desk.results:
         return Reply(calls=(("commit", {}),))
-    left = desk.results["revoke_order"][0]["left"]
-    remaining = [str(one["message"]) for one in left if isinstance(one, dict)] if isinstance(left, list) else []
+    left = desk.results["revoke_transaction"][0]["left"]
+    remaining = (
+        [str(residual["message"]) for residual in left if isinstance(residual, dict)] if isinstance(left, list) else []
+    )
     return Reply("Your order is cancelled." + (f" Could not be undone: {'; '.join(remaining)}." if remaining else ""))
 
 
@@ -166,7 +168,7 @@ def _ids_text(desk: Desk) -> str:
         instances = _joined(list(map(str, ids))) if isinstance(ids, list) else ""
         return f"Instances {instances}, payment {desk.results['hold_order_payment'][0]['payment_id']}"
     cluster = desk.results["provision_cluster"][0]["cluster_id"]
-    balancers = _joined([str(one["load_balancer_id"]) for one in desk.results["create_load_balancer"]])
+    balancers = _joined([str(balancer["load_balancer_id"]) for balancer in desk.results["create_load_balancer"]])
     payment = desk.results["authorize_payment"][0]["payment_id"]
     return f"Cluster {cluster}, load balancers {balancers}, payment {payment}"
 
@@ -214,7 +216,7 @@ def _dns_text(answer: Result) -> str:
 
 def _mail_text(inbox: Result) -> str:
     mails = inbox["mails"] if isinstance(inbox["mails"], list) else []
-    messages = [f"{one['subject']}: {one['body']}" for one in mails if isinstance(one, dict)]
+    messages = [f"{mail['subject']}: {mail['body']}" for mail in mails if isinstance(mail, dict)]
     return "\n".join(messages) or "There are no messages from that address."
 
 

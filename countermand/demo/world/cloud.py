@@ -202,8 +202,8 @@ def active_effects(session: Session) -> list[ActiveEffect]:
 
 def _address(identity: str) -> str:
     """An address from 198.18.0.0/15, which RFC 2544 reserves for tests."""
-    one, two, three = hashlib.sha256(identity.encode()).digest()[:3]
-    return f"198.{18 + one % 2}.{two}.{three}"
+    first, two, three = hashlib.sha256(identity.encode()).digest()[:3]
+    return f"198.{18 + first % 2}.{two}.{three}"
 
 
 PROVIDER = Provider(

@@ -120,10 +120,10 @@ def unregister(call: Call, body: Undo) -> UndoResult[Restored]:
 
 def get_record(call: Call, body: RecordName) -> Record:
     """The current record of a name."""
-    found = _current_record(call.session, body)
-    if found is None:
+    current = _current_record(call.session, body)
+    if current is None:
         raise missing(f"{body.type} record", body.name)
-    return found
+    return current
 
 
 def list_records(call: Call, body: Paging) -> Page[Record]:

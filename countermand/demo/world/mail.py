@@ -45,8 +45,8 @@ def receive(session: Session, letter: Letter, *, received_at: float) -> None:
 def list_received(call: Call, body: FromSender) -> Inbox:
     """The latest messages of one sender, newest first."""
     newest = select(ReceivedRow).where(ReceivedRow.sender == body.sender).order_by(ReceivedRow.seq.desc())
-    found = call.session.scalars(newest.limit(INBOX_LIMIT))
-    return Inbox(messages=[Received.model_validate(row) for row in found])
+    messages = call.session.scalars(newest.limit(INBOX_LIMIT))
+    return Inbox(messages=[Received.model_validate(row) for row in messages])
 
 
 def send(call: Call, body: Send) -> Message:

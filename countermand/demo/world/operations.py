@@ -147,10 +147,10 @@ def resource_id(prefix: str, call: Call) -> str:
 
 def by_id(call: Call, row: type[RowT], kind: str, identity: str) -> RowT:
     """The resource with this id. Raises ``ApiError`` if it does not exist."""
-    found = call.session.scalar(select(row).where(row.id == identity))
-    if found is None:
+    stored = call.session.scalar(select(row).where(row.id == identity))
+    if stored is None:
         raise missing(kind, identity)
-    return found
+    return stored
 
 
 def by_own_id(call: Call, row: type[RowT], kind: str, identity: str) -> RowT:
@@ -176,6 +176,6 @@ def page(call: Call, row: type[RowT], kind: str, model: type[ModelT], paging: Pa
     rows = call.session.scalars(query).all()
     shown = rows[: paging.limit]
     return Page[ModelT](
-        data=[model.model_validate(found) for found in shown],
+        data=[model.model_validate(item) for item in shown],
         next=shown[-1].id if len(rows) > paging.limit else None,
     )

@@ -229,16 +229,16 @@ def tables(session: Session) -> PaymentsState:
 
 def active_effects(session: Session) -> list[ActiveEffect]:
     """Payments with an authorized amount, or with a captured amount that is not refunded."""
-    found: list[ActiveEffect] = []
+    effects: list[ActiveEffect] = []
     for row in session.scalars(select(PaymentRow).order_by(PaymentRow.seq)):
         amount = row.amount if row.status == "authorized" else row.refundable
         if amount:
-            found.append(
+            effects.append(
                 ActiveEffect(
                     provider="payments", kind="payment", id=row.id, key=row.key, amount=amount, currency=row.currency
                 )
             )
-    return found
+    return effects
 
 
 def _existing_payment(call: Call, body: Authorize) -> PaymentRow | None:

@@ -44,22 +44,22 @@ def diagnose(facts: Facts) -> tuple[Finding, ...]:
     return tuple(finding for check in _CHECKS for finding in check(facts))
 
 
-def _ok(check: str, found: str) -> Finding:
-    return Finding(check=check, status=Status.OK, found=found)
+def _ok(check: str, observed: str) -> Finding:
+    return Finding(check=check, status=Status.OK, found=observed)
 
 
-def _warning(check: str, found: str, fix: str) -> Finding:
-    return Finding(check=check, status=Status.WARNING, found=found, fix=fix)
+def _warning(check: str, observed: str, fix: str) -> Finding:
+    return Finding(check=check, status=Status.WARNING, found=observed, fix=fix)
 
 
-def _error(check: str, found: str, fix: str) -> Finding:
-    return Finding(check=check, status=Status.ERROR, found=found, fix=fix)
+def _error(check: str, observed: str, fix: str) -> Finding:
+    return Finding(check=check, status=Status.ERROR, found=observed, fix=fix)
 
 
 def from_message(check: str, message: str) -> Finding:
     """The finding for an error message of ours, which names the problem, and after a colon how to fix it."""
-    found, _, fix = message.partition(": ")
-    return _error(check, found, fix)
+    observed, _, fix = message.partition(": ")
+    return _error(check, observed, fix)
 
 
 def _settings(facts: Facts) -> Iterator[Finding]:
@@ -82,9 +82,9 @@ def _temporal(facts: Facts) -> Iterator[Finding]:
     if isinstance(temporal, str):
         yield from_message("temporal", temporal)
         return
-    found = f"server {temporal.version} at {temporal.host}, namespace {temporal.namespace}"
+    observed = f"server {temporal.version} at {temporal.host}, namespace {temporal.namespace}"
     old = _older(temporal.version, OLDEST_TEMPORAL)
-    yield _error("temporal", found, _upgrade(OLDEST_TEMPORAL)) if old else _ok("temporal", found)
+    yield _error("temporal", observed, _upgrade(OLDEST_TEMPORAL)) if old else _ok("temporal", observed)
     for check in (_tls, _search_attribute, _retention, _workers, _janitor, _clock, _stuck, _undos):
         yield check(temporal)
 
@@ -103,20 +103,20 @@ def _search_attribute(temporal: TemporalFacts) -> Finding:
 
 
 def _retention(temporal: TemporalFacts) -> Finding:
-    found = f"histories are kept for {temporal.retention / timedelta(days=1):g} days"
+    observed = f"histories are kept for {temporal.retention / timedelta(days=1):g} days"
     if temporal.retention >= RETENTION_AT_LEAST:
-        return _ok("retention", found)
+        return _ok("retention", observed)
     fix = f"temporal operator namespace update --retention {RETENTION_AT_LEAST.days}d -n {temporal.namespace}"
-    return _warning("retention", f"{found}, after which a lost saga can't be recovered", fix)
+    return _warning("retention", f"{observed}, after which a lost saga can't be recovered", fix)
 
 
 def _workers(temporal: TemporalFacts) -> Finding:
     if not temporal.unserved_queues:
         return _ok("workers", "every task queue has one")
-    found = f"none serves {', '.join(temporal.unserved_queues)}"
+    observed = f"none serves {', '.join(temporal.unserved_queues)}"
     if all(queue.startswith(queue_of_swarms(temporal.task_queue)) for queue in temporal.unserved_queues):
-        return _warning("workers", f"{found}, so batches wait", "start 'countermand worker --queues swarms'")
-    return _error("workers", found, "start 'countermand worker' with the same settings")
+        return _warning("workers", f"{observed}, so batches wait", "start 'countermand worker --queues swarms'")
+    return _error("workers", observed, "start 'countermand worker' with the same settings")
 
 
 def _janitor(temporal: TemporalFacts) -> Finding:
@@ -130,38 +130,38 @@ def _clock(temporal: TemporalFacts) -> Finding:
     seconds = temporal.clock_ahead.total_seconds()
     if abs(temporal.clock_ahead) <= MAX_CLOCK_DIFFERENCE:
         return _ok("clock", "it agrees with Temporal's")
-    found = f"this machine's is {abs(seconds):.0f} s {'ahead of' if seconds > 0 else 'behind'} Temporal's"
-    return _error("clock", f"{found}, so the janitor may miss lost sagas", "synchronize all machines with NTP")
+    observed = f"this machine's is {abs(seconds):.0f} s {'ahead of' if seconds > 0 else 'behind'} Temporal's"
+    return _error("clock", f"{observed}, so the janitor may miss lost sagas", "synchronize all machines with NTP")
 
 
 def _stuck(temporal: TemporalFacts) -> Finding:
     if not temporal.stuck:
         return _ok("sagas", "none is stuck")
-    found = f"without progress: {counted(len(temporal.stuck), 'workflow')}, such as {temporal.stuck[0]}"
-    return _error("sagas", found, "'countermand recover --status' lists all")
+    observed = f"without progress: {counted(len(temporal.stuck), 'workflow')}, such as {temporal.stuck[0]}"
+    return _error("sagas", observed, "'countermand recover --status' lists all")
 
 
 def _undos(temporal: TemporalFacts) -> Finding:
     if not temporal.unproven_undos:
         return _ok("undos", "no drill is due")
-    found = f"within {PROOF_LASTS.days} days, no drill proved the undo of {', '.join(temporal.unproven_undos)}"
-    return _warning("undos", found, "run 'countermand drill', or schedule it with 'countermand drill --every 1d'")
+    observed = f"within {PROOF_LASTS.days} days, no drill proved the undo of {', '.join(temporal.unproven_undos)}"
+    return _warning("undos", observed, "run 'countermand drill', or schedule it with 'countermand drill --every 1d'")
 
 
 def _redis(facts: Facts) -> Iterator[Finding]:
     redis = facts.redis
     if isinstance(redis, str):
-        found = f"{redis}, so every turn queries its session's workflow"
-        yield _warning("redis", found, "start it, or set COUNTERMAND_REDIS_URL")
+        observed = f"{redis}, so every turn queries its session's workflow"
+        yield _warning("redis", observed, "start it, or set COUNTERMAND_REDIS_URL")
         return
-    found = f"server {redis.version} at {redis.url}"
+    observed = f"server {redis.version} at {redis.url}"
     if _older(redis.version, OLDEST_REDIS):
-        yield _error("redis", found, _upgrade(OLDEST_REDIS))
+        yield _error("redis", observed, _upgrade(OLDEST_REDIS))
     elif redis.memory_limit and redis.policy == "noeviction":
         fix = "set its maxmemory-policy to allkeys-lru: the cache can always be rebuilt"
-        yield _warning("redis", f"{found} rejects writes when its memory is full", fix)
+        yield _warning("redis", f"{observed} rejects writes when its memory is full", fix)
     else:
-        yield _ok("redis", found)
+        yield _ok("redis", observed)
 
 
 def _keys(facts: Facts) -> Iterator[Finding]:
@@ -174,16 +174,16 @@ def _keys(facts: Facts) -> Iterator[Finding]:
 def _encryption(facts: Facts) -> Iterator[Finding]:
     used = facts.temporal.janitor_key if isinstance(facts.temporal, TemporalFacts) else ""
     if used and used not in facts.payload_keys:
-        found = f"the janitor's schedule is encrypted with key {used}, which is not set here"
-        yield _error("encryption", found, "set COUNTERMAND_PAYLOAD_KEY to the keys of the workers")
+        observed = f"the janitor's schedule is encrypted with key {used}, which is not set here"
+        yield _error("encryption", observed, "set COUNTERMAND_PAYLOAD_KEY to the keys of the workers")
     elif used and used != facts.payload_keys[0]:
-        found = f"the janitor's schedule is encrypted with the old key {used}"
-        yield _warning("encryption", found, "run 'countermand setup' before you remove that key")
+        observed = f"the janitor's schedule is encrypted with the old key {used}"
+        yield _warning("encryption", observed, "run 'countermand setup' before you remove that key")
     elif facts.payload_keys:
         yield _ok("encryption", f"payloads are encrypted with key {facts.payload_keys[0]}")
     elif not facts.embedded:
-        found = "Temporal and Redis store messages, arguments and results in plain text"
-        yield _warning("encryption", found, "set COUNTERMAND_PAYLOAD_KEY for all processes (docs/security.md)")
+        observed = "Temporal and Redis store messages, arguments and results in plain text"
+        yield _warning("encryption", observed, "set COUNTERMAND_PAYLOAD_KEY for all processes (docs/security.md)")
 
 
 def _audit(facts: Facts) -> Iterator[Finding]:
@@ -194,11 +194,11 @@ def _audit(facts: Facts) -> Iterator[Finding]:
 
 
 def _disk(facts: Facts) -> Iterator[Finding]:
-    found = f"{facts.free_bytes / 2**30:.1f} GiB are free in {facts.state_folder}"
+    observed = f"{facts.free_bytes / 2**30:.1f} GiB are free in {facts.state_folder}"
     if facts.free_bytes >= LEAST_FREE_BYTES:
-        yield _ok("disk", found)
+        yield _ok("disk", observed)
     else:
-        yield _warning("disk", found, "free some space, or set COUNTERMAND_STATE_FOLDER to another disk")
+        yield _warning("disk", observed, "free some space, or set COUNTERMAND_STATE_FOLDER to another disk")
 
 
 _CHECKS: tuple[Callable[[Facts], Iterator[Finding]], ...] = (

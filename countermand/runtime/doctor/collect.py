@@ -90,7 +90,7 @@ async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts |
         clock_ahead=await clock_ahead(client),
         unserved_queues=await _unserved_queues(client, endpoints.task_queue),
         # The search for stuck workflows needs the search attribute.
-        stuck=tuple(one.line for one in await stuck_workflows(client)) if registered else (),
+        stuck=tuple(workflow.line for workflow in await stuck_workflows(client)) if registered else (),
         unproven_undos=() if endpoints.embedded else await _unproven_undos(client),
     )
 

@@ -43,15 +43,15 @@ _NOT_SETTINGS = {
 
 
 def _variables() -> dict[str, Variable]:
-    found: dict[str, Variable] = {}
+    by_name: dict[str, Variable] = {}
     for name, field in Settings.model_fields.items():
         default = field.default
         text = "" if default in {None, PydanticUndefined} else str(default)
-        found[PREFIX + name.upper()] = Variable(default=text and f"`{text}`", purpose=field.description or "")
-    found[f"{PREFIX}STATE_FOLDER"] = Variable(
-        default="`$XDG_STATE_HOME/countermand`", purpose=found[f"{PREFIX}STATE_FOLDER"].purpose
+        by_name[PREFIX + name.upper()] = Variable(default=text and f"`{text}`", purpose=field.description or "")
+    by_name[f"{PREFIX}STATE_FOLDER"] = Variable(
+        default="`$XDG_STATE_HOME/countermand`", purpose=by_name[f"{PREFIX}STATE_FOLDER"].purpose
     )
-    return found | {PREFIX + name: variable for name, variable in _NOT_SETTINGS.items()}
+    return by_name | {PREFIX + name: variable for name, variable in _NOT_SETTINGS.items()}
 
 
 VARIABLES = _variables()

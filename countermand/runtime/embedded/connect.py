@@ -144,15 +144,15 @@ def _spawn(settings: Settings) -> subprocess.Popen[bytes]:
 
 def _usable(reply: SupervisorReply, settings: Settings) -> Endpoints:
     """The endpoints, if they match the settings."""
-    found = reply.endpoints
-    if found is None:
+    embedded = reply.endpoints
+    if embedded is None:
         raise EmbeddedError(reply.error)
     for name, served, requested in (
-        ("namespace", found.namespace, settings.namespace),
-        ("task queue", found.task_queue, settings.task_queue),
+        ("namespace", embedded.namespace, settings.namespace),
+        ("task queue", embedded.task_queue, settings.task_queue),
     ):
         if served != requested:
             raise EmbeddedError(
                 f"the embedded servers use the {name} {served!r}, not {requested!r}: stop them first (countermand down)"
             )
-    return found.model_copy(update=settings.configured_urls)
+    return embedded.model_copy(update=settings.configured_urls)

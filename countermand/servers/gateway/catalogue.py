@@ -40,12 +40,12 @@ def join(config: GatewayConfig, listed: Mapping[str, Iterable[mcp_types.Tool]]) 
         for tool in tools.values():
             shown = f"{server.prefix}{tool.name}"
             rule = _rule(name, server, tool)
-            found = list(check(rule, tools))
+            rule_problems = list(check(rule, tools))
             if shown in CONTROLS or shown in served:
                 other = served[shown].rule.server if shown in served else "the gateway"
-                found.append(f"{other} also has a tool {shown!r}: set a prefix for the server {name}")
-            problems += [f"{rule.name}: {problem}" for problem in found]
-            if not found:
+                rule_problems.append(f"{other} also has a tool {shown!r}: set a prefix for the server {name}")
+            problems += [f"{rule.name}: {problem}" for problem in rule_problems]
+            if not rule_problems:
                 served[shown] = ServedTool(name=shown, tool=_shown(tool, rule, shown), rule=rule)
     return Catalogue(config=config.digest, tools=tuple(served.values()), problems=tuple(problems))
 
@@ -105,7 +105,7 @@ def _check_references(
     for text, path in references(template):
         root, below = str(path[0]), path[1:]
         if root not in known:
-            yield f"{what}: {text} is not known at that time: use {', '.join(f'$.{one}' for one in sorted(known))}"
+            yield f"{what}: {text} is not known at that time: use {', '.join(f'$.{root}' for root in sorted(known))}"
         elif root in sources and not _possible(below, sources[root]):
             yield f"{what}: {text} does not exist by the schema of {root}"
 
@@ -124,7 +124,7 @@ def _possible(path: Path, schema: JsonObject) -> bool:
             return any(part.get("additionalProperties") for part in parts)
     # A $ref in a subschema refers to the definitions of the whole schema.
     definitions = {name: schema[name] for name in ("$defs", "definitions") if name in schema}
-    return not below or any(_possible(path[1:], one | definitions) for one in below if isinstance(one, dict))
+    return not below or any(_possible(path[1:], branch | definitions) for branch in below if isinstance(branch, dict))
 
 
 def _rule(name: str, server: ServerConfig, tool: mcp_types.Tool) -> ToolRule:

@@ -156,9 +156,9 @@ def load_config(path: Path) -> GatewayConfig:
 
 
 def _resolve(text: str, environment: Mapping[str, str]) -> str:
-    def value(found: re.Match[str]) -> str:
-        if found[1] not in environment:
-            raise ConfigInvalid(f"{found[0]} is not set: set the environment variable {found[1]}")
-        return environment[found[1]]
+    def value(match: re.Match[str]) -> str:
+        if match[1] not in environment:
+            raise ConfigInvalid(f"{match[0]} is not set: set the environment variable {match[1]}")
+        return environment[match[1]]
 
     return _VARIABLE.sub(value, text)

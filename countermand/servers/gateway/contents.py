@@ -62,20 +62,20 @@ def join_contents(config: GatewayConfig, listed: Mapping[str, Sequence[Content]]
     """
     served: dict[tuple[str, str], ServedContent] = {}
     problems: list[str] = []
-    for server, one in ((name, one) for name in config.servers for one in listed.get(name, ())):
+    for server, offered in ((name, content) for name in config.servers for content in listed.get(name, ())):
         prefix = config.servers[server].prefix
-        match one:
+        match offered:
             case mcp_types.Resource():
-                kind, own, shown = "uri", str(one.uri), shown_uri(str(one.uri), prefix)
+                kind, own, shown = "uri", str(offered.uri), shown_uri(str(offered.uri), prefix)
             case mcp_types.ResourceTemplate():
-                kind, own, shown = "uriTemplate", one.uri_template, shown_uri(one.uri_template, prefix)
+                kind, own, shown = "uriTemplate", offered.uri_template, shown_uri(offered.uri_template, prefix)
             case mcp_types.Prompt():
-                kind, own, shown = "name", one.name, f"{prefix}{one.name}"
+                kind, own, shown = "name", offered.name, f"{prefix}{offered.name}"
         if (kind, shown) in served:
             other = served[kind, shown].server
             problems.append(f"{server}: {other} also has {shown!r}: set a prefix for the server {server}")
             continue
-        entry = JSON_OBJECT.validate_python(one.model_dump(mode="json", by_alias=True, exclude_none=True))
+        entry = JSON_OBJECT.validate_python(offered.model_dump(mode="json", by_alias=True, exclude_none=True))
         served[kind, shown] = ServedContent(
             server=server, prefix=prefix, own=own, shown=shown, listed=entry | {kind: shown}
         )

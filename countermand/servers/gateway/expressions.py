@@ -70,12 +70,12 @@ def fill(template: JsonValue, values: JsonObject) -> JsonValue:
     path = parse(template)
     if path is None:
         return template.removeprefix("$") if template.startswith("$$") else template
-    found: JsonValue = values
+    value: JsonValue = values
     for part in path:
-        if isinstance(found, dict) and part in found:
-            found = found[str(part)]
-        elif isinstance(found, list) and isinstance(part, int) and part < len(found):
-            found = found[part]
+        if isinstance(value, dict) and part in value:
+            value = value[str(part)]
+        elif isinstance(value, list) and isinstance(part, int) and part < len(value):
+            value = value[part]
         else:
             raise Unresolved(f"{template} has no value")
-    return found
+    return value

@@ -167,10 +167,10 @@ class ForeignServer:
         known: tuple[list[mcp_types.Tool], list[Content]] | None = None
         while True:
             self._look_again.clear()
-            found = await client.list_tools(), await contents_of(client)
-            if found != known:
-                known = found
-                self._listed(self.name, *found)
+            listing = await client.list_tools(), await contents_of(client)
+            if listing != known:
+                known = listing
+                self._listed(self.name, *listing)
             self._connected.set()
             self.tried.set()
             with suppress(TimeoutError):
@@ -186,14 +186,14 @@ class ForeignServer:
 
 async def contents_of(client: McpClient[ClientTransport]) -> list[Content]:
     """The resources, templates and prompts of a server."""
-    has, found = client.server_capabilities, list[Content]()
+    has, contents = client.server_capabilities, list[Content]()
     resources = (client.list_resources, client.list_resource_templates) if has and has.resources else ()
     prompts = (client.list_prompts,) if has and has.prompts else ()
     for listing in (*resources, *prompts):
         # Some servers declare resources, but don't implement templates.
         with suppress(MCPError):
-            found += await listing()
-    return found
+            contents += await listing()
+    return contents
 
 
 class _Changes(MessageHandler):

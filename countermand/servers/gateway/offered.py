@@ -50,8 +50,8 @@ class OfferedTool(Tool):
         try:
             schemas.check_args(validator, arguments)
         except ValidationError as error:
-            found = [(".".join(map(str, one["loc"])), one["msg"]) for one in error.errors()]
-            return "; ".join(f"{where}: {reason}" if where else reason for where, reason in found)
+            problems = [(".".join(map(str, problem["loc"])), problem["msg"]) for problem in error.errors()]
+            return "; ".join(f"{where}: {reason}" if where else reason for where, reason in problems)
         return ""
 
     @override

@@ -43,7 +43,7 @@ class _Resource(Resource):
         except ToolRefused as error:
             raise ResourceError(str(error)) from error
         result = mcp_types.ReadResourceResult.model_validate(answer)
-        return ResourceResult([_part(one) for one in result.contents], meta=result.meta)
+        return ResourceResult([_part(content) for content in result.contents], meta=result.meta)
 
     @override
     def to_mcp_resource(self, **_overrides: object) -> mcp_types.Resource:
@@ -88,7 +88,9 @@ class _Prompt(Prompt):
         except ToolRefused as error:
             raise PromptError(str(error)) from error
         result = mcp_types.GetPromptResult.model_validate(answer)
-        messages = [Message(shown_block(one.content, self._served.prefix), one.role) for one in result.messages]
+        messages = [
+            Message(shown_block(message.content, self._served.prefix), message.role) for message in result.messages
+        ]
         return PromptResult(messages, description=result.description, meta=result.meta)
 
     @override
@@ -118,7 +120,7 @@ class OfferedContents(Provider):
         contents = await self._current()
         by_name = isinstance(ref, mcp_types.PromptReference)
         offered, name = (contents.prompts, ref.name) if by_name else (contents.templates, ref.uri)
-        served = next((one for one in offered if one.shown == name), None)
+        served = next((content for content in offered if content.shown == name), None)
         if served is None:
             return None
         own = ref.model_copy(update={"name" if by_name else "uri": served.own})
@@ -133,8 +135,8 @@ class OfferedContents(Provider):
     @override
     async def _get_resource(self, uri: str, version: VersionSpec | None = None) -> Resource | None:
         # Not by the parsed URI, which may be written differently.
-        found = (served for served in (await self._current()).resources if served.shown == uri)
-        return next((_Resource.of(served, self._pass_on) for served in found), None)
+        matching = (served for served in (await self._current()).resources if served.shown == uri)
+        return next((_Resource.of(served, self._pass_on) for served in matching), None)
 
     @override
     async def _list_resource_templates(self) -> Sequence[ResourceTemplate]:
@@ -150,6 +152,6 @@ class OfferedContents(Provider):
         return ()
 
 
-def _part(one: mcp_types.TextResourceContents | mcp_types.BlobResourceContents) -> ResourceContent:
-    content = one.text if isinstance(one, mcp_types.TextResourceContents) else base64.b64decode(one.blob)
-    return ResourceContent(content, one.mime_type, one.meta)
+def _part(given: mcp_types.TextResourceContents | mcp_types.BlobResourceContents) -> ResourceContent:
+    content = given.text if isinstance(given, mcp_types.TextResourceContents) else base64.b64decode(given.blob)
+    return ResourceContent(content, given.mime_type, given.meta)

@@ -122,7 +122,7 @@ class _Described:
         self.words = [word.removesuffix("s") for word in words]
         schema = JSON_OBJECT.validate_python(tool.input_schema)
         self.args = list(_properties(schema))
-        self.types = {name: one.get("type") for name, one in _properties(schema).items() if isinstance(one, dict)}
+        self.types = {name: field.get("type") for name, field in _properties(schema).items() if isinstance(field, dict)}
         required = schema.get("required")
         self.required = [str(name) for name in required] if isinstance(required, list) else []
         self.results = list(_properties(JSON_OBJECT.validate_python(tool.output_schema or {})))
@@ -149,8 +149,8 @@ def _rule_for(tool: _Described, tools: dict[str, _Described]) -> tuple[Rule | No
     """A rule and its reason; without a rule, why there is none."""
     if tool.verb(_MOVES) and (swapped := _swapped(tool)):
         return _rule(tool, {"tool": tool.name, "args": swapped}), "undone by moving it back"
-    if (verb := tool.verb(_WRITES)) and (found := _restored(tool, verb, list(tools.values()))):
-        return found
+    if (verb := tool.verb(_WRITES)) and (restoring := _restored(tool, verb, list(tools.values()))):
+        return restoring
     if verb := tool.verb(_OPPOSITES):
         reason = ""
         for other in _opposites(tool, verb, tools):
@@ -177,8 +177,8 @@ def _opposites(tool: _Described, verb: str, tools: dict[str, _Described]) -> Ite
                 yield other
 
 
-def _same_thing(one: set[str], other: set[str]) -> bool:
-    return one == other or (bool(one & other) or not one or not other)
+def _same_thing(words: set[str], other: set[str]) -> bool:
+    return words == other or (bool(words & other) or not words or not other)
 
 
 def _undo_args(tool: _Described, undo: _Described) -> tuple[JsonObject, list[str]]:
@@ -187,7 +187,7 @@ def _undo_args(tool: _Described, undo: _Described) -> tuple[JsonObject, list[str
     missing: list[str] = []
     for name in undo.required or undo.args[:1]:
         identifier = name == "id" or name.endswith(("_id", "Id"))
-        result = next((one for one in tool.results if one == name or (identifier and one == "id")), None)
+        result = next((result for result in tool.results if result == name or (identifier and result == "id")), None)
         if is_original_key(name) or (is_key(name) and any(map(is_key, tool.args))):
             args[name] = "$.key" if is_original_key(name) else "$.undo_key"
         elif result is not None:

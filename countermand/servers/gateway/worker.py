@@ -82,11 +82,11 @@ class Steps:
     async def run(self, args: Sequence[RawValue]) -> object:
         """Run the activity that the workflow named."""
         name = activity.info().activity_type
-        found = self._activities.get(name)
-        if found is None:
+        served = self._activities.get(name)
+        if served is None:
             raise ApplicationError(f"the gateway has no tool for {name}: is it still in gateway.yaml?")
-        (model,) = [parameter.annotation for parameter in inspect.signature(found).parameters.values()]
-        return await found(activity.payload_converter().from_payload(args[0].payload, model))
+        (model,) = [parameter.annotation for parameter in inspect.signature(served).parameters.values()]
+        return await served(activity.payload_converter().from_payload(args[0].payload, model))
 
     async def _report(self, call: StepContext, done: float, total: float | None, message: str | None) -> None:
         if call.request is not None:

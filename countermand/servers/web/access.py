@@ -34,7 +34,7 @@ HEADERS = {
     "referrer-policy": "no-referrer",
     "x-content-type-options": "nosniff",
 }
-"""Sent with every response. No text can become a script: not from a model, a provider or a customer."""
+"""Sent with every response. No text can become a script: not from a model, a provider or a user."""
 
 
 class UsersInvalid(CountermandError):
@@ -158,8 +158,8 @@ class Guard:
 
 def _find_user(accounts: dict[str, Account], token: str) -> User | None:
     """The user with a token. Takes the same time whether or not a part of it is right."""
-    found = [name for name, one in accounts.items() if hmac.compare_digest(one.token.encode(), token.encode())]
-    return User(name=found[0], role=accounts[found[0]].role) if found else None
+    matching = [name for name, item in accounts.items() if hmac.compare_digest(item.token.encode(), token.encode())]
+    return User(name=matching[0], role=accounts[matching[0]].role) if matching else None
 
 
 def user_of(connection: HTTPConnection) -> User | None:

@@ -13,7 +13,6 @@ from temporalio.service import RPCError
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.agents.swarm import client as swarms
-from countermand.cli.dry_run import plan
 from countermand.saga.audit.chain import Signer
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.errors import CountermandError
@@ -23,7 +22,7 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
 from countermand.servers.web.access import Role, User, user_of
-from countermand.servers.web.desk import join
+from countermand.servers.web.joining import join
 from countermand.servers.web.views import as_json
 
 BodyT = TypeVar("BodyT", bound=BaseModel)
@@ -39,7 +38,7 @@ class Message(Say):
 
 
 class Plan(Frozen):
-    """An order to plan without running it."""
+    """A request to plan without running it."""
 
     session: str = SessionId
     text: str = Field(min_length=1)
@@ -89,11 +88,11 @@ class Actions:
     """The actions of the page.
 
     Attributes:
-        desk: A conversation with the settings of new ones; its ``session`` is replaced.
+        template: A conversation with the settings of new ones; its ``session`` is replaced.
         approver: Signs the decisions on approvals and residuals.
     """
 
-    desk: Chat
+    template: Chat
     approver: Signer | None
 
     def routes(self) -> list[Route]:
@@ -111,23 +110,23 @@ class Actions:
     async def say(self, message: Message, user: User) -> JsonValue:
         """Send a message; its turn appears in the session's topic."""
         say = Say.model_validate({**message.model_dump(exclude={"session", "team"}), "by": user.name})
-        return as_json(await (await join(self.desk, message.session, message.team)).say(say))
+        return as_json(await (await join(self.template, message.session, message.team)).say(say))
 
-    async def plan(self, order: Plan, _user: User) -> JsonValue:
-        """The steps that an order would run, with their prices and undos."""
-        result = await plan(await join(self.desk, order.session, order.team), order.text)
+    async def plan(self, request: Plan, _user: User) -> JsonValue:
+        """The steps that a request would run, with their prices and undos."""
+        result = await (await join(self.template, request.session, request.team)).plan(request.text)
         return {"text": result.text, "plan": [as_json(line) for line in result.plan]}
 
     async def stop(self, stop: Stop, user: User) -> JsonValue:
         """Cancel a saga, which undoes its steps."""
-        await self.desk.client.get_workflow_handle(stop.saga).cancel(reason=f"stopped by {user.name}")
+        await self.template.client.get_workflow_handle(stop.saga).cancel(reason=f"stopped by {user.name}")
         return {}
 
     async def approve(self, approval: Approval, user: User) -> JsonValue:
         """Grant or refuse a call."""
         return as_json(
             await decide_approval(
-                self.desk.client,
+                self.template.client,
                 approval.id,
                 granted=approval.granted,
                 by=user.name,
@@ -142,13 +141,13 @@ class Actions:
         decision = Decision(
             step_no=resolution.step, choice=resolution.choice, by=user.name, reason=resolution.reason.strip()
         )
-        return as_json(await decide(self.desk.client, resolution.saga, decision, self.approver))
+        return as_json(await decide(self.template.client, resolution.saga, decision, self.approver))
 
     async def revoke(self, revocation: Revocation, user: User) -> JsonValue:
         """Undo a committed saga."""
         return as_json(
             await revoke(
-                self.desk.client,
+                self.template.client,
                 revocation.saga,
                 by=user.name,
                 actor=f"operator:{user.name}",
@@ -158,14 +157,14 @@ class Actions:
 
     async def control_swarm(self, control: SwarmControl, user: User) -> JsonValue:
         """Pause, resume or cancel a batch."""
-        client, batch = self.desk.client, control.batch
+        client, batch = self.template.client, control.batch
         match control.action:
             case "pause":
                 await swarms.pause(client, batch)
             case "cancel":
                 await swarms.cancel(client, batch, f"cancelled by {user.name}")
             case "resume" | "retry":
-                queue = swarms.queue_of_swarms(self.desk.task_queue)
+                queue = swarms.queue_of_swarms(self.template.task_queue)
                 await swarms.resume(client, batch, retry=control.action == "retry", task_queue=queue)
         return {}
 

@@ -59,7 +59,7 @@ class Site:
     """The page, and where it finds what it shows.
 
     Attributes:
-        desk: A conversation with the settings of new ones.
+        template: A conversation with the settings of new ones.
         feed: The sessions' feed.
         state_folder: The folder with the audit log.
         accounts: The users by name.
@@ -69,7 +69,7 @@ class Site:
         audit_database: Path or URL of the audit log, if it is not in the state folder.
     """
 
-    desk: Chat
+    template: Chat
     feed: Feed
     state_folder: Path
     accounts: dict[str, Account]
@@ -98,8 +98,8 @@ class Site:
                 Route("/api/audit/{saga:path}", _for_users(self._audit)),
                 Route("/api/login", _for_users(_login), methods=["POST"]),
                 Route("/api/logout", _logout, methods=["POST"]),
-                *Actions(self.desk, self.approver).routes(),
-                *protocol_routes(Turns(self.desk, topics, self.approver)),
+                *Actions(self.template, self.approver).routes(),
+                *protocol_routes(Turns(self.template, topics, self.approver)),
                 Mount("/static", StaticFiles(directory=STATIC)),
                 *(Route(path, _page) for path in PAGES),
             ],
@@ -108,7 +108,7 @@ class Site:
 
     def _reader(self, name: str) -> Reader:
         """The reader of a topic. Raises ``KeyError`` if there is none, ``ValueError`` if an argument is invalid."""
-        client = self.desk.client
+        client = self.template.client
         kind, _, given = name.partition(":")
         match kind:
             case "session":
@@ -130,12 +130,12 @@ class Site:
 
     async def _me(self, request: Request) -> Response:
         user = user_of(request)
-        pack = pack_of(self.desk.client)
+        pack = pack_of(self.template.client)
         fields: dict[str, JsonValue] = {
             "name": user.name if user else "",
             "role": user.role if user else "",
             "temporal": self.temporal_ui,
-            "model": self.desk.model,
+            "model": self.template.model,
             "teams": [*pack.teams],
             "examples": [*pack.examples],
         }

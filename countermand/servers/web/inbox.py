@@ -57,13 +57,15 @@ def residuals(client: Client) -> Reader:
 
     async def read(table: Table) -> None:
         held = "WorkflowType = 'ResidualsWorkflow' AND ExecutionStatus = 'Running'"
-        names = [one.id async for one in client.list_workflows(held, limit=MAX_LISTED)]
+        names = [execution.id async for execution in client.list_workflows(held, limit=MAX_LISTED)]
         # All at once: those without a worker would delay the others.
         reports = await bounded_gather(
             lambda name: read_residuals(client, name, within=_QUERY_TIMEOUT), names, limit=MAX_LISTED
         )
         table.put("residuals", [as_json(report) for report in reports if report])
-        table.put("unresponsive", [saga_id_of(name) for name, one in zip(names, reports, strict=True) if one is None])
+        table.put(
+            "unresponsive", [saga_id_of(name) for name, report in zip(names, reports, strict=True) if report is None]
+        )
 
     return repeated(read)
 
@@ -72,10 +74,14 @@ def conversations(client: Client) -> Reader:
     """The newest conversations."""
 
     async def read(table: Table) -> None:
-        found: list[JsonValue] = [
-            {"id": one.id, "open": one.status is WorkflowExecutionStatus.RUNNING, "started": one.start_time.isoformat()}
-            async for one in client.list_workflows("WorkflowType = 'ChatSession'", limit=20)
+        rows: list[JsonValue] = [
+            {
+                "id": execution.id,
+                "open": execution.status is WorkflowExecutionStatus.RUNNING,
+                "started": execution.start_time.isoformat(),
+            }
+            async for execution in client.list_workflows("WorkflowType = 'ChatSession'", limit=20)
         ]
-        table.put("conversations", found)
+        table.put("conversations", rows)
 
     return repeated(read)

@@ -59,8 +59,8 @@ class Table:
 
     def since(self, version: int) -> list[Change]:
         """The values that changed after a version, oldest change first."""
-        found = sorted((number, key, text) for key, (number, text) in self._values.items() if number > version)
-        return [Change(self.topic, key, text) for _, key, text in found]
+        changes = sorted((number, key, text) for key, (number, text) in self._values.items() if number > version)
+        return [Change(self.topic, key, text) for _, key, text in changes]
 
 
 Reader = Callable[[Table], Awaitable[None]]

@@ -97,10 +97,10 @@ class SessionReader:
         if state is SagaState.COMMITTED:
             self._committed.append(turn)
             earlier.append(turn)
-        for one in earlier:
-            saga_id = self._saga_id(one)
+        for previous in earlier:
+            saga_id = self._saga_id(previous)
             if await describe_workflow(self.client, f"{REVOKE}{saga_id}") is not None:
-                self._put(one, await read_view(self.client, saga_id))
+                self._put(previous, await read_view(self.client, saga_id))
 
     async def _follow_saga(self, turn: int) -> tuple[SagaState | None, bool]:
         """Show a turn's saga until it has ended; returns its state, and whether it was running before."""

@@ -29,9 +29,10 @@ def listed(client: Client) -> Reader:
     """The newest swarms with their status."""
 
     async def read(table: Table) -> None:
-        newest = [one async for one in client.list_workflows("WorkflowType = 'Swarm'", limit=MAX_LISTED)]
+        newest = [execution async for execution in client.list_workflows("WorkflowType = 'Swarm'", limit=MAX_LISTED)]
         running = {
-            one.id.removeprefix(SWARM): one.status is WorkflowExecutionStatus.RUNNING for one in reversed(newest)
+            execution.id.removeprefix(SWARM): execution.status is WorkflowExecutionStatus.RUNNING
+            for execution in reversed(newest)
         }
 
         async def describe(batch: str) -> JsonObject | None:
@@ -40,8 +41,8 @@ def listed(client: Client) -> Reader:
             except (NoSuchSwarm, SwarmUnresponsive):
                 return None
 
-        found = await bounded_gather(describe, reversed(running))
-        table.put("swarms", [one for one in found if one])
+        described = await bounded_gather(describe, reversed(running))
+        table.put("swarms", [row for row in described if row])
 
     return repeated(read)
 

@@ -154,8 +154,8 @@ def is_final(state: SagaState | None) -> bool:
 def total(usage: Mapping[str, Usage]) -> Usage | None:
     """The usage of all models together."""
     whole = Usage()
-    for one in usage.values():
-        whole = whole.plus(one)
+    for value in usage.values():
+        whole = whole.plus(value)
     return whole if usage else None
 
 

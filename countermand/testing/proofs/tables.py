@@ -33,10 +33,10 @@ def searches(bounds: Iterable[Bounds]) -> Iterator[str]:
     """One row for each search with all rules."""
     yield "| sagas with | states | transitions | violations |"
     yield "| --- | ---: | ---: | --- |"
-    for one in bounds:
-        result = check(one)
-        found = f"{result.violated}: {'; '.join(result.trace)}" if result.violated else "none"
-        yield f"| {one} | {result.states:,} | {result.transitions:,} | {found} |"
+    for bound in bounds:
+        result = check(bound)
+        verdict = f"{result.violated}: {'; '.join(result.trace)}" if result.violated else "none"
+        yield f"| {bound} | {result.states:,} | {result.transitions:,} | {verdict} |"
 
 
 def removals() -> Iterator[str]:

@@ -55,12 +55,8 @@ async def _check_run(run: Run, tools: Toolset, workflows: Sequence[type]) -> Div
     for number, (old, new) in enumerate(zip(recorded, current, strict=False), start=1):
         if old.identity != new.identity:
             return _divergence(run, old, _replaced(new, recorded[number:]))
-        if old.digest != new.digest:
-            # A field that older versions did not write changes the digest, but None equals absent.
-            found = next(differences(old.args, new.args), None)
-            if found is not None:
-                field, was, is_now = found
-                return _divergence(run, old, f"{field} is {was} in the history, {is_now} in the code", field)
+        for field, was, is_now in differences(old.args, new.args):
+            return _divergence(run, old, f"{field} is {was} in the history, {is_now} in the code", field)
     if len(current) < len(recorded):
         return _divergence(run, recorded[len(current)], "the code no longer issues it")
     closed = bool(recorded) and recorded[-1].kind == "result"
@@ -75,12 +71,12 @@ async def _check_run(run: Run, tools: Toolset, workflows: Sequence[type]) -> Div
 
 
 def _replaced(issued: Command, later: list[Command]) -> str:
-    found = next((command for command in later if command.identity == issued.identity), None)
-    if found is None:
+    moved = next((command for command in later if command.identity == issued.identity), None)
+    if moved is None:
         return f"the code issues {issued} instead"
     # The replay stops here, so a reordered command can't be distinguished from a removed one.
     return (
-        f"the code issues {issued} instead, which the history has at event {found.event}: "
+        f"the code issues {issued} instead, which the history has at event {moved.event}: "
         "the order changed, or the command was removed"
     )
 

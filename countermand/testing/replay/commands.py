@@ -25,7 +25,6 @@ from temporalio.worker import (
 from typing_extensions import override
 
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.audit.entries import digest
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.servers.gateway.transaction import GatewaySaga
@@ -47,11 +46,6 @@ class Command(Frozen):
         """What identifies a command within a history."""
         return self.kind, self.id, self.type
 
-    @property
-    def digest(self) -> str:
-        """The canonical digest of the arguments."""
-        return digest(self.args)
-
     @override
     def __str__(self) -> str:
         return f"{self.kind} {self.id} ({self.type})" if self.id else f"the workflow's {self.kind}"
@@ -59,11 +53,11 @@ class Command(Frozen):
 
 async def recorded_commands(history: WorkflowHistory) -> list[Command]:
     """The commands in a history, in order."""
-    found: list[Command] = []
+    commands: list[Command] = []
 
     async def add(kind: Kind, event: int, payloads: Payloads, id_: str = "", type_: str = "") -> None:
         args: list[JsonValue] = await pydantic_data_converter.decode(payloads.payloads)
-        found.append(Command(kind=kind, id=id_, type=type_, args=args, event=event))
+        commands.append(Command(kind=kind, id=id_, type=type_, args=args, event=event))
 
     for event in history.events:
         match event.event_type:
@@ -78,7 +72,7 @@ async def recorded_commands(history: WorkflowHistory) -> list[Command]:
                 await add("result", event.event_id, done.result)
             case _:
                 pass
-    return found
+    return commands
 
 
 async def rerun_commands(

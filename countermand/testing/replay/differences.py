@@ -11,9 +11,9 @@ def differences(old: JsonValue, new: JsonValue, path: str = "") -> Iterator[tupl
         for name in sorted({*old, *new}):
             yield from differences(old.get(name), new.get(name), f"{path}.{name}" if path else name)
     elif isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        for index, (one, other) in enumerate(zip(old, new, strict=True)):
+        for index, (before, after) in enumerate(zip(old, new, strict=True)):
             # A command with a single argument needs no index.
             here = f"{path}[{index}]" if path or len(old) > 1 else ""
-            yield from differences(one, other, here)
+            yield from differences(before, after, here)
     elif old != new:
         yield path or "the value", old, new

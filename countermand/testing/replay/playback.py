@@ -58,7 +58,7 @@ class Recording:
     def as_far_as_recorded(self, undo: UndoInput) -> UndoInput:
         """An undo that is followed only by those that the recorded activity included: others have their own."""
         alone = {key for _, key in self.calls}
-        included = takewhile(lambda one: one.call.key not in alone, undo.followed_by)
+        included = takewhile(lambda following: following.call.key not in alone, undo.followed_by)
         return undo.model_copy(update={"followed_by": tuple(included)})
 
 
@@ -196,7 +196,7 @@ def _thought(recording: Recording, request: ThinkRequest) -> Thought:
 
 
 def _request_key(request: ThinkRequest) -> str:
-    """Identify a request by its agent and messages: the customer's text counts, generated ids don't."""
+    """Identify a request by its agent and messages: the user's text counts, generated ids don't."""
     read = [
         (message.type, message.name, getattr(message, "status", None), message.text if message.type == "human" else "")
         for message in request.delta

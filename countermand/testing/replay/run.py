@@ -93,29 +93,29 @@ def _check_tools(steps: Sequence[RecordedStep], tools: Toolset, may_act: Collect
 def _queues(history: WorkflowHistory) -> tuple[str, set[str]]:
     """The workflow's task queue, and those used only by its activities."""
     own = history.events[0].workflow_execution_started_event_attributes.task_queue.name
-    scheduled = [one for one in history.events if one.HasField("activity_task_scheduled_event_attributes")]
-    named = {one.activity_task_scheduled_event_attributes.task_queue.name for one in scheduled}
+    scheduled = [event for event in history.events if event.HasField("activity_task_scheduled_event_attributes")]
+    named = {task.activity_task_scheduled_event_attributes.task_queue.name for task in scheduled}
     return own, named - {own}
 
 
 def _compare(recorded: list[RecordedStep], current: list[RecordedStep]) -> list[str]:
     """How the steps differ. Ids that a result generated again are matched with the recorded ones from then on."""
     renamed: dict[str, JsonValue] = {}
-    found: list[str] = []
+    changes: list[str] = []
     for old, new in zip_longest(recorded, current):
         if old is None or new is None:
-            one = old or new
+            step = old or new
             what = "was not recorded" if old is None else "is missing"
-            found += [f"step {one.no} ({one.tool}) {what}"] if one else []
+            changes += [f"step {step.no} ({step.tool}) {what}"] if step else []
             continue
-        found += [
+        changes += [
             f"step {old.no} ({old.tool}): {field} was {was}, is {is_now}"
             for field, was, is_now in differences(_comparable(old), _comparable(new))
             if not (isinstance(was, str) and renamed.get(was) == is_now)
         ]
         generated = differences(old.result, new.result)
         renamed |= {was: is_now for _, was, is_now in generated if isinstance(was, str)}
-    return found
+    return changes
 
 
 def _comparable(step: RecordedStep) -> JsonObject:

@@ -81,7 +81,7 @@ def listed(ran: subprocess.CompletedProcess[str]) -> list[str]:
     return names
 
 
-BUILTIN = {"revoke_order", "reserve_limit", "run_plan_script", "run_script", "extend_model_budget"}
+BUILTIN = {"revoke_transaction", "reserve_limit", "run_plan_script", "run_script", "extend_model_budget"}
 
 
 def test_an_installed_package_registers_its_tools_and_replaces_the_demo_pack(installed: Path) -> None:

@@ -15,8 +15,8 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
 from countermand.saga.model.types import SagaOptions
+from countermand.saga.recovery.janitor import Janitor
 from countermand.saga.recovery.janitor_schedule import JANITOR
-from countermand.saga.recovery.workflows.janitor import Janitor
 from countermand.telemetry.runtimes import MetricsUnavailable, create_runtime
 from tests.support.toolset import SHARED
 

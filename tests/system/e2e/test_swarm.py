@@ -44,7 +44,7 @@ async def test_a_piped_batch_reports_each_saga_and_exits_with_the_code_of_the_wo
     other = await commands.run("swarm", "run", "-", "--batch", batch, piped=order("a", card="tok_mastercard"))
     assert other.code == 2
     assert (
-        f"-:1: id: 'a' was already placed with different content, as saga {batch}/a: give this order a new id"
+        f"-:1: id: 'a' was already placed with different content, as saga {batch}/a: give this line a new id"
         in other.err
     )
     status = await commands.run("swarm", "status", batch, "--json")
@@ -75,7 +75,7 @@ async def test_an_invalid_line_is_a_usage_error_and_with_strict_no_line_runs(
 
 async def test_an_empty_batch_is_a_usage_error_in_one_line(commands: Commands) -> None:
     ran = await commands.run("swarm", "run", "-", piped="")
-    assert (ran.code, ran.out, ran.err) == (2, "", "error: -: the file is empty: write one order per line\n")
+    assert (ran.code, ran.out, ran.err) == (2, "", "error: -: the file is empty: write one request per line\n")
 
 
 async def test_a_batch_cancelled_before_all_lines_ran_has_not_committed(

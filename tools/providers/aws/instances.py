@@ -105,8 +105,8 @@ async def launch(step: StepContext, wanted: Launch) -> Instances:
 
 async def find_launch(step: StepContext, _args: object) -> Probed[Instances]:
     """Whether a step's instances were launched, and are not terminated."""
-    found = [instance for instance in await _launched(step) if instance.state.name not in _GONE]
-    return Probed(ProbeAnswer.LANDED, _result(found)) if found else Probed(ProbeAnswer.NOT_LANDED)
+    alive = [instance for instance in await _launched(step) if instance.state.name not in _GONE]
+    return Probed(ProbeAnswer.LANDED, _result(alive)) if alive else Probed(ProbeAnswer.NOT_LANDED)
 
 
 async def terminate(step: StepContext, result: Instances | None) -> Undone:
@@ -170,8 +170,8 @@ def _token(step: StepContext) -> str:
     return hashlib.sha256(step.step_key.encode()).hexdigest()
 
 
-def _instances(found: Reservations) -> list[Instance]:
-    return [instance for reservation in found.reservations for instance in reservation.instances]
+def _instances(described: Reservations) -> list[Instance]:
+    return [instance for reservation in described.reservations for instance in reservation.instances]
 
 
 def _result(instances: list[Instance] | tuple[Instance, ...]) -> Instances:

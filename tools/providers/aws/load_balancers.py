@@ -136,8 +136,8 @@ async def find(step: StepContext, _args: object) -> Probed[LoadBalancer]:
     balancer, group = await _balancer(step), await _group(step)
     if balancer is None:
         return Probed(ProbeAnswer.NOT_LANDED if group is None else ProbeAnswer.UNKNOWN)
-    found = await call("elbv2", "describe_listeners", Listeners, LoadBalancerArn=balancer.load_balancer_arn)
-    return Probed(ProbeAnswer.LANDED, _result(balancer)) if found.listeners else Probed(ProbeAnswer.UNKNOWN)
+    described = await call("elbv2", "describe_listeners", Listeners, LoadBalancerArn=balancer.load_balancer_arn)
+    return Probed(ProbeAnswer.LANDED, _result(balancer)) if described.listeners else Probed(ProbeAnswer.UNKNOWN)
 
 
 async def delete(step: StepContext) -> Undone:
@@ -163,49 +163,52 @@ async def delete(step: StepContext) -> Undone:
 
 async def is_active(arn: str) -> bool:
     """Whether a load balancer has started."""
-    found = await call("elbv2", "describe_load_balancers", Balancers, LoadBalancerArns=[arn])
-    return {one.state.code for one in found.load_balancers} == {"active"}
+    described = await call("elbv2", "describe_load_balancers", Balancers, LoadBalancerArns=[arn])
+    return {balancer.state.code for balancer in described.load_balancers} == {"active"}
 
 
 async def list_load_balancers() -> list[ListedEffect]:
     """The load balancers that steps created; of a call that failed halfway, this may be only the target group."""
     groups = (await call_all("elbv2", "describe_target_groups", Groups)).target_groups
     balancers = (await call_all("elbv2", "describe_load_balancers", Balancers)).load_balancers
-    found = await _by_step([group.target_group_arn for group in groups])
-    found |= await _by_step([balancer.load_balancer_arn for balancer in balancers])
-    return [ListedEffect(key=key, kind="load_balancer", id=arn) for key, arn in found.items()]
+    by_step = await _by_step([group.target_group_arn for group in groups])
+    by_step |= await _by_step([balancer.load_balancer_arn for balancer in balancers])
+    return [ListedEffect(key=key, kind="load_balancer", id=arn) for key, arn in by_step.items()]
 
 
 async def _by_step(arns: list[str]) -> dict[str, str]:
     """The resources that steps created, by the step's key."""
-    found: dict[str, str] = {}
+    by_step: dict[str, str] = {}
     for start in range(0, len(arns), _TAGS_PER_CALL):
         some = arns[start : start + _TAGS_PER_CALL]
         described = await call("elbv2", "describe_tags", TagDescriptions, ResourceArns=some)
-        found |= {
-            tag.value: one.resource_arn for one in described.tag_descriptions for tag in one.tags if tag.key == KEY_TAG
+        by_step |= {
+            tag.value: description.resource_arn
+            for description in described.tag_descriptions
+            for tag in description.tags
+            if tag.key == KEY_TAG
         }
-    return found
+    return by_step
 
 
 async def _balancer(step: StepContext) -> Balancer | None:
     try:
-        found = await call("elbv2", "describe_load_balancers", Balancers, Names=[_name(step)])
+        described = await call("elbv2", "describe_load_balancers", Balancers, Names=[_name(step)])
     except Refused as refused:
         if refused.code != "LoadBalancerNotFound":
             raise
         return None
-    return found.load_balancers[0]
+    return described.load_balancers[0]
 
 
 async def _group(step: StepContext) -> Group | None:
     try:
-        found = await call("elbv2", "describe_target_groups", Groups, Names=[_name(step)])
+        described = await call("elbv2", "describe_target_groups", Groups, Names=[_name(step)])
     except Refused as refused:
         if refused.code != "TargetGroupNotFound":
             raise
         return None
-    return found.target_groups[0]
+    return described.target_groups[0]
 
 
 def _name(step: StepContext) -> str:

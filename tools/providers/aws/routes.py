@@ -94,8 +94,8 @@ async def replace(step: StepContext, route: RouteHostName) -> Routed:
         return Routed(hostname=route.hostname)
 
     async def in_sync() -> bool:
-        found = await call("route53", "get_change", Changed, Id=changed.id)
-        return found.change_info.status == "INSYNC"
+        described = await call("route53", "get_change", Changed, Id=changed.id)
+        return described.change_info.status == "INSYNC"
 
     if not await poll(in_sync, within=SPREADS_WITHIN):
         raise ToolUnavailable(f"the change of {route.hostname} is still spreading")
@@ -134,8 +134,8 @@ async def list_routes() -> list[ListedEffect]:
     """The host names that steps changed."""
     listed: list[ListedEffect] = []
     for zone in (await call_all("route53", "list_hosted_zones", Zones)).hosted_zones:
-        found = await call_all("route53", "list_resource_record_sets", RecordSets, HostedZoneId=zone.id)
-        for record in found.resource_record_sets:
+        record_sets = await call_all("route53", "list_resource_record_sets", RecordSets, HostedZoneId=zone.id)
+        for record in record_sets.resource_record_sets:
             name, owner = str(record["Name"]), _owner(record)
             if name.startswith(_OWNER) and owner:
                 hostname = name.removeprefix(_OWNER).removesuffix(".")
@@ -156,7 +156,7 @@ def _changes(action: Literal["CREATE", "DELETE"], records: Iterable[JsonObject])
 
 async def _current(zone_id: str, hostname: str) -> Records:
     """The address records of a host name, then the one that names their step."""
-    found: list[JsonObject] = []
+    records: list[JsonObject] = []
     for name, kind in ((f"{hostname}.", "A"), (f"{_OWNER}{hostname}.", "TXT")):
         listed = await call(
             "route53",
@@ -166,9 +166,11 @@ async def _current(zone_id: str, hostname: str) -> Records:
             StartRecordName=name,
             StartRecordType=kind,
         )
-        matching = [one for one in listed.resource_record_sets if (one["Name"], one["Type"]) == (name, kind)]
-        found += sorted(matching, key=lambda one: str(one.get("SetIdentifier")))
-    return tuple(found)
+        matching = [
+            record for record in listed.resource_record_sets if (record["Name"], record["Type"]) == (name, kind)
+        ]
+        records += sorted(matching, key=lambda record: str(record.get("SetIdentifier")))
+    return tuple(records)
 
 
 async def _zone_of(hostname: str) -> str:
@@ -183,7 +185,7 @@ async def _zone_of(hostname: str) -> str:
 def _records(step: StepContext, route: RouteHostName) -> Records:
     """A step's records: an alias for each load balancer, which share the queries if there are several."""
     aliases: list[JsonObject] = []
-    for target in sorted(route.targets, key=lambda one: one.address):
+    for target in sorted(route.targets, key=lambda target: target.address):
         alias: JsonObject = {
             "HostedZoneId": target.zone_id,
             "DNSName": f"{target.address}.",
@@ -204,7 +206,7 @@ def _records(step: StepContext, route: RouteHostName) -> Records:
 def _same(current: Records, made: Records) -> bool:
     """Whether the current records are the ones that a step made; AWS may return more fields."""
     pairs = zip(current, made, strict=False)
-    return len(current) == len(made) and all(record.items() <= found.items() for found, record in pairs)
+    return len(current) == len(made) and all(record.items() <= pair.items() for pair, record in pairs)
 
 
 def _owner(record: JsonObject) -> str:

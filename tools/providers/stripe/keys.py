@@ -36,12 +36,12 @@ async def send_once(key: str, send: Send[ResponseT], find: Callable[[], Awaitabl
         send: Sends the request.
         find: Looks for its effect; called when a key is stuck with a server error.
     """
-    for one in _keys(key):
+    for candidate in _keys(key):
         try:
-            return await send(one)
+            return await send(candidate)
         except StoredFailure:
-            if (found := await find()) is not None:
-                return found
+            if (effect := await find()) is not None:
+                return effect
     raise ToolUnavailable(f"Stripe failed {_KEYS} times for {key}")
 
 
@@ -55,12 +55,12 @@ async def close(key: str, amount: int, currency: str, send: Send[object]) -> Non
     Raises:
         ToolUnavailable: A request is still running.
     """
-    for one in _keys(key):
+    for candidate in _keys(key):
         try:
-            await _occupy(one, amount, currency)
+            await _occupy(candidate, amount, currency)
         except KeyReused:
             try:
-                await send(one)
+                await send(candidate)
             except StoredFailure:
                 continue
             except ToolRefused:

@@ -157,8 +157,8 @@ async def _find(key: str) -> PaymentIntent | None:
         if metadata_of(made, KEY) == key:
             return made
     quoted = key.replace("\\", "\\\\").replace("'", "\\'")
-    found = await answered(intents.search_async({"query": f"metadata['{KEY}']:'{quoted}'", "limit": 1}))
-    return found.data[0] if found.data else None
+    matches = await answered(intents.search_async({"query": f"metadata['{KEY}']:'{quoted}'", "limit": 1}))
+    return matches.data[0] if matches.data else None
 
 
 async def _still_in_effect(made: PaymentIntent) -> PaymentIntent:
@@ -191,18 +191,20 @@ async def _refund(call: StepContext, made: PaymentIntent) -> Undone:
 
     async def find() -> str | None:
         listed = await answered(refunds.list_async({"payment_intent": made.id, "limit": 100}))
-        async for one in listed.auto_paging_iter():
-            if metadata_of(one, KEY) == call.key:
-                if one.status == "failed":
-                    raise ToolRefused(f"refund {one.id} failed ({one.failure_reason}): pay the customer another way")
-                return f"refund {one.id} {one.status}"
+        async for existing in listed.auto_paging_iter():
+            if metadata_of(existing, KEY) == call.key:
+                if existing.status == "failed":
+                    raise ToolRefused(
+                        f"refund {existing.id} failed ({existing.failure_reason}): pay the customer another way"
+                    )
+                return f"refund {existing.id} {existing.status}"
         return None
 
     async def send(key: str) -> str:
-        one = await answered(
+        created = await answered(
             refunds.create_async({"payment_intent": made.id, "metadata": {KEY: call.key}}, {"idempotency_key": key})
         )
-        return f"refund {one.id} {one.status}"
+        return f"refund {created.id} {created.status}"
 
     try:
         return Undone(effective=True, detail=await find() or await send_once(call.key, send, find))

@@ -35,10 +35,10 @@ class Book(Frozen):
 @sql_tool(LIBRARY, effect="read", trust=Trust(result_ids={"id": "book"}))
 def find_book(rows: Rows, args: FindBook) -> Book:
     """Find a book by its title."""
-    found = rows.find("books", title=args.title)
-    if not found:
+    books = rows.find("books", title=args.title)
+    if not books:
         raise ToolRefused(f"there is no book {args.title!r}")
-    return found[0].to(Book)
+    return books[0].to(Book)
 
 
 @sql_tool(LIBRARY, cost="free", trust=Trust(result_ids={"id": "book"}))

@@ -26,12 +26,12 @@ def operations() -> dict[str, bool]:
     """The operations of all wires: by name, whether each only reads. AWS's need botocore."""
     from countermand.demo.world.wires.stripe.endpoint import OPERATIONS  # noqa: PLC0415
 
-    found = {operation.name: operation.method == "GET" for operation in OPERATIONS} | {smtp.OPERATION: False}
+    read_only = {operation.name: operation.method == "GET" for operation in OPERATIONS} | {smtp.OPERATION: False}
     if find_spec("botocore"):
         from countermand.demo.world.wires.aws import endpoint as aws  # noqa: PLC0415
 
-        found |= {operation.name: operation.reads for operation in aws.OPERATIONS.values()}
-    return found
+        read_only |= {operation.name: operation.reads for operation in aws.OPERATIONS.values()}
+    return read_only
 
 
 def add_wires(app: FastAPI, simulation: Simulation) -> None:

@@ -119,7 +119,7 @@ class Tasks(RequestHandler):
     async def on_cancel_task(self, params: CancelTaskRequest, context: ServerCallContext) -> Task | None:
         ticket = _ticket(params.id)
         await self._read(ticket)
-        handle = self.turns.desk.client.get_workflow_handle(ticket.saga_id)
+        handle = self.turns.template.client.get_workflow_handle(ticket.saga_id)
         await handle.cancel(reason="cancelled by the agent that requested it")
         return await self._until_settled(ticket)
 
@@ -193,7 +193,7 @@ class Tasks(RequestHandler):
 
     async def _read(self, ticket: TurnTicket) -> Task:
         try:
-            return _task(ticket, await read_view(self.turns.desk.client, ticket.saga_id))
+            return _task(ticket, await read_view(self.turns.template.client, ticket.saga_id))
         except (SagaNotFound, RPCError) as error:
             raise TaskNotFoundError from error
 
@@ -220,7 +220,7 @@ def _task(ticket: TurnTicket, saga: SagaView | None) -> Task:
 
 def _status(saga: SagaView) -> TaskStatus:
     if requests := waiting(saga):
-        words = f"Waits for a person's approval of {', '.join(one.tool for one in requests)}"
+        words = f"Waits for a person's approval of {', '.join(request.tool for request in requests)}"
         return TaskStatus(state=TaskState.TASK_STATE_AUTH_REQUIRED, message=new_text_message(words))
     if saga.running or saga.state is None:
         return TaskStatus(state=TaskState.TASK_STATE_WORKING)

@@ -101,7 +101,7 @@ class Run:
             yield RunErrorEvent(message=as_one_line(error), code=type(error).__name__)
 
     async def _say(self) -> TurnTicket:
-        said = next((one for one in reversed(self.given.messages) if isinstance(one, UserMessage)), None)
+        said = next((message for message in reversed(self.given.messages) if isinstance(message, UserMessage)), None)
         if said is None or not isinstance(said.content, str) or not said.content.strip():
             raise _Invalid("the last user message must be a text")
         return await self.turns.say(self.given.thread_id, said.content, turn_id=self.given.run_id, by=self.user)
@@ -112,7 +112,7 @@ class Run:
             approval, _, digest = entry.interrupt_id.rpartition("@")
             answer = Answer.model_validate(entry.payload) if entry.status == "resolved" else Answer(approved=False)
             await decide_approval(
-                self.turns.desk.client,
+                self.turns.template.client,
                 approval,
                 granted=answer.approved,
                 by=self.user,

@@ -41,7 +41,7 @@ class ResponseRequest(BaseModel):
 
     @property
     def text(self) -> str:
-        """The customer's last message."""
+        """The user's last message."""
         if isinstance(self.input, str):
             return self.input
         last = next((item.content for item in reversed(self.input) if item.role == "user"), "")
@@ -86,7 +86,7 @@ async def _events(turns: Turns, request: ResponseRequest, ticket: TurnTicket) ->
         saga = update
         if requests := waiting(update):
             # This API has no way to ask a person; the saga continues after the decision.
-            words = f"Waits for an approval of {', '.join(one.tool for one in requests)}, at /approvals."
+            words = f"Waits for an approval of {', '.join(request.tool for request in requests)}, at /approvals."
             text += words
             yield {"type": "response.output_text.delta", **place, "delta": words, "logprobs": []}
             break

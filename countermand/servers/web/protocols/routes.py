@@ -102,7 +102,9 @@ def _a2a(turns: Turns) -> list[Route]:
         return await rpc.endpoint(request)
 
     async def card(request: Request) -> Response:
-        (route,) = create_agent_card_routes(agent_card(str(request.base_url).rstrip("/"), pack_of(turns.desk.client)))
+        (route,) = create_agent_card_routes(
+            agent_card(str(request.base_url).rstrip("/"), pack_of(turns.template.client))
+        )
         return await route.endpoint(request)
 
     return [

@@ -8,7 +8,7 @@ from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnState, TurnTicket
 from countermand.saga.audit.chain import Signer
 from countermand.saga.model.types import ApprovalRequest
-from countermand.servers.web.desk import join
+from countermand.servers.web.joining import join
 from countermand.servers.web.live import Topics
 from countermand.servers.web.views import SagaView
 
@@ -18,12 +18,12 @@ class Turns:
     """Sends messages, and follows their turns by the same topics as the page.
 
     Attributes:
-        desk: A conversation with the settings of new ones.
+        template: A conversation with the settings of new ones.
         topics: The live topics.
         approver: Signs the decisions on approvals.
     """
 
-    desk: Chat
+    template: Chat
     topics: Topics
     approver: Signer | None
 
@@ -33,7 +33,7 @@ class Turns:
         Raises:
             CountermandError: The session accepts no more messages, or its team can't run.
         """
-        return await (await join(self.desk, session)).say(Say(turn_id=turn_id, text=text, by=by))
+        return await (await join(self.template, session)).say(Say(turn_id=turn_id, text=text, by=by))
 
     async def follow(self, ticket: TurnTicket) -> AsyncGenerator[SagaView | str]:
         """Yield the turn's saga whenever it changes, and the words of its answer. The last item is the ended saga."""

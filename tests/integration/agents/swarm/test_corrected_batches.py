@@ -7,19 +7,15 @@ from contextlib import aclosing
 from dataclasses import dataclass
 
 import pytest
-from langchain_core.messages import AIMessage
 
 from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.amendments import find_places
 from countermand.agents.swarm.batch_store import split_into_pages
 from countermand.agents.swarm.client import AlreadyPlaced, SwarmConflict
 from countermand.agents.swarm.duplicates import find_duplicates
 from countermand.agents.swarm.line import Line
-from countermand.agents.swarm.line_results import LineEnd
 from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import StopAfter, SwarmState, SwarmStatus
 from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.workflow import TurnResult
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
 from countermand.testing.waiting import until
@@ -146,28 +142,10 @@ async def test_another_model_reruns_a_failed_line_but_not_a_placed_one(batch: Na
     assert not await batch.start(*other)
 
 
-def test_states_and_results_of_earlier_versions_can_be_read() -> None:
-    page = {"workflow_id": "page/1", "first": 0}
-    batch = {"id": "b", "lines": 2, "pages": [page]}
-    old = {"batch": batch, "model": "stub", "team": ORDER_TEAM.model_dump(mode="json"), "next": 2}
-    state = SwarmState.model_validate(
-        old | {"ended": [[0, 1, "committed"], [1, 1, "compensated"], [1, 2, "committed"]]}
-    )
-    assert state.ended.last_states == {
-        0: Ending.COMMITTED,
-        1: Ending.COMMITTED,
-    }
-    assert LineEnd.model_validate({"state": "needs_attention"}).state is Ending.NEEDS_ATTENTION
-    saga = {"id": "b/1", "state": "committed"}
-    turn = TurnResult.model_validate({"session": None, "turn": 1, "saga": saga, "messages": [AIMessage("Done.")]})
-    assert turn.ending is Ending.COMMITTED
-    assert "no_effect" not in turn.model_dump()
-
-
 async def test_a_placed_line_with_different_content_is_refused_before_any_effect(batch: NamedBatch) -> None:
     await batch.run(order("one"), incomplete("two", 2))
     with pytest.raises(
-        AlreadyPlaced, match=rf"line 1: 'one' was already placed .* as saga {batch.id}/one: give this order a new id"
+        AlreadyPlaced, match=rf"line 1: 'one' was already placed .* as saga {batch.id}/one: give this line a new id"
     ):
         await batch.start(order("one", plan="large"), order("two", 2))
     assert await batch.charges() == {"one": 1}
@@ -283,9 +261,3 @@ async def test_lines_that_another_batch_with_the_same_file_name_placed_are_found
     assert await find_duplicates(client, "orders.jsonl", "other", lines) is None
     assert await find_duplicates(client, file, batch.id, lines) is None
     assert await find_duplicates(client, file, "other", [order("one", plan="large"), order("four", 2)]) is None
-
-
-def test_a_line_whose_id_was_its_number_is_found_by_its_text() -> None:
-    before = [Line(number=n, id=str(n), text=text) for n, text in enumerate(("a", "b", "a"), start=1)]
-    file = [Line(number=n, id=f"text-{n}", text=text) for n, text in enumerate(("a", "a", "a", "b", "c"), start=1)]
-    assert find_places(before, file) == [0, 2, None, 1, None]

@@ -191,7 +191,7 @@ async def test_a_commit_before_a_failed_model_call_is_reported_in_words(saga_env
     result = await saga_env.chat(model=script(pay(), COMMIT), team=CLERK).say("Pay")
 
     assert (result.saga.state, list(PAYMENTS.values())) == (SagaState.COMMITTED, [100])
-    assert result.text == "The order was already complete: the transaction is committed."
+    assert result.text == "The task was already complete: the transaction is committed."
 
 
 @pytest.mark.parametrize("finish", ["length", "max_tokens", "content_filter", "error"])

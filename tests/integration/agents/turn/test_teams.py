@@ -188,7 +188,7 @@ async def test_text_from_third_parties_can_not_trigger_effects_without_approval(
     await decide_approval(saga_env.client, request.id, granted=False, by="grace")
     result = await talk.chat.result(turn)
 
-    assert (request.tool, request.rule) == ("revoke_order", "taint")
+    assert (request.tool, request.rule) == ("revoke_transaction", "taint")
     assert while_waiting == before == await saga_env.world.ledger()
     assert result.session_state.tainted
     assert await active_kinds(saga_env) == KINDS

@@ -99,7 +99,7 @@ def test_the_name_of_a_field_shows_what_it_names(field: str, kind: str | None) -
 
 def test_ids_are_found_at_any_depth_and_as_served_tools() -> None:
     tools = load_tools()
-    revoke, capture = tools["revoke_order"], tools["capture_payment"]
+    revoke, capture = tools["revoke_transaction"], tools["capture_payment"]
     payments: JsonValue = [
         {"payment_id": "a"},
         {"payment_ids": {"first": "b"}},
@@ -109,7 +109,7 @@ def test_ids_are_found_at_any_depth_and_as_served_tools() -> None:
 
     assert owned_ids(capture, result) == ["payment/a", "payment/b", "payment/d"]
     assert foreign_id(capture, {"payment_id": "c"}, ["payment/a", "cluster/c"], tools.values()) == "payment_id 'c'"
-    # revoke_order checks the order itself.
+    # revoke_transaction checks the order itself.
     assert foreign_id(revoke, {"saga_id": "chat/t1"}, [], tools.values()) is None
 
 

@@ -134,7 +134,7 @@ def test_the_next_request_is_valid_for_every_provider(said: list[AnyMessage]) ->
 def test_a_changed_call_is_never_run(answer: AIMessage) -> None:
     thought = normalize_answer(answer, prompt="", price=None)
 
-    refused = {**thought.malformed, **thought.unfit}
+    refused = {**thought.malformed, **thought.invalid}
     made = [(call["name"], call["args"]) for call in answer.tool_calls]
     for call in thought.message.tool_calls:
         assert call["id"] in refused or (call["name"], call["args"]) in made

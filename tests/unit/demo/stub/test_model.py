@@ -206,7 +206,7 @@ def test_a_placed_order_is_cancelled_and_the_cancellation_committed(word: str) -
     customer.say(ORDER)
     turn = customer.say(word)
 
-    assert turn.calls == [[("revoke_order", {})], [("commit", {})]]
+    assert turn.calls == [[("revoke_transaction", {})], [("commit", {})]]
     assert "Your order is cancelled" in turn.text
 
 

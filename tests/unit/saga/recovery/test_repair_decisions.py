@@ -47,7 +47,7 @@ def saga(state: SagaState, outcome: Outcome) -> RecordedSaga:
         (FindingKind.ORPHAN, SagaState.COMMITTED, RepairAction.HOLD),
         (FindingKind.ORPHAN, SagaState.COMPENSATED, RepairAction.HOLD),
         (FindingKind.ORPHAN, SagaState.NEEDS_ATTENTION, RepairAction.HOLD),
-        # After retention has ended, a good order looks the same.
+        # After retention has ended, a valid effect looks the same.
         (FindingKind.ORPHAN, None, RepairAction.HOLD),
         (FindingKind.LATE_FAILURE, SagaState.COMPENSATED, RepairAction.HOLD),
         (FindingKind.MISSING, SagaState.COMMITTED, RepairAction.BY_HAND),

@@ -120,15 +120,19 @@ def run_instances(store: Store, params: RunInstances) -> Reservation:
     """Launch instances once for each client token."""
     now = store.call.now
     known = [
-        one for one in store.all(InstanceRow) if params.client_token and one.request.client_token == params.client_token
+        instance
+        for instance in store.all(InstanceRow)
+        if params.client_token and instance.request.client_token == params.client_token
     ]
-    known = [one for one in known if one.terminated_at is None or one.terminated_at + TOKEN_KEPT_S > now]
+    known = [
+        instance for instance in known if instance.terminated_at is None or instance.terminated_at + TOKEN_KEPT_S > now
+    ]
     if known and known[0].request != params:
         raise AwsFailure(
             "IdempotentParameterMismatch",
             "The client token you have provided is associated with a resource with different parameters.",
         )
-    if any(one.terminated_at is not None for one in known):
+    if any(instance.terminated_at is not None for instance in known):
         raise AwsFailure(
             "IdempotentInstanceTerminated",
             "The client token you have provided is associated with a terminated instance.",
@@ -143,19 +147,23 @@ def run_instances(store: Store, params: RunInstances) -> Reservation:
             store.put(made)
             store.call.record("do", "instance", made.id)
             known.append(made)
-    return _reservation(store, sorted(known, key=lambda one: one.id))
+    return _reservation(store, sorted(known, key=lambda instance: instance.id))
 
 
 def describe_instances(store: Store, params: DescribeInstances) -> Reservations:
     """The instances that are visible now."""
     now = store.call.now
-    rows = [one for one in store.all(InstanceRow) if one.terminated_at is None or one.terminated_at + LISTED_S > now]
-    if missing := sorted(set(params.instance_ids) - {one.id for one in rows}):
+    rows = [
+        instance
+        for instance in store.all(InstanceRow)
+        if instance.terminated_at is None or instance.terminated_at + LISTED_S > now
+    ]
+    if missing := sorted(set(params.instance_ids) - {row.id for row in rows}):
         raise _not_found(missing)
-    rows = [one for one in rows if not params.instance_ids or one.id in params.instance_ids]
-    rows = [one for one in rows if all(_matches(store, one, wanted) for wanted in params.filters)]
+    rows = [row for row in rows if not params.instance_ids or row.id in params.instance_ids]
+    rows = [row for row in rows if all(_matches(store, row, wanted) for wanted in params.filters)]
     shown, following = page(list(rows), params.next_token, params.max_results)
-    return Reservations(reservations=tuple(_reservation(store, [one]) for one in shown), next_token=following)
+    return Reservations(reservations=tuple(_reservation(store, [instance]) for instance in shown), next_token=following)
 
 
 def terminate_instances(store: Store, params: TerminateInstances) -> StateChanges:
@@ -188,7 +196,12 @@ def _state(store: Store, row: InstanceRow) -> State:
 
 
 def _tags(row: InstanceRow) -> tuple[Tag, ...]:
-    return tuple(tag for one in row.request.tag_specifications if one.resource_type == "instance" for tag in one.tags)
+    return tuple(
+        tag
+        for specification in row.request.tag_specifications
+        if specification.resource_type == "instance"
+        for tag in specification.tags
+    )
 
 
 def _matches(store: Store, row: InstanceRow, wanted: Filter) -> bool:
@@ -226,4 +239,4 @@ def _reservation(store: Store, rows: list[InstanceRow]) -> Reservation:
 
 def key_of_launch(params: RunInstances) -> str:
     """The step's key in the tags of a launch."""
-    return key_of(tuple(tag for one in params.tag_specifications for tag in one.tags))
+    return key_of(tuple(tag for specification in params.tag_specifications for tag in specification.tags))

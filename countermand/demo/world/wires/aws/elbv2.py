@@ -182,7 +182,7 @@ class ListenerRow(StoredObject):
 
 def create_target_group(store: Store, params: CreateTargetGroup) -> TargetGroups:
     """Create a target group, once for each name."""
-    row = next((one for one in store.all(GroupRow) if one.request.name == params.name), None)
+    row = next((group for group in store.all(GroupRow) if group.request.name == params.name), None)
     if row is None:
         row = GroupRow(id=f"{_ARN}:targetgroup/{params.name}/{_suffix(store, params.name)}", request=params)
         store.put(row)
@@ -204,7 +204,7 @@ def register_targets(store: Store, params: RegisterTargets) -> Empty:
 
 def create_load_balancer(store: Store, params: CreateLoadBalancer) -> LoadBalancers:
     """Create a load balancer, once for each name."""
-    row = next((one for one in store.all(BalancerRow) if one.request.name == params.name), None)
+    row = next((balancer for balancer in store.all(BalancerRow) if balancer.request.name == params.name), None)
     if row is None:
         kind = "net" if params.type == "network" else "app"
         arn = f"{_ARN}:loadbalancer/{kind}/{params.name}/{_suffix(store, params.name)}"
@@ -225,9 +225,9 @@ def create_listener(store: Store, params: CreateListener) -> Listeners:
     for action in params.default_actions:
         _existing_group(store, action.target_group_arn)
     same_port = [
-        one
-        for one in store.all(ListenerRow)
-        if (one.request.load_balancer_arn, one.request.port) == (params.load_balancer_arn, params.port)
+        listener
+        for listener in store.all(ListenerRow)
+        if (listener.request.load_balancer_arn, listener.request.port) == (params.load_balancer_arn, params.port)
     ]
     if same_port and same_port[0].request != params:
         raise AwsFailure("DuplicateListener", "A listener already exists on this port for this load balancer")
@@ -239,15 +239,17 @@ def create_listener(store: Store, params: CreateListener) -> Listeners:
 def describe_load_balancers(store: Store, params: Describe) -> LoadBalancers:
     """Load balancers, by name, by ARN or all."""
     wanted = {*params.names, *params.load_balancer_arns}
-    rows = [one for one in store.all(BalancerRow) if not wanted or {one.request.name, one.id} & wanted]
+    rows = [
+        balancer for balancer in store.all(BalancerRow) if not wanted or {balancer.request.name, balancer.id} & wanted
+    ]
     if len(rows) < len(wanted):
         raise AwsFailure("LoadBalancerNotFound", f"Load balancers '[{', '.join(sorted(wanted))}]' not found")
-    return LoadBalancers(load_balancers=tuple(_balancer(store, one) for one in rows))
+    return LoadBalancers(load_balancers=tuple(_balancer(store, row) for row in rows))
 
 
 def describe_target_groups(store: Store, params: Describe) -> TargetGroups:
     """Target groups, by name or all."""
-    rows = [one for one in store.all(GroupRow) if not params.names or one.request.name in params.names]
+    rows = [group for group in store.all(GroupRow) if not params.names or group.request.name in params.names]
     if len(rows) < len(params.names):
         raise AwsFailure("TargetGroupNotFound", "One or more target groups not found")
     return TargetGroups(target_groups=tuple(map(_group, rows)))
@@ -257,7 +259,11 @@ def describe_listeners(store: Store, params: DescribeListeners) -> Listeners:
     """The listeners of a load balancer."""
     if store.find(BalancerRow, params.load_balancer_arn) is None:
         raise AwsFailure("LoadBalancerNotFound", "One or more load balancers not found")
-    rows = [one for one in store.all(ListenerRow) if one.request.load_balancer_arn == params.load_balancer_arn]
+    rows = [
+        listener
+        for listener in store.all(ListenerRow)
+        if listener.request.load_balancer_arn == params.load_balancer_arn
+    ]
     return Listeners(
         listeners=tuple(Listener(listener_arn=row.id, load_balancer_arn=params.load_balancer_arn) for row in rows)
     )
@@ -285,7 +291,7 @@ def delete_load_balancer(store: Store, params: DeleteLoadBalancer) -> Empty:
 
 def delete_target_group(store: Store, params: DeleteTargetGroup) -> Empty:
     """Delete a target group; succeeds if it does not exist."""
-    listeners = [action for one in store.all(ListenerRow) for action in one.request.default_actions]
+    listeners = [action for listener in store.all(ListenerRow) for action in listener.request.default_actions]
     if any(action.target_group_arn == params.target_group_arn for action in listeners):
         raise AwsFailure("ResourceInUse", f"Target group '{params.target_group_arn}' is currently in use by a listener")
     if row := store.find(GroupRow, params.target_group_arn):

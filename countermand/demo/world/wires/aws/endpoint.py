@@ -121,10 +121,10 @@ class _Handler:
     def execute(self, *, stale_s: float = 0) -> RawResponse:
         try:
             with self.simulation.transaction(self.operation.name, self.key) as call:
-                found = self.operation.run(Store(call, stale_s), self.params)
+                output = self.operation.run(Store(call, stale_s), self.params)
         except AwsFailure as failure:
             return _error(self.service, failure)
-        fields = found.model_dump(mode="json", by_alias=True, exclude_none=True)
+        fields = output.model_dump(mode="json", by_alias=True, exclude_none=True)
         return RawResponse(status=200, content=encode(self.model, fields), headers=_XML)
 
     def fail(self, fault: Fault) -> RawResponse:

@@ -106,12 +106,12 @@ def _members(shape: Shape | None) -> Mapping[str, Shape]:
 def _from_form(shape: Shape, form: dict[str, str], prefix: str, *, ec2: bool) -> JsonValue:
     """Take a value out of a form; None if it was not sent."""
     if isinstance(shape, StructureShape):
-        found = {
+        members = {
             name: value
             for name, member in shape.members.items()
             if (value := _from_form(member, form, f"{prefix}{_form_name(member, name, ec2=ec2)}", ec2=ec2)) is not None
         }
-        return cast("Fields", found) or None if prefix else cast("Fields", found)
+        return cast("Fields", members) or None if prefix else cast("Fields", members)
     if isinstance(shape, ListShape):
         item = (
             ""

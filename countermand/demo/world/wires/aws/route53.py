@@ -143,7 +143,7 @@ class ChangeRow(StoredObject):
 def change_record_sets(store: Store, params: ChangeResourceRecordSets) -> Changed:
     """Apply a batch completely, or not at all."""
     zone = _zone(params.hosted_zone_id)
-    before = {one.id: one for one in store.all(RecordRow) if one.zone == zone}
+    before = {row.id: row for row in store.all(RecordRow) if row.zone == zone}
     after = dict(before)
     problems = [problem for change in params.change_batch.changes if (problem := _apply(after, zone, change))]
     if problems:
@@ -170,7 +170,7 @@ def _apply(records: dict[str, RecordRow], zone: str, change: Change) -> str | No
         return None if current == row else f"Tried to delete {shown} but {reason}"
     if change.action == "CREATE" and row.id in records:
         return f"Tried to create {shown} but it already exists"
-    if _conflicts(record, [one.record for one in records.values() if one.id != row.id]):
+    if _conflicts(record, [value.record for value in records.values() if value.id != row.id]):
         return f"{shown} conflicts with another one of that name"
     records[row.id] = row
     return None
@@ -188,12 +188,12 @@ def list_record_sets(store: Store, params: ListRecords) -> Records:
     """Records by name, with the name's labels reversed, and by type."""
     zone = _zone(params.hosted_zone_id)
     start = (_order(_normalized_name(params.start_record_name)), params.start_record_type)
-    found = sorted(
-        (one.record for one in store.all(RecordRow) if one.zone == zone),
+    records = sorted(
+        (row.record for row in store.all(RecordRow) if row.zone == zone),
         key=lambda record: (_order(record.name), record.type, record.set_identifier or ""),
     )
-    found = [record for record in found if (_order(record.name), record.type) >= start]
-    shown, rest = found[: params.max_items], found[params.max_items :]
+    records = [record for record in records if (_order(record.name), record.type) >= start]
+    shown, rest = records[: params.max_items], records[params.max_items :]
     return Records(
         resource_record_sets=tuple(shown),
         is_truncated=bool(rest),
@@ -218,7 +218,7 @@ def _record_change(
 ) -> Changed:
     """Store a batch. One that restores what an earlier batch replaced is an undo in the ledger."""
     reverse = _as_set(replaced), _as_set(created)
-    undoes = any((_as_set(one.created), _as_set(one.replaced)) == reverse for one in store.all(ChangeRow))
+    undoes = any((_as_set(row.created), _as_set(row.replaced)) == reverse for row in store.all(ChangeRow))
     row = ChangeRow(
         id=store.new_id("C", "").upper(),
         changed_at=store.call.now,
@@ -257,9 +257,9 @@ def _zone(identity: str) -> str:
 
 def _conflicts(record: RecordSet, others: list[RecordSet]) -> bool:
     """A CNAME allows no other record of its name, and a simple record no weighted one of its name and type."""
-    named = [one for one in others if one.name == record.name]
-    alone = any("CNAME" in {record.type, one.type} and record.type != one.type for one in named)
-    simple = [one for one in named if one.type == record.type and (one.weight is None or record.weight is None)]
+    named = [other for other in others if other.name == record.name]
+    alone = any("CNAME" in {record.type, row.type} and record.type != row.type for row in named)
+    simple = [row for row in named if row.type == record.type and (row.weight is None or record.weight is None)]
     return alone or bool(simple)
 
 

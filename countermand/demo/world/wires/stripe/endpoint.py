@@ -125,16 +125,16 @@ class _Handler:
             return response
 
     def _run(self, store: Store) -> RawResponse:
-        found = self.operation.run(store, self.id, self.params)
+        output = self.operation.run(store, self.id, self.params)
         expand = {name.removeprefix("data.") for name in self.params.expand}
-        if isinstance(found, StoredObject):
-            return _success(_expanded(store, found, expand))
-        limit = getattr(self.params, "limit", len(found))
+        if isinstance(output, StoredObject):
+            return _success(_expanded(store, output, expand))
+        limit = getattr(self.params, "limit", len(output))
         page: dict[str, JsonValue] = {
             "object": "search_result" if isinstance(self.params, intents.Search) else "list",
             "url": self.operation.path.pattern,
-            "has_more": len(found) > limit,
-            "data": [_expanded(store, one, expand) for one in found[:limit]],
+            "has_more": len(output) > limit,
+            "data": [_expanded(store, item, expand) for item in output[:limit]],
         }
         return _success(page)
 
@@ -163,8 +163,8 @@ def _parsed(model: type[Params], sent: str) -> Params:
         raise invalid(name, f"{name}: {first['msg']}") from error
 
 
-def _expanded(store: Store, found: BaseModel, expand: set[str]) -> JsonValue:
-    fields = found.model_dump(mode="json")
+def _expanded(store: Store, resource: BaseModel, expand: set[str]) -> JsonValue:
+    fields = resource.model_dump(mode="json")
     for name in expand:
         if name != "latest_charge" or name not in fields:
             raise invalid("expand", f"This property cannot be expanded ({name}).")

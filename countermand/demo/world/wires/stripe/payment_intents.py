@@ -180,13 +180,13 @@ def read(store: Store, identity: str, _params: Params | None = None) -> PaymentI
 
 def listing(store: Store, _id: str, params: Listing) -> list[PaymentIntent]:
     """One page and one more, newest first."""
-    made = [one for one in store.all(PaymentIntent) if one.created >= params.created.gte]
+    made = [intent for intent in store.all(PaymentIntent) if intent.created >= params.created.gte]
     if params.starting_after:
-        ids = [one.id for one in made]
+        ids = [intent.id for intent in made]
         if params.starting_after not in ids:
             raise missing("payment_intent", params.starting_after, "starting_after")
         made = made[ids.index(params.starting_after) + 1 :]
-    return [read(store, one.id) for one in made[: params.limit + 1]]
+    return [read(store, intent.id) for intent in made[: params.limit + 1]]
 
 
 def search(store: Store, _id: str, params: Search) -> list[PaymentIntent]:
@@ -194,8 +194,10 @@ def search(store: Store, _id: str, params: Search) -> list[PaymentIntent]:
     query = re.fullmatch(r"""metadata\[['"]([^'"]+)['"]\]:['"]([^'"]+)['"]""", params.query)
     if query is None:
         raise invalid("query", "We were unable to parse your search query.")
-    indexed = [one for one in store.all(PaymentIntent) if one.created + SEARCHABLE_AFTER_S <= store.call.now]
-    return [read(store, one.id) for one in indexed if one.metadata.get(query[1]) == query[2]][: params.limit + 1]
+    indexed = [intent for intent in store.all(PaymentIntent) if intent.created + SEARCHABLE_AFTER_S <= store.call.now]
+    return [read(store, intent.id) for intent in indexed if intent.metadata.get(query[1]) == query[2]][
+        : params.limit + 1
+    ]
 
 
 def charge_of(store: Store, made: PaymentIntent) -> Charge:

@@ -63,8 +63,12 @@ def create_refund(store: Store, _id: str, params: CreateRefund) -> Refund:
 
 def list_refunds(store: Store, _id: str, params: ListRefunds) -> list[Refund]:
     """The refunds of a payment, newest first."""
-    made = [_settled(store, one) for one in store.all(Refund) if params.payment_intent in {None, one.payment_intent}]
-    ids = [one.id for one in made]
+    made = [
+        _settled(store, refund)
+        for refund in store.all(Refund)
+        if params.payment_intent in {None, refund.payment_intent}
+    ]
+    ids = [refund.id for refund in made]
     start = ids.index(params.starting_after) + 1 if params.starting_after in ids else 0
     return made[start : start + params.limit + 1]
 

@@ -1,4 +1,4 @@
-"""``revoke_order``: cancels an order placed earlier in the conversation by undoing its committed saga."""
+"""``revoke_transaction``: undoes a saga that was committed earlier in the conversation."""
 
 import re
 from datetime import timedelta
@@ -15,17 +15,17 @@ from countermand.tools.options import Execution, Guarantees, Trust
 _TURN = re.compile(r"^(?P<session>[^/]+)/t(?P<turn>\d+)$")
 
 
-class RevokeOrder(Frozen):
-    """Which order to cancel."""
+class RevokeTransaction(Frozen):
+    """Which transaction to cancel."""
 
     saga_id: str | None = Field(
         default=None,
         pattern=r"^[A-Za-z0-9._/-]{1,140}$",
-        description="The order's saga id. Default: the latest order in this conversation that is still in effect.",
+        description="Its saga id. Default: the latest transaction in this conversation that is still in effect.",
     )
 
 
-class RevokedOrder(Frozen):
+class Revoked(Frozen):
     """The outcome of the cancellation; ``left`` lists the effects that remain."""
 
     saga_id: str
@@ -33,14 +33,14 @@ class RevokedOrder(Frozen):
     left: tuple[Residual, ...]
 
 
-async def _find_revocation(call: StepContext, args: RevokeOrder) -> Probed[RevokedOrder]:
-    saga_id = await _find_order(call, args)
+async def _find_revocation(call: StepContext, args: RevokeTransaction) -> Probed[Revoked]:
+    saga_id = await _find_saga(call, args)
     existing = await revocation(activity.client(), saga_id) if saga_id else None
     if existing is None or existing.by != call.step_key:
         return Probed(ProbeAnswer.NOT_LANDED)
     if existing.report is None:
         return Probed(ProbeAnswer.UNKNOWN)
-    return Probed(ProbeAnswer.LANDED, _revoked_order(existing.report))
+    return Probed(ProbeAnswer.LANDED, _revoked(existing.report))
 
 
 @tool(
@@ -52,28 +52,28 @@ async def _find_revocation(call: StepContext, args: RevokeOrder) -> Probed[Revok
     execution=Execution(timeout=timedelta(minutes=2)),
     trust=Trust(argument_ids={"saga_id": None}),
 )
-async def revoke_order(call: StepContext, args: RevokeOrder) -> RevokedOrder:
-    """Cancel an order that was placed earlier in this conversation. All its steps are undone in reverse order."""
-    saga_id = await _find_order(call, args)
+async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> Revoked:
+    """Cancel a transaction that was committed earlier in this conversation. Its steps are undone in reverse order."""
+    saga_id = await _find_saga(call, args)
     if saga_id is None:
-        raise ToolRefused("this conversation has no order that can be cancelled")
+        raise ToolRefused("this conversation has no transaction that can be cancelled")
     try:
         report = await revoke(
-            activity.client(), saga_id, by=call.step_key, actor="user", reason="cancelled by the customer"
+            activity.client(), saga_id, by=call.step_key, actor="user", reason="cancelled by the user"
         )
     except NotRevocable as error:
         raise ToolRefused(str(error)) from error
-    return _revoked_order(report)
+    return _revoked(report)
 
 
-async def _find_order(call: StepContext, args: RevokeOrder) -> str | None:
-    """The saga id of the order to cancel: one of this conversation, and the same for every attempt of this step."""
+async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
+    """The id of the saga to cancel: one of this conversation, and the same for every attempt of this step."""
     turn = _TURN.match(call.saga_id)
     if turn is None:
         return None
     earlier = [f"{turn['session']}/t{number}" for number in range(int(turn["turn"]) - 1, 0, -1)]
     if args.saga_id is not None:
-        # A conversation may cancel only its own orders.
+        # A conversation may cancel only its own transactions.
         return args.saga_id if args.saga_id in earlier else None
     for saga_id in earlier:
         existing = await revocation(activity.client(), saga_id)
@@ -84,5 +84,5 @@ async def _find_order(call: StepContext, args: RevokeOrder) -> str | None:
     return None
 
 
-def _revoked_order(report: SagaReport) -> RevokedOrder:
-    return RevokedOrder(saga_id=report.id, state=report.state, left=report.residuals)
+def _revoked(report: SagaReport) -> Revoked:
+    return Revoked(saga_id=report.id, state=report.state, left=report.residuals)
