@@ -43,6 +43,7 @@ class PlannedSaga:
 async def run_plan(guard: Guard, plan: Plan, *, derivable: bool) -> None:
     """Make a plan's calls; ``derivable`` if a reader of the history finds the plan. Raises as ``Guard.run``."""
     groups = [[(step, _tool_of(step)) for step in group] for group in plan.groups()]
+    guard.saga.expect_irreversible(plan.irreversible_steps(served_tools()))
     made: list[Step] = []
     try:
         validate_plan(groups)

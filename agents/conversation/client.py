@@ -20,7 +20,6 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.agents.context.step_feed import TEXT
 from countermand.agents.conversation.state import Say, SessionInput, TurnTicket
 from countermand.agents.conversation.workflow import BUSY, ChatSession
-from countermand.agents.start_input import read_start_input
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import TOOL_MISSING
@@ -29,6 +28,7 @@ from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
 from countermand.saga import CountermandError, SagaOptions, SagaReport
 from countermand.saga.history.requests import if_found
+from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.types import Principal
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import read_report

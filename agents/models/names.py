@@ -42,7 +42,7 @@ def check_model_name(name: str, models: Models) -> None:
             models[kind](rest)
     elif kind in _OFFLINE:
         # Only for these: the base class of all models takes a second to load.
-        from countermand.agents.models.resolve import check_file  # noqa: PLC0415
+        from countermand.agents.models.clients import check_file  # noqa: PLC0415
 
         check_file(name)
     elif not re.fullmatch(r"[a-z0-9_]+:\S+", name):
@@ -81,7 +81,7 @@ def check_provider(name: str, models: Models) -> None:
     known = _PROVIDERS.get(kind)
     if known is None:
         # Only for these: LangChain, which knows the others, takes a second to load.
-        from countermand.agents.models.resolve import create_client  # noqa: PLC0415
+        from countermand.agents.models.clients import create_client  # noqa: PLC0415
 
         create_client(name)
         return

@@ -6,11 +6,11 @@ from datetime import timedelta
 from temporalio.client import Client, WorkflowExecutionStatus, WorkflowHandle
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand.agents.start_input import read_start_input
 from countermand.agents.swarm.ended_attempts import EndedAttempts
 from countermand.agents.swarm.state import SwarmState, SwarmStatus
 from countermand.agents.swarm.workflow import Swarm
 from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError
 
 SWARM = "swarm/"

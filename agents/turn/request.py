@@ -6,10 +6,10 @@ from typing import Annotated
 from pydantic import Field
 from temporalio import activity
 
-from countermand.agents.start_input import read_start_input
 from countermand.agents.team.definition import Team
 from countermand.cache.values import ContextRef
 from countermand.saga import SagaOptions
+from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.types import Frozen, Principal
 from countermand.saga.policy.model_budgets import Used

@@ -1,8 +1,9 @@
-"""Starts planned sagas with their search attribute: a command of the workflow would cost the server another write."""
+"""Starts planned sagas: under an id that was never used, and with their search attribute, which saves a write."""
 
 from typing import Any
 
 from temporalio.client import Interceptor, OutboundInterceptor, StartWorkflowInput, WorkflowHandle
+from temporalio.common import WorkflowIDReusePolicy
 from typing_extensions import override
 
 from countermand.saga.history.search_attributes import initial_state
@@ -21,6 +22,9 @@ class _Starts(OutboundInterceptor):
     @override
     async def start_workflow(self, input: StartWorkflowInput) -> WorkflowHandle[Any, Any]:
         plan = input.args[0] if input.workflow == PLANNED_SAGA and input.args else None
+        if plan is not None:
+            # Idempotency keys begin with the id, so a second run's rollback would undo the effects of the first.
+            input.id_reuse_policy = WorkflowIDReusePolicy.REJECT_DUPLICATE
         if isinstance(plan, Plan) and input.search_attributes is None:
             input.search_attributes = initial_state(plan.options)
         return await super().start_workflow(input)

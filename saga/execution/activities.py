@@ -40,6 +40,7 @@ from countermand.saga.model.types import (
     StepContext,
     Undone,
 )
+from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
@@ -89,7 +90,7 @@ def _forward(tool: AnyTool, watcher: Watcher | None) -> Activity:
         call = _this_attempt(step.call, repeated=step.repeated)
         began = asyncio.get_running_loop().time()
         async with _watched(watcher, call), _attempt(step if activity.info().is_local else None):
-            args = tool.args.model_validate(step.args)
+            args = load(tool.args, step.args)
             result = await (tool.forward(call, args) if call.attempt == 1 else _retry(tool, call, args))
             payload = _payload(tool, result)
         if not activity.info().is_local:
@@ -107,8 +108,8 @@ def _payload(tool: AnyTool, result: BaseModel) -> JsonObject:
             to be undone; a retry would change nothing.
     """
     try:
-        payload = JSON_OBJECT.validate_python(well_formed_texts(result.model_dump(mode="json")))
-        type(result).model_validate(payload)
+        payload = JSON_OBJECT.validate_python(well_formed_texts(result.model_dump(mode="json", by_alias=False)))
+        load(type(result), payload)
     except ValueError as error:
         raise ApplicationError(
             f"its result can't be kept: {well_formed(as_one_line(error))}", type=RESULT_INVALID, non_retryable=True
@@ -127,7 +128,7 @@ def _readable_result(tool: AnyTool, result: JsonObject) -> BaseModel | None:
     pydantic writes NaN and Infinity as null, and another version of the tool may have returned other fields.
     """
     try:
-        return tool.result.model_validate(result)
+        return load(tool.result, result)
     except ValidationError as error:
         activity.logger.warning("undone without its result, which can't be read: %s", as_one_line(error))
         return None
@@ -196,7 +197,7 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
         given = (step.args, step.result)
         if step.left_out is not None:
             given = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
-        args = tool.args.model_validate(given[0])
+        args = load(tool.args, given[0])
         result = None if given[1] is None else _readable_result(tool, given[1])
         if given[1] is None and not tool.undoes_by_key:
             probed = await _evidence(tool, step.call, args)
@@ -231,7 +232,7 @@ def _probe(tool: AnyTool) -> Activity:
             args = step.args
             if step.left_out is not None:
                 args, _ = await read_left_out(activity.client(), step.call, tool.name, step.left_out)
-            probed = await tool.probe(_this_attempt(step.call), tool.args.model_validate(args))
+            probed = await tool.probe(_this_attempt(step.call), load(tool.args, args))
         try:
             result = None if probed.result is None else _payload(tool, probed.result)
         except ApplicationError:
@@ -248,7 +249,7 @@ def _price(tool: AnyTool) -> Activity:
         if tool.price is None:
             raise ApplicationError(f"tool {tool.name} has no price", non_retryable=True)
         async with _attempt():
-            return await tool.price(tool.args.model_validate(step.args))
+            return await tool.price(load(tool.args, step.args))
 
     return price
 

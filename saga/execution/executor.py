@@ -84,6 +84,10 @@ class Executor:
         cancelled = not self._ledger.pivoted and self.cancel_cause() is not None
         return cancelled or self._ledger.failure is not None or self.state is not SagaState.OPEN
 
+    def expect_irreversible(self, steps: int) -> None:
+        """Set how many irreversible steps a plan has. If it is stopped between them, it needs attention."""
+        self._ledger.planned_irreversible = steps
+
     def register(
         self,
         tool: AnyTool,

@@ -128,10 +128,11 @@ async def _stop(steps: list[Step]) -> None:
 
 
 def _incomplete(ledger: Ledger) -> bool:
-    """Whether a saga past its pivot can't count as committed: for a bug, a failed step, or one of unknown outcome."""
+    """Whether a saga past its pivot can't count as committed: for a bug, or a failed, unknown or missing step."""
     cause = ledger.failure
     bug = cause is not None and cause.kind is CauseKind.BUG
     failed = cause is not None and any(s.no == cause.step_no and s.outcome is not Outcome.DONE for s in ledger.steps)
     unknown = any(step.may_be_in_effect and step.outcome is Outcome.UNKNOWN for step in ledger.steps)
     forbidden = cause is not None and cause.kind is CauseKind.POLICY
-    return bug or forbidden or failed or unknown
+    made = sum(step.irreversible and step.outcome is Outcome.DONE for step in ledger.steps)
+    return made < ledger.planned_irreversible or bug or forbidden or failed or unknown

@@ -24,6 +24,7 @@ from countermand.saga.model.types import (
     StepReport,
     Undone,
 )
+from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 
 
@@ -153,7 +154,7 @@ class Step:
 
     def value(self) -> BaseModel:
         """The result of a step that is done."""
-        return self.tool.result.model_validate(self.result)
+        return load(self.tool.result, self.result)
 
     def report(self) -> StepReport:
         """The step as a saga's report shows it."""

@@ -9,6 +9,7 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen, JsonObject, Principal, SagaOptions
+from countermand.saga.model.values import dump_args
 
 PLANNED_SAGA = "PlannedSaga"
 """The type of the workflow that runs a plan. Its history begins with the plan."""
@@ -45,6 +46,11 @@ class Plan(Frozen):
     def is_derivable(self) -> bool:
         """Whether its saga's steps have the plan's numbers. A daily limit adds steps, depending on prices."""
         return not self.policy.limits.day.is_set
+
+    def irreversible_steps(self, tools: Mapping[str, AnyTool]) -> int:
+        """How many of its steps can't be undone. No other effect may follow the first of them."""
+        irreversible = {name for name, tool in tools.items() if tool.effect is Effect.IRREVERSIBLE}
+        return sum(step.tool in irreversible for group in self.groups() for step in group)
 
     def groups(self) -> list[tuple[PlannedStep, ...]]:
         """The steps as groups; the groups run one after the other."""
@@ -150,8 +156,8 @@ def unrecorded_calls(
                 ends_here = ends_here or not (tool.runs_locally and tool.effect is Effect.READ)
             elif tool.effect is not Effect.READ:
                 try:
-                    yield no, step.tool, filled_args(step, tool, results).model_dump(mode="json")
-                except (SagaFailed, KeyError):
+                    yield no, step.tool, dump_args(filled_args(step, tool, results))
+                except (SagaFailed, KeyError, ValueError):
                     # The saga stopped here too, before the call.
                     return
         if ends_here:

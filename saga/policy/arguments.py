@@ -7,6 +7,8 @@ from pydantic import BaseModel, ValidationError
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.idempotency_keys import find_idempotency_key
 from countermand.saga.model.types import JsonObject
+from countermand.saga.model.values import dump_args, load
+from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.simulated_values import UncheckedArgs, rejects_only_simulated
 
 
@@ -24,6 +26,22 @@ def parse_arguments(model: type[BaseModel], args: JsonObject, *, dry_run: bool =
     except Exception as error:
         # A tool's validator may raise anything, which in workflow code would roll back the whole saga.
         raise PolicyRefused("schema", f"the arguments can't be checked: {type(error).__name__}: {error}") from error
+
+
+def stored_arguments(args: BaseModel) -> JsonObject:
+    """Valid arguments as JSON, from which call, probe and undo get exactly these values. Raises ``PolicyRefused``."""
+    model = type(args)
+    try:
+        stored = dump_args(args)
+        loaded = dict(iter(load(model, stored)))
+    except Exception as error:
+        # As above, for its serializers too.
+        raise PolicyRefused("schema", f"{model.__name__} can't be stored as JSON: {as_one_line(error)}") from error
+    if changed := [name for name, value in args if name in args.model_fields_set and loaded.get(name) != value]:
+        raise PolicyRefused(
+            "schema", f"{changed[0]} would reach the tool with another value: {model.__name__} must read its own JSON"
+        )
+    return stored
 
 
 def describe_invalid_arguments(error: ValidationError) -> str:

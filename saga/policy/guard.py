@@ -26,7 +26,7 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Cause, CauseKind, Compensation, JsonObject, Outcome, SagaReport
 from countermand.saga.policy.approvals import Approvals, approval_rule
-from countermand.saga.policy.arguments import parse_arguments
+from countermand.saga.policy.arguments import parse_arguments, stored_arguments
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent, Verdict
 from countermand.saga.policy.limits import Spending, purchase_of
 from countermand.saga.policy.ownership import foreign_id, owned_ids
@@ -83,13 +83,12 @@ class Guard:
 
     async def prepare(self, tool: AnyTool | str, args: BaseModel | JsonObject, caller: Caller) -> Call:
         """Check what does not depend on parallel calls, and get the price. Raises ``PolicyRefused``."""
-        given = args.model_dump(mode="json") if isinstance(args, BaseModel) else args
+        given = args.model_dump(mode="json", by_alias=True) if isinstance(args, BaseModel) else args
         with self.recording_refusal(tool, given, caller):
             allowed = self._allowed_tool(tool, caller)
             if not isinstance(args, allowed.args):
-                parsed = parse_arguments(allowed.args, given, dry_run=self.simulated is not None)
-                given = parsed.model_dump(mode="json")
-            call = Call(allowed, given, caller)
+                args = parse_arguments(allowed.args, given, dry_run=self.simulated is not None)
+            call = Call(allowed, stored_arguments(args), caller)
             self._check_ownership(call)
             return await self._priced(call)
 

@@ -12,7 +12,9 @@ from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import all_steps, approver_of, describe_workflow
+from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.plan import PLANNED_SAGA, Plan
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, SagaOptions, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
@@ -36,6 +38,7 @@ class SagaSnapshot:
     state: SagaState | None = None
     task_queue: str = ""
     run_id: str = ""
+    planned: bool = False
 
 
 class RecoveryAction(Enum):
@@ -99,6 +102,7 @@ async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
         state=final_state(saga, recovery) if saga else None,
         task_queue=saga.task_queue if saga else "",
         run_id=saga.run_id if saga else "",
+        planned=saga is not None and saga.workflow_type == PLANNED_SAGA,
     )
 
 
@@ -114,6 +118,7 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
     if not steps:
         return False
     status = snapshot.saga.name.lower() if snapshot.saga else "closed"
+    plan = await read_start_input(client, saga_id, Plan) if snapshot.planned else None
     start = RecoveryInput(
         saga_id=saga_id,
         reason=f"the saga's workflow was {status}",
@@ -121,6 +126,7 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
         found=snapshot.state or SagaState.OPEN,
         run_id=snapshot.run_id,
         steps=slim(steps),
+        planned_irreversible=plan.irreversible_steps(tools_of(client)) if plan else 0,
         options=options,
     )
     # A saga that was recovered, reset and terminated again is recovered again.

@@ -8,6 +8,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Effect, Frozen, Outcome, Text
+from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import list_saga_ids, read_recorded_saga
 
@@ -51,7 +52,7 @@ def _problem(step: RecordedStep, tools: Toolset) -> str:
     if tool.effect is not Effect.COMPENSABLE or step.left_out is not None:
         return ""
     try:
-        tool.args.model_validate(step.args)
+        load(tool.args, step.args)
     except ValidationError as error:
         return f"its arguments are no longer valid: {as_one_line(error)}"
     return ""

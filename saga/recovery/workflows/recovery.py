@@ -21,10 +21,10 @@ class RecoveryInput(Frozen):
     found: SagaState = Field(description="The saga's state when its workflow closed.")
     run_id: str = Field(
         default="",
-        exclude_if=lambda run_id: not run_id,
         description="The newest run of the saga's workflow when its histories were read.",
     )
     steps: tuple[RecordedStep, ...] = Field(min_length=1)
+    planned_irreversible: int = 0
     options: SagaOptions = SagaOptions()
 
 
@@ -36,6 +36,7 @@ class RecoverySaga:
     def __init__(self, start: RecoveryInput) -> None:
         steps = [Step.of(step, served_tools()) for step in start.steps]
         self._saga = Executor(start.options, recovered=(start.saga_id, steps))
+        self._saga.expect_irreversible(start.planned_irreversible)
         self._saga.journal.record_recovery(start.closed_as, start.found)
         self._saga.journal.record_recovered_steps(steps)
 

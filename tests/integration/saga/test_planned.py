@@ -1,14 +1,36 @@
 """Fixed plans: an invalid one is refused before its first effect, and the report gives the reason."""
 
 import pytest
+from temporalio.exceptions import WorkflowAlreadyStartedError
 
+from countermand import Frozen, Plan, PlannedSaga, SagaReport, StepContext, Toolset, tool
 from countermand.demo.testing import DemoEnv
 from countermand.saga import CauseKind, PlannedStep, SagaState
+from countermand.saga.recovery.recover import recover
 from countermand.testing.env import Steps
 from countermand.testing.waiting import until
 from tests.support.planned_orders import CAPTURE, ORDER_PLAN, QUOTE
 
 FIRST = ORDER_PLAN[:3]
+
+
+class Parcel(Frozen):
+    """A parcel."""
+
+
+@tool(effect="irreversible", approval="never", cost="free")
+async def ship_parcel(_step: StepContext, args: Parcel) -> Parcel:
+    """Ship a parcel."""
+    return args
+
+
+@tool(effect="irreversible", approval="always", cost="free")
+async def ship_valuables(_step: StepContext, args: Parcel) -> Parcel:
+    """Ship a parcel, once a person has approved it."""
+    return args
+
+
+SERVED = Toolset(ship_parcel, ship_valuables)
 
 
 @pytest.mark.parametrize(
@@ -76,3 +98,35 @@ async def test_parallel_steps_are_numbered_in_the_order_of_the_plan(saga_env: De
     assert [step.undo_no for step in balancers] == [2, 1]
     assert CAPTURE not in {step.no for step in report.steps}
     assert await saga_env.world.active_effects() == []
+
+
+@pytest.mark.parametrize("terminated", [False, True])
+async def test_a_plan_that_is_stopped_between_irreversible_steps_is_not_committed(
+    saga_env: DemoEnv, terminated: bool
+) -> None:
+    plan = await saga_env.start_plan(PlannedStep(tool="ship_parcel"), PlannedStep(tool="ship_valuables"))
+
+    async def waits_for_approval() -> bool:
+        return bool((await plan.query("countermand.status", result_type=SagaReport)).approvals)
+
+    await until(waits_for_approval)
+    if terminated:
+        await plan.terminate()
+        assert await recover(saga_env.client, plan.id)
+        report = await saga_env.client.get_workflow_handle(f"recover/{plan.id}", result_type=SagaReport).result()
+    else:
+        await plan.cancel()
+        report = await plan.result()
+
+    assert report.state is SagaState.NEEDS_ATTENTION
+    assert [residual.tool for residual in report.residuals] == ["ship_parcel"]
+
+
+async def test_a_second_plan_under_the_same_id_can_not_undo_the_first(saga_env: DemoEnv) -> None:
+    first = await saga_env.run_plan(*FIRST[:2])
+    failing = Plan(steps=(*FIRST[:2], PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})))
+
+    with pytest.raises(WorkflowAlreadyStartedError):
+        await saga_env.client.execute_workflow(PlannedSaga.run, failing, id=first.id, task_queue=saga_env.task_queue)
+
+    assert len(await saga_env.world.active_effects()) == 1

@@ -7,10 +7,11 @@ from pathlib import Path
 import pytest
 from langchain_core.messages import AIMessageChunk, HumanMessage
 
+from countermand.agents.models.clients import TIMEOUT
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_provider
 from countermand.agents.models.normalize import normalize_answer
-from countermand.agents.models.resolve import TIMEOUT, resolve_model
+from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
 from countermand.agents.models.usage import Cost, PricesInvalid, Usage, load_prices, usage_of
 from countermand.agents.turn.thinker import tool_schemas

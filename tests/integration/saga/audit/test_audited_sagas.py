@@ -1,16 +1,22 @@
 """Sagas with an audit log, on real servers."""
 
+import dataclasses
 from collections.abc import AsyncGenerator, Callable
 from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
+from temporalio import activity
 from temporalio.client import Client
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
+from typing_extensions import override
 
 from countermand import Chat, Policy
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv, WorldUnderTest
+from countermand.runtime.worker import build_worker
 from countermand.saga import SagaState
+from countermand.saga.audit.append_workflow import APPEND
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE
 from countermand.saga.audit.reader import read_log
@@ -24,6 +30,7 @@ from countermand.saga.recovery.repair import repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import final_states
+from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.testing.env import Talk, replay_workflows
 from countermand.testing.waiting import until
 from tests.support.approvals import wait_for_approvals
@@ -232,3 +239,32 @@ async def test_a_chat_is_audited_without_asking_for_it_and_replays_without_a_log
 
     assert "capture_payment" in [entry.tool for entry in entries if entry.kind == "step"]
     await replay_workflows(audited.client, [result.saga.id])
+
+
+class _TerminatesBeforeAppend(ActivityInboundInterceptor):
+    @override
+    async def execute_activity(self, input: ExecuteActivityInput) -> object:
+        info = activity.info()
+        if (info.activity_type, info.workflow_type) == (APPEND, "PlannedSaga"):
+            return await activity.client().get_workflow_handle(info.workflow_id or "").terminate()
+        return await super().execute_activity(input)
+
+
+class _Operator(Interceptor):
+    @override
+    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
+        return _TerminatesBeforeAppend(next)
+
+
+async def test_a_saga_that_is_terminated_between_its_commit_and_its_append_is_logged(
+    audited: DemoEnv, folder: Path
+) -> None:
+    env = dataclasses.replace(audited, task_queue=f"{audited.task_queue}-terminating")
+    async with build_worker(env.client, task_queue=env.task_queue, interceptors=[_Operator()]):
+        saga = await env.start_plan(*ORDER_PLAN[:2])
+
+        async def logged() -> bool:
+            await sweep(env.client, SweepInput(saga_id=saga.id))
+            return any(entry.kind == "close" for entry in entries_of(folder, saga.id))
+
+        await until(logged)
