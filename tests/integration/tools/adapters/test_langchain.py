@@ -7,6 +7,7 @@ from langchain_core.tools import BaseTool, ToolException, tool
 from pydantic import BaseModel
 from temporalio.client import Client
 
+from countermand import Plan, PlannedSaga, Trust
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.saga import PlannedStep, SagaState, ToolDeclarationError
 from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepContext
@@ -62,7 +63,7 @@ async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator
 async def test_a_langchain_tool_is_undone_by_another_with_a_field_of_its_result(house: DemoEnv) -> None:
     report = await house.run_plan(
         PlannedStep(tool="seats_left"),
-        PlannedStep(tool="book_seat", args={"amount": 149}),
+        PlannedStep(tool="book_seat", args={"amount": 149}, waive_approval="it does not use what was read"),
         PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"}),
     )
 
@@ -71,6 +72,36 @@ async def test_a_langchain_tool_is_undone_by_another_with_a_field_of_its_result(
     assert report.steps[1].compensation is Compensation.DONE
     assert SHOP.ledger == [(key, "do"), (f"{key}:undo", "undo")]
     assert SHOP.paid == {}
+
+
+async def test_declared_ids_are_checked_without_a_model_of_the_result(
+    temporal_local: Client, world: WorldUnderTest
+) -> None:
+    bookings = {1: "Oslo"}
+
+    @tool
+    async def my_booking() -> dict[str, int]:
+        """Find the user's booking."""
+        return {"number": 1}
+
+    @tool
+    async def rebook(number: int, city: str) -> None:
+        """Change a booking."""
+        bookings[number] = city
+
+    find = from_langchain(my_booking, effect="read", trust=Trust(result_ids={"number": "booking"}))
+    change = from_langchain(rebook, effect="irreversible", cost="free", trust=Trust(argument_ids={"number": "booking"}))
+    by_owner, by_stranger = (
+        PlannedStep(tool="rebook", args={"number": 1, "city": city}, waive_approval="a test")
+        for city in ("Rome", "Lima")
+    )
+    async with served(temporal_local, world, find, change) as env:
+        for steps in ((PlannedStep(tool="my_booking"), by_owner), (by_stranger,)):
+            await env.client.execute_workflow(
+                PlannedSaga.run, Plan(steps=steps), id=env.new_id(), task_queue=env.task_queue
+            )
+
+    assert bookings == {1: "Rome"}
 
 
 async def test_a_tool_exception_confirmed_by_the_probe_is_a_refusal(house: DemoEnv) -> None:

@@ -27,7 +27,7 @@ def roll_back(temporal_local: Client, world: WorldUnderTest) -> RollBack:
     """Runs a saga that calls a tool, and then a step that is refused."""
 
     async def run(adapted: AnyTool) -> SagaReport:
-        async with served(temporal_local, world) as env:
+        async with served(temporal_local, world, adapted) as env:
             refused = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
             return await env.run_plan(PlannedStep(tool=adapted.name), refused)
 
