@@ -14,7 +14,7 @@ BYTECODE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|basedpyri
 # Tests start hundreds of programs, which start a fifth faster from compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup chat chat-real web test test-all test-system system-programs unit simulate crash shapes proofs bundles bench lint types contracts docs fmt pins clean
+.PHONY: help setup chat chat-real web test test-all test-system system-programs unit coverage simulate crash shapes proofs bundles bench lint types contracts docs fmt pins clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 17
@@ -56,10 +56,14 @@ chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the w
 	@COUNTERMAND_TOOLS=countermand.demo.order_real:PACK,countermand.demo.simulated_accounts:ACCOUNTS \
 	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat --team order-real
 
-# Each test file runs in one process. A test that hangs fails after
-# 15 minutes, with the stacks of its threads.
+# Each test file runs in one process. A test that hangs fails after 5 minutes, with the stacks of its threads.
+TEST = $(BIN)/python -m pytest -n auto --dist loadfile --no-loadscope-reorder --timeout 300 tests/integration tests/unit
+
 test: $(DEV) ## unit and integration tests, on real servers
-	$(BIN)/python -m pytest -n auto --dist loadfile --timeout 900 tests/unit tests/integration
+	$(TEST)
+
+coverage: $(DEV) ## the same, with the branch coverage of saga, agents, tools and cache
+	$(TEST) --cov
 
 unit: $(DEV) ## the tests that need no server (seconds)
 	@$(BIN)/python -m pytest -q tests/unit

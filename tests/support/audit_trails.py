@@ -1,5 +1,6 @@
 """An audit log on SQLite with a few sagas, and helpers to append to it, tamper with it and verify it."""
 
+import shutil
 import sqlite3
 from collections.abc import Callable
 from contextlib import closing
@@ -106,9 +107,15 @@ def new_trail(tmp_path: Path) -> Callable[[str], Trail]:
 
 
 @pytest.fixture
-def trail(new_trail: Callable[[str], Trail]) -> Trail:
+def trail(original_trail: Trail, tmp_path: Path) -> Trail:
     """Ten sagas, s0 to s9; s3 has an amendment, which makes eleven receipts."""
-    made = new_trail("trail")
+    return Trail(shutil.copytree(original_trail.folder, tmp_path / "trail"))
+
+
+@pytest.fixture(scope="session")
+def original_trail(tmp_path_factory: pytest.TempPathFactory) -> Trail:
+    made = Trail(tmp_path_factory.mktemp("trail"))
+    create_development_key(made.folder)
     with closing(AuditLog.in_folder(made.folder)) as log:
         for number in range(10):
             log.append(f"s{number}", order(f"s{number}"))

@@ -13,7 +13,7 @@ from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
 from countermand.cache.values import CacheCounters, JsonObject
 from tests.support.contexts import context
-from tests.support.redis_servers import RedisServer
+from tests.support.redis_servers import PATIENT, RedisServer
 from tests.support.sessions import SAGA, Sessions
 
 Mcp = Client[FastMCPTransport]
@@ -66,7 +66,7 @@ async def test_a_context_missing_from_redis_is_read_from_the_workflow_and_cached
 
 
 async def test_without_redis_a_context_is_read_from_the_workflow(valkey: RedisServer) -> None:
-    async with Connection(valkey.url) as connection:
+    async with Connection(valkey.url, PATIENT.model_copy(update={"open_for": 600})) as connection:
         valkey.kill()
         cache, feed = ContextCache(connection), Feed(connection)
         async with Client(create_server(Sessions(), cache, feed)) as mcp:

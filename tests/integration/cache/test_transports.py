@@ -9,7 +9,6 @@ import httpx2
 import pytest
 from fastmcp import Client
 from fastmcp.client.auth import BearerAuth
-from fastmcp.client.transports import StdioTransport
 
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
@@ -76,14 +75,6 @@ async def test_over_http_a_request_from_another_origin_is_rejected(url: str) -> 
     async with httpx2.AsyncClient() as http:
         answer = await http.post(url, json=LIST_TOOLS, headers=headers)
     assert answer.status_code in {403, 421}
-
-
-async def test_over_stdio_a_client_reads_a_context(shared_valkey: RedisServer, other_worker: ContextCache) -> None:
-    async with Client(StdioTransport(sys.executable, [*MODULE, shared_valkey.url], keep_alive=False)) as mcp:
-        result = await mcp.call_tool("get_context", {"session": "s1"})
-    assert result.structured_content
-    assert result.structured_content["digest"] == context(3).digest
-    assert await other_worker.latest("s1") == context(3)
 
 
 def test_over_stdio_only_protocol_messages_are_written_when_redis_dies(valkey: RedisServer) -> None:

@@ -1,36 +1,50 @@
-"""Chat, swarm and replay from the command line to the providers' ledger, on the servers of ``countermand up``."""
+"""Chat, swarm and replay from the command line to the providers' ledger."""
 
 import json
+import uuid
 from collections.abc import AsyncGenerator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
+from temporalio.client import Client
 
 from countermand.agents.swarm.report import SwarmReport
+from countermand.cache.connection import Connection
+from countermand.cache.context import ContextCache
+from countermand.cache.feed import Feed
+from countermand.demo.pack import DEMO
 from countermand.demo.testing import WorldUnderTest
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import run_workers
+from countermand.saga.audit.keys import create_development_key
+from countermand.saga.audit.log import AuditLog
 from countermand.testing.waiting import until
 from tests.support.commands import Commands
 from tests.support.planned_orders import EFFECTS
+from tests.support.redis_servers import RedisServer, valkey_program
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 
 
-@pytest.fixture(scope="module")
-def commands(tmp_path_factory: pytest.TempPathFactory) -> Commands:
-    return Commands(tmp_path_factory.mktemp("journeys") / "state")
-
-
-@pytest.fixture(scope="module")
-async def world_url(commands: Commands) -> AsyncGenerator[str]:
-    async with commands.up() as running:
-        yield running.endpoints.world_url
-
-
 @pytest.fixture
-async def world(world_url: str) -> WorldUnderTest:
-    embedded = WorldUnderTest(world_url)
-    await embedded.reset()
-    return embedded
+async def commands(temporal_local: Client, providers: WorldUnderTest, tmp_path: Path) -> AsyncGenerator[Commands]:
+    """Commands whose workers run in this process, which has already imported them."""
+    state, queue = tmp_path / "state", f"journey-{uuid.uuid4().hex[:12]}"
+    create_development_key(state)
+    with RedisServer(valkey_program(), tmp_path) as valkey, closing(AuditLog.in_folder(state)) as log:
+        async with Connection(valkey.url) as redis:
+            config = temporal_local.config()
+            config["plugins"] = [CountermandPlugin(DEMO, cache=ContextCache(redis), feed=Feed(redis), audit=log)]
+            variables = {
+                "COUNTERMAND_TEMPORAL_HOST": temporal_local.service_client.config.target_host,
+                "COUNTERMAND_NAMESPACE": temporal_local.namespace,
+                "COUNTERMAND_TASK_QUEUE": queue,
+                "COUNTERMAND_REDIS_URL": valkey.url,
+                "COUNTERMAND_WORLD_URL": providers.url,
+            }
+            async with run_workers(Client(**config), task_queue=queue):
+                yield Commands(state, variables)
 
 
 async def test_a_chat_places_an_order_that_is_shown_and_audited(commands: Commands, world: WorldUnderTest) -> None:

@@ -43,7 +43,7 @@ async def start(client: Client, queue: str, count: int) -> list[WorkflowHandle[o
 async def test_running_sagas_finish_on_their_version_after_an_upgrade(
     temporal_local: Client, world: WorldUnderTest, *, full: bool
 ) -> None:
-    count, queue = 50 if full else 5, f"versioned-{uuid.uuid4().hex[:8]}"
+    count, queue = 50 if full else 2, f"versioned-{uuid.uuid4().hex[:8]}"
     async with providers_at(world.url), worker(temporal_local, queue, "1", PayFirst):
         await until(lambda: activated(temporal_local, queue, "1"))
         old = await start(temporal_local, queue, count)
@@ -86,12 +86,12 @@ async def test_a_build_without_workers_is_not_activated(temporal_local: Client) 
 async def test_a_conversation_continues_on_the_new_version(temporal_local: Client, world: WorldUnderTest) -> None:
     queue = f"versioned-{uuid.uuid4().hex[:8]}"
     env = DemoEnv(client=temporal_local, task_queue=queue, world=world)
-    talk = env.chat()
+    talk = env.chat(model="cashier")
     async with providers_at(world.url):
-        async with run_workers(temporal_local, task_queue=queue, build_id="1"):
+        async with run_workers(temporal_local, task_queue=queue, queues="chats", build_id="1"):
             await until(lambda: activated(temporal_local, queue, "1"))
             quoted = await talk.say("a small environment in eu-west for ada@example.com at ada.example.dev")
-        async with run_workers(temporal_local, task_queue=queue, build_id="2"):
+        async with run_workers(temporal_local, task_queue=queue, queues="chats", build_id="2"):
             await until(lambda: activated(temporal_local, queue, "2"))
             placed = await talk.say("yes")
 

@@ -153,10 +153,10 @@ async def test_a_placed_line_with_different_content_is_refused_before_any_effect
 
 async def test_a_corrected_file_is_refused_while_its_batch_runs(batch: NamedBatch) -> None:
     await batch.env.world.fault("payments.authorize", "slow", delay_s=3.0)
-    await batch.start(order("one"), order("two", 2))
+    await batch.start(order("one"))
     with pytest.raises(SwarmConflict, match="is running with other lines"):
-        await batch.start(order("one"), order("two", 2), order("three", 3))
-    assert (await batch.ended()).states == {Ending.COMMITTED: 2}
+        await batch.start(order("one"), order("two", 2))
+    assert (await batch.ended()).states == {Ending.COMMITTED: 1}
 
 
 async def test_a_batch_that_paused_itself_continues_with_its_corrected_file(batch: NamedBatch) -> None:

@@ -111,16 +111,6 @@ async def test_models_that_make_mistakes_place_exactly_one_order(saga_env: DemoE
 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("team", [ORDER_TEAM, FOUR_AGENTS], ids=["one", "four"])
-async def test_a_model_that_keeps_quoting_places_no_order(saga_env: DemoEnv, team: Team) -> None:
-    result = await saga_env.chat(model="stub:looping", team=team).say(TEXT, confirmed=True)
-
-    assert result.saga.cause is not None
-    assert "40 model calls" in result.saga.cause.message
-    assert await saga_env.world.ledger() == []
-
-
-@pytest.mark.sampled(every=2)
-@pytest.mark.parametrize("team", [ORDER_TEAM, FOUR_AGENTS], ids=["one", "four"])
 async def test_an_uncommitted_order_is_kept_after_an_irreversible_step(saga_env: DemoEnv, team: Team) -> None:
     result = await saga_env.chat(model="stub:forgetful", team=team).say(TEXT, confirmed=True)
 

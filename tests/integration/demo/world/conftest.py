@@ -8,6 +8,9 @@ import pytest
 from countermand.demo.world.server import World, serve_world
 from tests.support.world_caller import Caller
 
+TLS = httpx2.create_ssl_context()
+"""Shared, because loading the CA certificates takes longer than most of these tests."""
+
 
 @pytest.fixture(scope="package")
 async def served() -> AsyncGenerator[World]:
@@ -18,6 +21,6 @@ async def served() -> AsyncGenerator[World]:
 @pytest.fixture
 async def world(served: World) -> AsyncGenerator[Caller]:
     limits = httpx2.Limits(max_connections=100)
-    async with httpx2.AsyncClient(base_url=served.url, timeout=10, limits=limits) as http:
+    async with httpx2.AsyncClient(base_url=served.url, timeout=10, limits=limits, verify=TLS) as http:
         (await http.post("/reset")).raise_for_status()
         yield Caller(http)

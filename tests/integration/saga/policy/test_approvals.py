@@ -60,7 +60,7 @@ async def test_a_call_refused_by_an_operator_is_not_made_and_the_agent_receives_
 
 @pytest.mark.parametrize(("policy", "asks"), [("above 18500", False), ("above 18499", True), ("never", False)])
 async def test_an_approval_by_amount_is_required_above_it(saga_env: DemoEnv, policy: str, asks: bool) -> None:
-    turn = await saga_env.start_turn(TEXT, team=team_with_approvals(authorize_payment=policy))
+    turn = await saga_env.start_turn(TEXT, model="cashier", team=team_with_approvals(authorize_payment=policy))
     if asks:
         (request,) = await wait_for_approvals(turn)
         await decide_approval(saga_env.client, request.id, granted=True, by="grace")
@@ -69,7 +69,7 @@ async def test_an_approval_by_amount_is_required_above_it(saga_env: DemoEnv, pol
 
 
 async def test_a_second_decision_returns_the_first_one(saga_env: DemoEnv) -> None:
-    turn = await saga_env.start_turn(TEXT, team=team_with_approvals(authorize_payment="always"))
+    turn = await saga_env.start_turn(TEXT, model="cashier", team=team_with_approvals(authorize_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
     first = await decide_approval(saga_env.client, request.id, granted=True, by="grace")
@@ -93,7 +93,7 @@ async def test_a_decision_for_other_arguments_is_refused(saga_env: DemoEnv) -> N
 
 
 async def test_a_cancelled_turn_withdraws_its_approval_requests(saga_env: DemoEnv) -> None:
-    turn = await saga_env.start_turn(TEXT, team=team_with_approvals(capture_payment="always"))
+    turn = await saga_env.start_turn(TEXT, model="cashier", team=team_with_approvals(capture_payment="always"))
     (request,) = await wait_for_approvals(turn)
 
     await turn.cancel(reason="the customer left")
@@ -109,7 +109,11 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: De
     alice, mallory = (LocalSigner(Ed25519PrivateKey.generate()) for _ in range(2))
     options = saga_env.options.model_copy(update={"approver": base64.b64encode(alice.public).decode()})
     request = TurnInput(
-        text=TEXT, model="stub", team=team_with_approvals(authorize_payment="always"), confirmed=True, options=options
+        text=TEXT,
+        model="cashier",
+        team=team_with_approvals(authorize_payment="always"),
+        confirmed=True,
+        options=options,
     )
     turn = await saga_env.client.start_workflow(
         AgentSaga.run, request, id=saga_env.new_id(), task_queue=saga_env.task_queue
@@ -127,7 +131,7 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: De
 async def test_who_sent_a_message_can_not_approve_its_calls(saga_env: DemoEnv) -> None:
     team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"}, four_eyes=True)})
     order = TurnInput(
-        text=TEXT, model="stub", team=team, confirmed=True, principal=Principal(user="ada"), options=saga_env.options
+        text=TEXT, model="cashier", team=team, confirmed=True, principal=Principal(user="ada"), options=saga_env.options
     )
     turn = await saga_env.client.start_workflow(
         AgentSaga.run, order, id=saga_env.new_id(), task_queue=saga_env.task_queue
@@ -184,7 +188,7 @@ async def test_two_requests_of_one_message_are_decided_separately(
 
 async def test_an_approval_request_survives_its_worker(temporal_local: Client, world: WorldUnderTest) -> None:
     queue = f"test-{uuid.uuid4().hex[:12]}"
-    order = TurnInput(text=TEXT, model="stub", team=team_with_approvals(authorize_payment="always"), confirmed=True)
+    order = TurnInput(text=TEXT, model="cashier", team=team_with_approvals(authorize_payment="always"), confirmed=True)
     async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
         turn = await temporal_local.start_workflow(AgentSaga.run, order, id=queue, task_queue=queue)
         await wait_for_approvals(turn)

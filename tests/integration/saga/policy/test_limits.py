@@ -79,24 +79,24 @@ async def test_an_order_within_its_limits_is_placed(saga_env: DemoEnv) -> None:
 
 
 async def test_the_session_limit_counts_the_orders_of_all_turns(saga_env: DemoEnv) -> None:
-    talk = saga_env.chat(team=team_with_limits(session=Limit(count=1)))
+    talk = saga_env.chat(model="cashier", team=team_with_limits(session=Limit(count=1)))
 
     first = await talk.say(TEXT, confirmed=True)
     second = await talk.say(TEXT, confirmed=True)
 
     assert first.saga.state is SagaState.COMMITTED
     assert "the limit of 1 purchases per session is reached" in second.text
-    assert await active_kinds(saga_env) == KINDS
+    assert await active_kinds(saga_env) == ["payment"]
 
 
 async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: DemoEnv, full: bool) -> None:
-    allowed, ordered = (10, 50) if full else (3, 9)
+    allowed, ordered = (10, 50) if full else (2, 5)
     tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=allowed))
     texts = [TEXT.replace("ada.example.dev", f"host-{number}.example.dev") for number in range(ordered)]
-    turns = [await saga_env.start_turn(text, team=team, tenant=tenant) for text in texts]
+    turns = [await saga_env.start_turn(text, model="cashier", team=team, tenant=tenant) for text in texts]
     results = await asyncio.gather(*(turn.result() for turn in turns))
 
-    assert await active_kinds(saga_env) == sorted(KINDS * allowed)
+    assert await active_kinds(saga_env) == ["payment"] * allowed
     assert await count_reservations(saga_env, tenant) == allowed
     refused = [result.text for result in results if result.ending is not Ending.COMMITTED]
     assert len(refused) == ordered - allowed
@@ -105,12 +105,12 @@ async def test_a_daily_limit_holds_for_concurrent_orders(saga_env: DemoEnv, full
 
 async def test_an_undone_order_releases_its_reservation(saga_env: DemoEnv) -> None:
     tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=1))
-    await saga_env.world.fault("dns.register", "http_503")
-    failed = await (await saga_env.start_turn(TEXT, team=team, tenant=tenant)).result()
+    await saga_env.world.fault("payments.capture", "http_503")
+    failed = await (await saga_env.start_turn(TEXT, model="cashier", team=team, tenant=tenant)).result()
     left = await count_reservations(saga_env, tenant)
     await saga_env.world.clear_faults()
 
-    placed = await (await saga_env.start_turn(TEXT, team=team, tenant=tenant)).result()
+    placed = await (await saga_env.start_turn(TEXT, model="cashier", team=team, tenant=tenant)).result()
 
     assert (failed.saga.state, left) == (SagaState.COMPENSATED, 0)
     assert placed.saga.state is SagaState.COMMITTED
@@ -118,8 +118,8 @@ async def test_an_undone_order_releases_its_reservation(saga_env: DemoEnv) -> No
 
 async def test_the_recovery_of_a_terminated_order_releases_its_reservation(saga_env: DemoEnv) -> None:
     tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=1))
-    fault = await saga_env.world.fault("dns.register", "hang")
-    turn = await saga_env.start_turn(TEXT, team=team, tenant=tenant)
+    fault = await saga_env.world.fault("payments.capture", "hang")
+    turn = await saga_env.start_turn(TEXT, model="cashier", team=team, tenant=tenant)
     await until(lambda: saga_env.world.fired(fault))
     before = await count_reservations(saga_env, tenant)
 

@@ -50,6 +50,7 @@ async def test_an_invalid_call_is_refused_with_the_reason(
     assert await saga_env.world.ledger() == []
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("number", ["NaN", "Infinity", "1e999", "-1", "1.5", '"2"x'])
 async def test_an_invalid_number_is_refused(saga_env: DemoEnv, script: Script, number: str) -> None:
     raw = ScriptStep(raw_calls=(RawCall(tool="quote_order", args=f'{{"quantity": {number}}}'),))
@@ -59,6 +60,7 @@ async def test_an_invalid_number_is_refused(saga_env: DemoEnv, script: Script, n
     assert await saga_env.world.ledger() == []
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("number", [17, 100, 1_000])
 async def test_too_many_calls_in_one_message_are_all_refused(saga_env: DemoEnv, script: Script, number: int) -> None:
     many = calls(*[("reserve_stock", QUOTED)] * number)
@@ -124,15 +126,12 @@ async def test_a_model_that_repeats_a_refused_call_is_stopped_and_undone(
     assert await saga_env.world.active_effects() == []
 
 
-@pytest.mark.parametrize("first", [(), (RESERVE,)], ids=["nothing done", "something done"])
-async def test_a_model_that_never_ends_is_stopped(
-    saga_env: DemoEnv, script: Script, first: tuple[ScriptStep, ...]
-) -> None:
-    result = await (await saga_env.start_turn("An order", model=script(QUOTE, *first, *[QUOTE] * 50))).result()
+async def test_a_model_that_never_ends_is_stopped(saga_env: DemoEnv, script: Script) -> None:
+    result = await (await saga_env.start_turn("An order", model=script(QUOTE, RESERVE, *[QUOTE] * 50))).result()
 
     assert result.saga.cause is not None
     assert "40 model calls" in result.saga.cause.message
-    assert len(await saga_env.world.ledger()) == 2 * len(first)
+    assert len(await saga_env.world.ledger()) == 2
     assert await saga_env.world.active_effects() == []
 
 

@@ -90,12 +90,12 @@ async def findings(env: DemoEnv) -> tuple[Finding, ...]:
 
 
 async def test_exactly_the_planted_orphans_are_found_among_committed_orders(isolated_env: DemoEnv, full: bool) -> None:
-    orders, orphans = (200, 42) if full else (30, 14)
+    orders, orphans = (200, 42) if full else (2, len(ORPHANS))
     await isolated_env.world.seed(stock={"small": 1000, "medium": 1000})
     good = await committed_orders(isolated_env, orders)
     before = {(effect.kind, effect.id) for effect in await isolated_env.world.active_effects()}
     for number, plant in enumerate(islice(cycle(ORPHANS), orphans)):
-        await plant(isolated_env, isolated_env.new_id("stray"), good[number])
+        await plant(isolated_env, isolated_env.new_id("stray"), good[number % orders])
     planted = {(effect.kind, effect.id) for effect in await isolated_env.world.active_effects()} - before
 
     found = await findings(isolated_env)

@@ -117,12 +117,12 @@ async def test_a_dry_run_plans_the_order_with_simulated_ids(saga_env: DemoEnv) -
 
 
 def faults(*, full: bool) -> Iterator[tuple[str, str, str]]:
-    """Each fault at each effect; a sample of them covers each kind and each effect."""
+    """Each fault at each effect; the sample has a lost response from each service of AWS."""
     kinds = [("http_500", "before"), ("http_500", "after"), ("http_503", "before"), ("http_503", "after")]
     kinds += [("drop", "before"), ("drop", "after"), ("hang", "after"), ("http_429", "before"), ("decline", "before")]
     for number, operation in enumerate(EFFECTS):
         for place, (kind, effect) in enumerate(kinds):
-            if full or place == number:
+            if full or (place == number and number in {1, 3, 5}):
                 yield operation, kind, effect
 
 

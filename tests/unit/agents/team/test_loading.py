@@ -1,0 +1,81 @@
+"""Custom tools: from an installed package by entry point, and from modules named in a setting."""
+
+import re
+from pathlib import Path
+from textwrap import dedent
+
+import pytest
+
+from countermand.agents.team.loading import load_tools
+from countermand.saga.model.errors import ToolDeclarationError
+
+MODULE = """
+    from countermand.saga.model.types import Frozen, StepContext
+    from countermand import Toolset, tool
+
+
+    class Nothing(Frozen):
+        pass
+
+
+    @tool(effect="read")
+    async def {tool}(call: StepContext, args: Nothing) -> Nothing:
+        "Does nothing."
+        return args
+
+
+    TOOLS = Toolset({tool})
+"""
+
+
+@pytest.fixture(scope="module")
+def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with an installed package that registers a tool by entry point, and two more modules."""
+    target = tmp_path_factory.mktemp("site")
+    (target / "acme_tools").mkdir()
+    (target / "acme_tools" / "shelves.py").write_text(dedent(MODULE.format(tool="look_at_shelf")))
+    metadata = target / "acme_tools-1.0.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Name: acme-tools\nVersion: 1.0\n")
+    (metadata / "entry_points.txt").write_text("[countermand.tools]\nacme = acme_tools.shelves:TOOLS\n")
+    (target / "more_tools.py").write_text(dedent(MODULE.format(tool="look_again")))
+    (target / "wrong_tools.py").write_text(dedent(MODULE.format(tool="look_away")).replace('"read"', '"compensable"'))
+    unpriced = dedent(MODULE.format(tool="look_away")).replace('"read"', '"irreversible", probe=print')
+    (target / "unpriced_tools.py").write_text(unpriced)
+    return target
+
+
+@pytest.fixture(autouse=True)
+def _on_the_path(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.syspath_prepend(installed)
+
+
+BUILTIN = {"revoke_transaction", "reserve_limit", "run_plan_script", "run_script", "extend_model_budget"}
+
+
+def test_an_installed_package_registers_its_tools_and_replaces_the_demo_pack() -> None:
+    assert set(load_tools()) == {"look_at_shelf", *BUILTIN}
+
+
+def test_the_setting_loads_more_modules() -> None:
+    names = load_tools("more_tools:TOOLS, acme_tools.shelves:TOOLS")
+
+    assert sorted(names) == sorted({"look_at_shelf", "look_again", *BUILTIN})
+
+
+def test_the_demo_pack_can_be_loaded_with_other_packs_by_name() -> None:
+    assert {"look_at_shelf", "quote_order"} <= set(load_tools("countermand.demo.pack:DEMO"))
+
+
+@pytest.mark.parametrize(
+    ("tools", "message"),
+    [
+        ("no_such_module", "COUNTERMAND_TOOLS names 'no_such_module', which can't be imported: No module named"),
+        ("more_tools", "COUNTERMAND_TOOLS names 'more_tools', which is not a Toolset"),
+        ("wrong_tools", "tool 'look_away' is compensable but has no compensation"),
+        ("unpriced_tools", "tool 'look_away' has an effect, and limits must know what it costs"),
+    ],
+)
+def test_a_module_that_cannot_be_loaded_is_reported_by_name(tools: str, message: str) -> None:
+    with pytest.raises(ToolDeclarationError, match=re.escape(message)):
+        load_tools(tools)
