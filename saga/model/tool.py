@@ -87,9 +87,9 @@ class Tool(Generic[ArgsT, ResultT]):
     approval: Approval = "irreversible"
     parallel: bool = False
     after: tuple[str, ...] = ()
-    idempotent: bool = True
-    undoes_by_key: bool = True
-    rejects_late_calls: bool = True
+    idempotent: bool = False
+    undoes_by_key: bool = False
+    rejects_late_calls: bool = False
     late_calls_within: timedelta | None = None
     price: Callable[[ArgsT], Awaitable[Money]] | None = field(default=None, repr=False)
     free: bool = False

@@ -206,6 +206,9 @@ def faulty_tool(
         undo_policy=_POLICY.model_copy(update={"max_attempts": 3}),
         on_failure=on_failure,
         parallel=True,
+        idempotent=True,
+        undoes_by_key=True,
+        rejects_late_calls=True,
     )
 
 

@@ -51,6 +51,8 @@ hold_unfenced = Tool(
     probe=_probe,
     policy=CallPolicy(start_to_close=START_TO_CLOSE, max_attempts=1),
     rejects_late_calls=False,
+    idempotent=True,
+    undoes_by_key=True,
 )
 
 TOOLS = Toolset(hold_unfenced)

@@ -104,6 +104,8 @@ class Shelves:
             undo_name="take_label",
             probe=self.probe,
             rejects_late_calls=rejects_late_calls,
+            idempotent=True,
+            undoes_by_key=True,
         )
 
 
