@@ -1,7 +1,8 @@
 """Public API for operators' programs: the commands ``saga revoke`` and ``saga resolve`` from Python."""
 
-from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.audit.chain import Signer
+from countermand.saga.execution.residuals import Choice, Decided, Decision
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import NotRevocable, revocable, revoke
 
-__all__ = ["Choice", "Decision", "NotRevocable", "decide", "revocable", "revoke"]
+__all__ = ["Choice", "Decided", "Decision", "NotRevocable", "Signer", "decide", "revocable", "revoke"]

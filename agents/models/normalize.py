@@ -17,7 +17,7 @@ from pydantic import Field, JsonValue, TypeAdapter
 
 from countermand.agents.context.messages import WithoutDefaults, as_json
 from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish, finish_of, refusal_of
-from countermand.agents.models.usage import Price, Usage, usage_of
+from countermand.agents.models.usage import ModelPrice, Usage, usage_of
 from countermand.saga.model.ijson import MAX_DEPTH, violation, well_formed
 from countermand.saga.model.types import Frozen, JsonObject
 
@@ -81,7 +81,12 @@ class Thought(Frozen):
 
 
 def normalize_answer(
-    answer: AIMessage, *, prompt: str, price: Price | None, used: Collection[str] = (), reason_expected: bool = False
+    answer: AIMessage,
+    *,
+    prompt: str,
+    price: ModelPrice | None,
+    used: Collection[str] = (),
+    reason_expected: bool = False,
 ) -> Thought:
     """Normalize a model's answer.
 

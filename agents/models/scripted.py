@@ -81,6 +81,10 @@ class ScriptStep(Frozen):
 
     ``finish`` is the provider's finish reason, and ``refusal`` is the text of a model that declines to answer; a step
     with one of them can be otherwise empty.
+
+    Example::
+
+        ScriptStep(expect=Expect(said="Dune"), calls=(ScriptCall(tool="find_book", args={"title": "Dune"}),))
     """
 
     expect: Expect = Expect()

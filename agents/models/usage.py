@@ -18,7 +18,7 @@ _MILLION = 1_000_000
 Currency = Annotated[str, Field(pattern=r"^[a-z]{3}$")]
 
 
-class Price(Frozen):
+class ModelPrice(Frozen):
     """The price of a million tokens in major units, as in providers' price lists, without discounts."""
 
     input: Decimal = Field(ge=0)
@@ -26,7 +26,7 @@ class Price(Frozen):
     currency: Currency = "usd"
 
 
-class Cost(Frozen):
+class ModelCost(Frozen):
     """The cost of model calls in major units, since one call may cost a fraction of a cent."""
 
     amount: Decimal
@@ -42,7 +42,7 @@ class Usage(Frozen):
     requests: int = 0
     input_tokens: int = 0
     output_tokens: int = 0
-    cost: Cost | None = None
+    cost: ModelCost | None = None
 
     def __str__(self) -> str:
         tokens = f", {self.input_tokens:,} tokens in, {self.output_tokens:,} out" if self.input_tokens else ""
@@ -53,7 +53,7 @@ class Usage(Frozen):
         """The sum of both."""
         cost = more.cost
         if self.cost is not None and more.cost is not None:
-            cost = Cost(amount=self.cost.amount + more.cost.amount, currency=more.cost.currency)
+            cost = ModelCost(amount=self.cost.amount + more.cost.amount, currency=more.cost.currency)
         return self.model_copy(
             update={
                 "requests": self.requests + more.requests,
@@ -76,12 +76,12 @@ def measure_usage(model: str, usage: Usage) -> None:
         costs.add(int(usage.cost.amount * _MILLION), {"currency": usage.cost.currency})
 
 
-Prices = Mapping[str, Price]
+Prices = Mapping[str, ModelPrice]
 """Prices by the model's name, as in ``--model``."""
 
 
-def _usd(input_: str, output: str) -> Price:
-    return Price(input=Decimal(input_), output=Decimal(output))
+def _usd(input_: str, output: str) -> ModelPrice:
+    return ModelPrice(input=Decimal(input_), output=Decimal(output))
 
 
 PRICES: Prices = {
@@ -96,7 +96,7 @@ PRICES: Prices = {
 }
 """As of 2026: platform.openai.com/docs/pricing and platform.claude.com/docs/en/about-claude/pricing."""
 
-_PRICE_LIST = TypeAdapter(dict[str, Price])
+_PRICE_LIST = TypeAdapter(dict[str, ModelPrice])
 
 
 class PricesInvalid(CountermandError):
@@ -121,7 +121,7 @@ def load_prices(path: Path | None) -> Prices:
         raise PricesInvalid(f"model prices {path}: {where}: {first['msg']}") from error
 
 
-def usage_of(message: AIMessage, price: Price | None) -> Usage:
+def usage_of(message: AIMessage, price: ModelPrice | None) -> Usage:
     """The usage of one answer, as its provider reports it."""
     metadata = message.usage_metadata
     if metadata is None:
@@ -130,5 +130,5 @@ def usage_of(message: AIMessage, price: Price | None) -> Usage:
     cost = None
     if price is not None:
         amount = (tokens[0] * price.input + tokens[1] * price.output) / _MILLION
-        cost = Cost(amount=amount, currency=price.currency)
+        cost = ModelCost(amount=amount, currency=price.currency)
     return Usage(requests=1, input_tokens=tokens[0], output_tokens=tokens[1], cost=cost)

@@ -22,7 +22,12 @@ AgentName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,48}$")]
 
 
 class Agent(Frozen):
-    """One agent: its instructions, its model, its tools, and the agents that it may hand over to."""
+    """One agent: its instructions, its model, its tools, and the agents that it may hand over to.
+
+    Example::
+
+        Agent(name="clerk", instructions="Lend books, then call commit.", tools=("find_book", "lend_book"))
+    """
 
     name: AgentName
     instructions: str = Field(min_length=1, max_length=20_000)
@@ -40,7 +45,12 @@ class ModelBudgets(Frozen):
 
 
 class Team(Frozen):
-    """A group of agents that share one saga. The first agent receives the user's message."""
+    """A group of agents that share one saga. The first agent receives the user's message.
+
+    Example::
+
+        Team(agents=(reception, billing))
+    """
 
     agents: tuple[Agent, ...] = Field(min_length=1, max_length=20)
     policy: Policy = Field(default_factory=Policy)

@@ -25,6 +25,10 @@ def load_team(chosen: str | None, tools: Pack) -> Team:
 
     Raises:
         TeamInvalid: The team is unknown or invalid, or uses a tool that is not loaded.
+
+    Example::
+
+        team = load_team("team.yaml", load_tools("library:PACK"))
     """
     team = tools.default_team() if chosen is None else tools.teams.get(chosen) or _read(Path(chosen), tools.teams)
     for agent in team.agents:

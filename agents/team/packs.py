@@ -23,7 +23,16 @@ Models = Mapping[str, Callable[[str], "BaseChatModel"]]
 
 
 class BatchRecord(Frozen, ABC):
-    """The fields in which a line of a batch can give its request, instead of free text."""
+    """The fields in which a line of a batch can give its request, instead of free text.
+
+    Example::
+
+        class Loan(BatchRecord):
+            title: str
+
+            def as_text(self) -> str:
+                return f"Lend me {self.title}"
+    """
 
     @abstractmethod
     def as_text(self) -> str:

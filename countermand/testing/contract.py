@@ -84,6 +84,10 @@ async def check_tool(
 
     Returns:
         The broken rules; empty if the tool keeps the contract.
+
+    Example::
+
+        assert await check_tool(lend_book, new_loan, DatabaseUnderTest(LIBRARY)) == []
     """
     findings: list[Finding] = []
     scenarios: list[Callable[[_Case[ArgsT, ResultT]], Awaitable[None]]] = [_read]

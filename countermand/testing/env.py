@@ -37,6 +37,12 @@ class SagaEnv:
         task_queue: Used by this test only.
         visibility: Whether the server knows the search attribute ``SagaState``.
         fast_path: Whether sagas run with ``SagaOptions.fast_path``.
+
+    Example::
+
+        async def test_a_loan_commits(saga_env: SagaEnv) -> None:
+            report = await saga_env.run_plan(PlannedStep(tool="lend_book", args={"book_id": 1}))
+            assert report.state is SagaState.COMMITTED
     """
 
     client: Client

@@ -73,6 +73,10 @@ async def prove_rollback(
     Raises:
         AssertionError: A run left an effect behind, the saga does not commit without a fault, or a later run did not
             reach the step that it should fail at.
+
+    Example::
+
+        await prove_rollback(saga_env, plan, stage=return_all_books, snapshot=DatabaseUnderTest(LIBRARY).snapshot)
     """
     if isinstance(what, Plan):
         given: Plan | TurnInput = what

@@ -36,6 +36,11 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
 
     Raises:
         EmbeddedError: The server's program is not installed.
+
+    Example::
+
+        async with temporal_local(CountermandPlugin(tools)) as client, Worker(client, task_queue="test"):
+            ...
     """
     with _in_servers_group(find_temporal(Settings().temporal_program).path) as program:
         env = await WorkflowEnvironment.start_local(
@@ -57,6 +62,11 @@ async def temporal_skipping(plugin: CountermandPlugin | None = None) -> AsyncGen
 
     Raises:
         EmbeddedError: The server's program is not installed.
+
+    Example::
+
+        async with temporal_skipping(CountermandPlugin(tools)) as env, Worker(env.client, task_queue="test"):
+            ...
     """
     installed = Path(sys.executable).parent / "temporal-test-server"
     if not installed.exists():

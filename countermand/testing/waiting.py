@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from datetime import timedelta
 
 DEADLINE = 90.0
 """Seconds to wait by default: a busy machine needs most of a minute to start a program."""
@@ -10,16 +11,20 @@ FIRST_INTERVAL, LONGEST_INTERVAL = 0.01, 0.25
 """Seconds between two checks, which grow: many checks would slow down what is waited for."""
 
 
-async def until(condition: Callable[[], Awaitable[object]], *, deadline: float = DEADLINE) -> None:
+async def until(condition: Callable[[], Awaitable[object]], *, within: timedelta = timedelta(seconds=DEADLINE)) -> None:
     """Wait until the condition is truthy.
 
     Raises:
         AssertionError: The deadline passed.
+
+    Example::
+
+        await until(lambda: revocable(client, "trip-7"), within=timedelta(seconds=10))
     """
     loop = asyncio.get_running_loop()
-    end, interval = loop.time() + deadline, FIRST_INTERVAL
+    end, interval = loop.time() + within.total_seconds(), FIRST_INTERVAL
     while not await condition():
         if loop.time() > end:
-            raise AssertionError(f"the condition was not met within {deadline:g} s")
+            raise AssertionError(f"the condition was not met within {within.total_seconds():g} s")
         await asyncio.sleep(interval)
         interval = min(interval * 1.5, LONGEST_INTERVAL)

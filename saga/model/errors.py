@@ -30,7 +30,12 @@ class ToolError(CountermandError):
 
 
 class ToolRefused(ToolError):
-    """The call certainly had no effect. The model reads the message, and may choose differently."""
+    """The call certainly had no effect. The model reads the message, and may choose differently.
+
+    Example::
+
+        raise ToolRefused("the flight is full: choose another one")
+    """
 
 
 class PolicyRefused(ToolRefused):
@@ -47,6 +52,10 @@ class ToolUnavailable(ToolError):
     Args:
         message: The provider's error.
         retry_after: How long to wait before the next attempt, if the provider says so (Retry-After, RFC 9110).
+
+    Example::
+
+        raise ToolUnavailable("the airline is busy", retry_after=timedelta(seconds=30))
     """
 
     def __init__(self, message: str, *, retry_after: timedelta | None = None) -> None:

@@ -35,7 +35,14 @@ class PlannedStep(Frozen):
 
 
 class Plan(Frozen):
-    """Steps in order, numbered from 1; the steps of an inner tuple run in parallel."""
+    """Steps in order, numbered from 1; the steps of an inner tuple run in parallel.
+
+    Example::
+
+        find = PlannedStep(tool="find_book", args={"title": "Dune"})
+        plan = Plan(steps=(find, PlannedStep(tool="lend_book", results={"book_id": (1, "book_id")})))
+        report = await client.execute_workflow(PlannedSaga.run, plan, id="loan-1", task_queue="countermand")
+    """
 
     steps: tuple[PlannedStep | tuple[PlannedStep, ...], ...] = Field(min_length=1)
     policy: Policy = Field(default_factory=Policy)

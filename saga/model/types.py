@@ -218,7 +218,12 @@ class ProbeAnswer(StrEnum):
 
 @dataclass(frozen=True)
 class Probed(Generic[ResultT]):
-    """A probe's answer, with the forward call's result if it landed."""
+    """A probe's answer, with the forward call's result if it landed.
+
+    Example::
+
+        Probed(ProbeAnswer.LANDED, booking) if booking else Probed(ProbeAnswer.NOT_LANDED)
+    """
 
     answer: ProbeAnswer
     result: ResultT | None = None

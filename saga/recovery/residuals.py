@@ -54,6 +54,10 @@ async def decide(client: Client, saga_id: str, decision: Decision, signer: Signe
     Raises:
         NoSuchResidual: The step has no residual, or the decision is not possible for it.
         ResidualsUnresponsive: No worker responds.
+
+    Example::
+
+        await decide(client, "trip-7", Decision(step_no=2, choice=Choice.RETRY, by="grace"))
     """
     if signer is not None:
         decision = decision.model_copy(update={"signature": sign(decision.signed_content(saga_id), signer)})

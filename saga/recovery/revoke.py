@@ -38,6 +38,10 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
 
     Raises:
         NotRevocable: It did not commit, or did nothing that can be undone.
+
+    Example::
+
+        report = await revoke(client, "trip-7", by="ticket-42", actor="operator:grace", reason="booked twice")
     """
     steps = await _revocable_steps(client, saga_id)
     await _start(client, RevokeInput(saga_id=saga_id, by=by, actor=actor, reason=reason, steps=slim(steps)))
@@ -45,7 +49,12 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
 
 
 async def revocable(client: Client, saga_id: str) -> bool:
-    """Whether a saga committed and did something that can be undone."""
+    """Whether a saga committed and did something that can be undone.
+
+    Example::
+
+        can_cancel = await revocable(client, "trip-7")
+    """
     try:
         await _revocable_steps(client, saga_id)
     except NotRevocable:

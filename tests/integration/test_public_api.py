@@ -3,26 +3,32 @@
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from importlib import import_module
+from inspect import isfunction
 from pathlib import Path
+from typing import Literal, cast, get_args, get_origin
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
-        Agent BatchRecord Cause CauseKind Chat Compensation CountermandError CountermandPlugin Frozen JsonObject Limit
-        Limits Policy PolicyRefused Principal
-        ListedEffect Money Outcome Pack Plan PlannedSaga PlannedStep ProbeAnswer Probed Saga SagaOptions SagaReport
-        SagaRolledBack SagaState Team Tool StepContext ToolRefused ToolUnavailable Undone Toolset from_langchain
-        Cost Execution Guarantees Monitoring ToolOptions Trust from_mcp served_tools tool tool_for transaction
+        Agent ApprovalRequest AuditLog BatchRecord Budget CallPolicy Cause CauseKind Chat Cipher Compensation
+        Connection ContextCache Cost CountermandError CountermandPlugin Effect EffectStatus Ending Execution
+        ExternalResult Feed Frozen Guarantees JsonObject Limit Limits ListedEffect ModelBudgets ModelCost ModelPrice
+        Money Monitoring Outcome Pack Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer
+        Probed Residual Saga SagaFailed SagaOptions SagaReport SagaRolledBack SagaState Say SessionState StepContext
+        StepReport Team Tool ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset Trust
+        TurnResult TurnState TurnTicket Undone Usage Used Verdict from_langchain from_mcp served_tools tool tool_for
+        transaction
     """,
-    "countermand.operations": "Choice Decision NotRevocable decide revocable revoke",
+    "countermand.operations": "Choice Decided Decision NotRevocable Signer decide revocable revoke",
     "countermand.telemetry": "TracingPlugin",
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
-        DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Rule SagaEnv ScriptCall ScriptStep TurnResult
-        check_tool load_team load_tools prove_rollback temporal_local
+        AgentSaga DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Rule SagaEnv
+        ScriptCall ScriptStep Talk TurnResult check_tool load_team load_tools prove_rollback temporal_local
         temporal_skipping until
     """,
 }
@@ -56,6 +62,59 @@ def test_type_checkers_see_the_same_names(package: str) -> None:
     assert sorted(seen) == sorted(PUBLIC[package].split())
 
 
+OPAQUE = {"AgentSaga", "AuditLog", "Connection", "ContextCache", "Feed", "SessionState"}
+"""Users only pass these on: their members are not public."""
+
+GIVEN = {"Rows.__init__", "Saga.__init__"}
+"""Users receive these objects, and never create them."""
+
+
+def exported() -> dict[str, object]:
+    return {name: getattr(import_module(package), name) for package, names in PUBLIC.items() for name in names.split()}
+
+
+def signatures() -> Iterator[tuple[str, object]]:
+    """Each annotation of the public functions, fields, properties and methods, with its place."""
+    public = exported()
+    for name in public.keys() - OPAQUE:
+        parts = {name: public[name]}
+        for member, value in vars(public[name]).items() if isinstance(public[name], type) else ():
+            if member == "__init__" or not member.startswith("_"):
+                parts[f"{name}.{member}"] = getattr(value, "fget", value)
+        for place in parts.keys() - GIVEN:
+            for hint in getattr(parts[place], "__annotations__", {}).values():
+                yield place, hint
+
+
+def our_classes(hint: object) -> Iterator[str]:
+    """The names of this package's classes in an annotation."""
+    if isinstance(hint, str) and hint.isidentifier():
+        yield hint
+    origin = get_origin(hint) or hint
+    # pydantic attributes RootModel[...] to the module that first uses it.
+    if isinstance(origin, type) and origin.__module__.startswith("countermand") and "[" not in origin.__name__:
+        yield origin.__name__
+    if get_origin(hint) is not Literal:
+        for argument in cast("list[object]", hint) if isinstance(hint, list) else get_args(hint):
+            yield from our_classes(argument)
+
+
+def test_every_class_in_a_public_signature_is_exported() -> None:
+    public = exported()
+
+    assert {(place, name) for place, hint in signatures() for name in our_classes(hint) if name not in public} == set()
+
+
+def test_no_public_signature_takes_seconds_as_a_float() -> None:
+    assert [place for place, hint in signatures() if hint in (float, float | None)] == []
+
+
+def test_every_public_function_has_an_example() -> None:
+    functions = [value for value in exported().values() if isfunction(value)]
+
+    assert [function.__name__ for function in functions if "Example" not in (function.__doc__ or "")] == []
+
+
 def test_an_unknown_name_is_an_attribute_error() -> None:
     with pytest.raises(AttributeError, match="module 'countermand' has no attribute 'nothing'"):
         _ = import_module("countermand").nothing
@@ -84,3 +143,14 @@ def test_an_import_does_not_load_unneeded_packages(imported: str, absent: set[st
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
 
     assert not absent & set(loaded)
+
+
+def test_a_worker_with_its_own_tools_does_not_import_the_demo() -> None:
+    program = (
+        "import sys, countermand.cli.main, countermand.cli.worker as worker;"
+        "worker.CountermandPlugin(worker.load_tools('countermand.tools.builtin.toolset:BUILTIN'));"
+        "print(*sorted(name for name in sys.modules if name.startswith('countermand.demo.')))"
+    )
+    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+
+    assert loaded == ["countermand.demo.cli"], "only the entry point with the help texts of its commands"

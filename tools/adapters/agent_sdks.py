@@ -35,6 +35,10 @@ def tool_for(sdk: Literal["openai-agents", "pydantic-ai"], tool: AnyTool) -> Any
     Args:
         sdk: The SDK: ``openai-agents`` or ``pydantic-ai``, with its plugin for Temporal.
         tool: The tool.
+
+    Example::
+
+        agent = pydantic_ai.Agent("openai:gpt-5", tools=[tool_for("pydantic-ai", book_seat)])
     """
     schema: JsonObject = tool.args.model_json_schema()
     if sdk == "openai-agents":

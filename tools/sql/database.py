@@ -45,6 +45,10 @@ class Database:
         variable: The environment variable with the database's URL, in SQLAlchemy's form: ``sqlite:///shop.db``,
             ``postgresql+psycopg://user@host/shop``.
         default: The URL if the variable is not set.
+
+    Example::
+
+        SHOP = Database("SHOP_DATABASE", default="sqlite:///shop.db")
     """
 
     variable: str

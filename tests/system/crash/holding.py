@@ -109,7 +109,7 @@ async def check_held(testbed: CrashTestbed, held: Held) -> None:
         raise NotHeld(f"{held.case.name}: did not reach its point")
     try:
         # The fault may fire before Temporal has recorded the state of the attempt.
-        await until(is_held, deadline=1)
+        await until(is_held, within=timedelta(seconds=1))
     except AssertionError as error:
         raise NotHeld(f"{held.case.name}: no longer held") from error
 
@@ -153,4 +153,4 @@ async def _all_fired(testbed: CrashTestbed, batch: list[Held], *, within: float)
 
     # ``check_held`` rejects orders that are late; they run again.
     with suppress(AssertionError):
-        await until(fired, deadline=within)
+        await until(fired, within=timedelta(seconds=within))

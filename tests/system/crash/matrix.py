@@ -4,6 +4,7 @@ import asyncio
 import uuid
 from collections.abc import AsyncGenerator, Iterable
 from contextlib import suppress
+from datetime import timedelta
 from itertools import groupby
 from random import Random
 
@@ -135,5 +136,5 @@ async def final_states(testbed: CrashTestbed, held: list[Held]) -> dict[str, tup
 
     # The verdict reports sagas that have not ended.
     with suppress(AssertionError):
-        await until(all_ended, deadline=BOUND_S)
+        await until(all_ended, within=timedelta(seconds=BOUND_S))
     return ends

@@ -76,7 +76,7 @@ async def elapse(seconds: float) -> None:
     async def over() -> bool:
         return asyncio.get_running_loop().time() >= end
 
-    await until(over, deadline=seconds + 30)
+    await until(over, within=timedelta(seconds=seconds + 30))
 
 
 def _signal(server: Server, sign: signal.Signals) -> None:

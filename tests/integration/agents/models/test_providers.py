@@ -13,7 +13,7 @@ from countermand.agents.models.names import ALLOW_REQUESTS, check_provider
 from countermand.agents.models.normalize import normalize_answer
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
-from countermand.agents.models.usage import Cost, PricesInvalid, Usage, load_prices, usage_of
+from countermand.agents.models.usage import ModelCost, PricesInvalid, Usage, load_prices, usage_of
 from countermand.agents.turn.thinker import tool_schemas
 from countermand.demo.pack import DEMO
 from countermand.demo.teams import ORDER_TEAM
@@ -182,8 +182,8 @@ async def test_the_cost_of_an_answer_follows_the_price_list(provider: Provider, 
     used = usage_of(answer, load_prices(listed).get(name))
     unknown = usage_of(answer, load_prices(None).get(name))
 
-    assert used.cost == Cost(amount=Decimal("0.0001625"), currency="usd")
-    assert used.plus(used).cost == Cost(amount=Decimal("0.000325"), currency="usd")
+    assert used.cost == ModelCost(amount=Decimal("0.0001625"), currency="usd")
+    assert used.plus(used).cost == ModelCost(amount=Decimal("0.000325"), currency="usd")
     assert (unknown.input_tokens, unknown.cost) == (50, None)
 
 
