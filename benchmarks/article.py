@@ -8,7 +8,7 @@ from time import perf_counter
 import httpx2
 from pydantic import JsonValue
 
-from countermand.saga import Plan, PlannedStep, SagaOptions, StepContext, ToolRefused
+from countermand import Plan, PlannedStep, SagaOptions, StepContext, ToolRefused
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.tools.decorator import tool
 from countermand.tools.options import Guarantees

@@ -24,12 +24,12 @@ from article import bench_pay, bench_provision, bench_route, plan, world_at
 from cyclopts import App, Parameter
 from temporalio.client import Client
 
+from countermand import PlannedSaga
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import run_servers
 from countermand.runtime.embedded.servers import Ports
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga import PlannedSaga
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.requests import if_found

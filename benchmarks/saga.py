@@ -32,13 +32,13 @@ from temporalio.plugin import SimplePlugin
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 
+from countermand import PlannedSaga
 from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import run_servers
 from countermand.runtime.embedded.servers import Ports
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga import PlannedSaga
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
 

@@ -24,6 +24,7 @@ from temporalio.client import Client
 from temporalio.langgraph import LangGraphPlugin
 from temporalio.worker import Worker
 
+from countermand import SagaOptions, SagaState
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.agents.swarm import client as swarms
@@ -41,7 +42,6 @@ from countermand.runtime.embedded.servers import READY_PREFIX, Ports
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.queues import Queues
 from countermand.runtime.worker import run_workers
-from countermand.saga import SagaOptions, SagaState
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.settings import Settings

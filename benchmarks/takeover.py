@@ -24,13 +24,13 @@ from temporalio.api.enums.v1 import EventType, PendingActivityState
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client, WorkflowHandle
 
+from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions
 from countermand.demo.pack import DEMO
 from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import Server, run_servers
 from countermand.runtime.embedded.servers import Ports
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.types import JsonObject, SagaReport, SagaState
 from countermand.settings import Settings

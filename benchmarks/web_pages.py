@@ -17,13 +17,13 @@ from time import perf_counter
 
 import httpx2
 
+from countermand import SagaOptions
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
 from countermand.agents.turn.think import queue_of_models
 from countermand.demo.pack import DEMO
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
-from countermand.saga import SagaOptions
 from countermand.settings import Settings
 
 ORDER = "a small environment in eu-west for ada@example.com at {}.example.dev"

@@ -1,24 +1,19 @@
-"""Package attributes that are imported on first use (PEP 562)."""
+"""Public names that are imported on first use (PEP 562), from the one list that type checkers read too."""
 
-import sys
-from collections.abc import Callable, Iterable, Mapping
+import re
+from collections.abc import Callable
 from importlib import import_module
+from pathlib import Path
 
 
-def exports(package: str, modules: Mapping[str, Iterable[str]]) -> Callable[[str], object]:
-    """Return the ``__getattr__`` of a package.
-
-    Args:
-        package: The package's ``__name__``.
-        modules: The names to export, by the module that defines them.
-    """
-    module_of = {name: module for module, names in modules.items() for name in names}
+def exports(package: str) -> tuple[Callable[[str], object], list[str]]:
+    """The ``__getattr__`` and ``__all__`` of a package whose ``__init__.pyi`` imports each name as itself."""
+    stub = Path(import_module(package).__path__[0], "__init__.pyi").read_text("utf-8")
+    module_of = {name: module for module, name in re.findall(r"^from (\S+) import (\w+) as \2$", stub, re.MULTILINE)}
 
     def load(name: str) -> object:
         if name not in module_of:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        attribute: object = getattr(import_module(module_of[name]), name)
-        setattr(sys.modules[package], name, attribute)
-        return attribute
+        return getattr(import_module(module_of[name]), name)
 
-    return load
+    return load, sorted(module_of)

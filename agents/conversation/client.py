@@ -26,10 +26,10 @@ from countermand.agents.turn.think import TOOL_MISSING
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
-from countermand.saga import CountermandError, SagaOptions, SagaReport
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.start_input import read_start_input
-from countermand.saga.model.types import Principal
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import Principal, SagaOptions, SagaReport
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import read_report
 

@@ -12,9 +12,8 @@ from countermand.agents.context.messages import Message
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.request import BudgetUsed, ModelQueue
 from countermand.cache.values import Fact
-from countermand.saga import SagaOptions
 from countermand.saga.model.masking import Masked
-from countermand.saga.model.types import ID_PATTERN, Frozen, Sender
+from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Sender
 from countermand.saga.policy.model_budgets import Used
 from countermand.saga.policy.session import SessionState
 

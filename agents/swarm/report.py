@@ -14,11 +14,10 @@ from countermand.agents.swarm.line_results import Amounts, money_moved
 from countermand.agents.swarm.status import NoSuchSwarm, read_ended_attempts, read_swarm
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.saga import SagaReport
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.types import Cause, CauseKind, Frozen, Outcome, Residual
+from countermand.saga.model.types import Cause, CauseKind, Frozen, Outcome, Residual, SagaReport
 from countermand.saga.recovery.sagas import read_saga
 
 

@@ -15,8 +15,7 @@ from countermand.agents.swarm.line_results import Amounts
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.request import ModelQueue
-from countermand.saga import SagaOptions
-from countermand.saga.model.types import Frozen, Principal
+from countermand.saga.model.types import Frozen, Principal, SagaOptions
 
 LINES_PER_RUN = 500
 """Continue as new long before the limits of a run (51,200 events, 50 MB); a line adds about 12 KB of history."""

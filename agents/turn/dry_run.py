@@ -4,8 +4,8 @@ from dataclasses import dataclass, field
 
 from pydantic import JsonValue
 
-from countermand.saga import ToolRefused
 from countermand.saga.execution.activity_calls import call_price
+from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Money
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.policy.calls import Call

@@ -8,10 +8,9 @@ from temporalio import activity
 
 from countermand.agents.team.definition import Team
 from countermand.cache.values import ContextRef
-from countermand.saga import SagaOptions
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.masking import Masked
-from countermand.saga.model.types import Frozen, Principal
+from countermand.saga.model.types import Frozen, Principal, SagaOptions
 from countermand.saga.policy.model_budgets import Used
 from countermand.saga.policy.session import SessionState
 

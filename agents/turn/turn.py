@@ -15,7 +15,8 @@ from countermand.agents.turn.message_calls import MessageCalls
 from countermand.agents.turn.model_budgets import BudgetKeeper
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import TOOL_MISSING, ThinkRequest, think
-from countermand.saga import Cause, CauseKind, SagaFailed, SagaState
+from countermand.saga.model.errors import SagaFailed
+from countermand.saga.model.types import Cause, CauseKind, SagaState
 from countermand.saga.policy.guard import Guard
 
 MAX_THOUGHTS = 40

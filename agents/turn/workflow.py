@@ -11,11 +11,11 @@ from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.request import BudgetUsed, TurnInput
 from countermand.agents.turn.turn import COMMITTED_BEFORE, MAX_THOUGHTS, Turn
-from countermand.saga import SagaReport, SagaRolledBack, SagaState
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
+from countermand.saga.model.errors import SagaRolledBack
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import Frozen, SagaReport, SagaState
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.calls import Verdict
 from countermand.saga.policy.guard import Guard

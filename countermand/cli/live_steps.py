@@ -10,8 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from countermand.cli.escaping import visible
-from countermand.saga import SagaReport
-from countermand.saga.model.types import Compensation, Outcome
+from countermand.saga.model.types import Compensation, Outcome, SagaReport
 
 _OUTCOMES = {
     None: ("running …", "yellow"),

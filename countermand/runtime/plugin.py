@@ -27,7 +27,6 @@ from countermand.cache.feed import Feed
 from countermand.payloads.converter import data_converter
 from countermand.runtime.deployment import upgrading_runner
 from countermand.runtime.initial_state import InitialState
-from countermand.saga import PlannedSaga
 from countermand.saga.audit.append_activity import AuditWriter
 from countermand.saga.audit.append_workflow import AuditSaga
 from countermand.saga.audit.log import AuditLog
@@ -38,6 +37,7 @@ from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.toolset import Toolset
+from countermand.saga.planned import PlannedSaga
 from countermand.saga.policy.daily_limits import LimitsWorkflow
 from countermand.saga.recovery.janitor import Janitor
 from countermand.saga.recovery.sweep import sweep_activity

@@ -18,12 +18,13 @@ from countermand.agents.team.definition import Team
 from countermand.agents.team.packs import pack_of
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
-from countermand.saga import Plan, PlannedSaga, SagaReport, SagaState
 from countermand.saga.history.unrecorded import STEP
 from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput, probe_name
+from countermand.saga.model.plan import Plan
 from countermand.saga.model.serving import served_tools, tools_of
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, Frozen, Outcome
+from countermand.saga.model.types import Effect, Frozen, Outcome, SagaReport, SagaState
+from countermand.saga.planned import PlannedSaga
 from countermand.testing.env import SagaEnv
 
 Stage = Callable[[], Awaitable[None]]

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from importlib import import_module
 from inspect import isfunction
 from pathlib import Path
-from typing import Literal, cast, get_args, get_origin
+from typing import cast, get_args, get_origin
 
 import pytest
 
@@ -52,16 +52,6 @@ def test_the_public_names_are_unchanged_and_can_be_imported(package: str) -> Non
         assert getattr(module, name).__module__, name
 
 
-@pytest.mark.parametrize("package", ["countermand", "countermand.testing"])
-def test_type_checkers_see_the_same_names(package: str) -> None:
-    source = Path(import_module(package).__file__ or "").read_text("utf-8")
-    # Not parsed: Python 3.11 may raise SystemError if another thread parses code at the same time.
-    (checked,) = re.findall(r"^if TYPE_CHECKING:\n((?:    .*\n)+)", source, re.MULTILINE)
-    seen = re.findall(r"\w+", re.sub(r"from \S+ import", "", checked))
-
-    assert sorted(seen) == sorted(PUBLIC[package].split())
-
-
 OPAQUE = {"AgentSaga", "AuditLog", "Connection", "ContextCache", "Feed", "SessionState"}
 """Users only pass these on: their members are not public."""
 
@@ -88,15 +78,12 @@ def signatures() -> Iterator[tuple[str, object]]:
 
 def our_classes(hint: object) -> Iterator[str]:
     """The names of this package's classes in an annotation."""
-    if isinstance(hint, str) and hint.isidentifier():
-        yield hint
     origin = get_origin(hint) or hint
     # pydantic attributes RootModel[...] to the module that first uses it.
     if isinstance(origin, type) and origin.__module__.startswith("countermand") and "[" not in origin.__name__:
         yield origin.__name__
-    if get_origin(hint) is not Literal:
-        for argument in cast("list[object]", hint) if isinstance(hint, list) else get_args(hint):
-            yield from our_classes(argument)
+    for argument in cast("list[object]", hint) if isinstance(hint, list) else get_args(hint):
+        yield from our_classes(argument)
 
 
 def test_every_class_in_a_public_signature_is_exported() -> None:
@@ -133,7 +120,7 @@ def test_documentation_and_examples_import_only_public_names(path: Path) -> None
     ("imported", "absent"),
     [
         ("countermand", {"temporalio", "langgraph", "langchain_core", "sqlalchemy", "cryptography"}),
-        ("countermand.saga", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
+        ("countermand.saga.planned", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
         ("countermand.tools.decorator", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
         ("countermand.runtime.plugin", {"fastmcp", "mcp", "mcp_types"}),
     ],

@@ -5,9 +5,8 @@ from typing import Annotated
 
 from pydantic import Field
 
-from countermand import Policy
+from countermand import Policy, ProbeAnswer, Probed, StepContext, Undone
 from countermand.agents.team.definition import Agent, Team
-from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject, Money
 from countermand.tools.decorator import tool

@@ -6,7 +6,7 @@ from typing import Any
 from temporalio.client import WorkflowHandle, WorkflowQueryFailedError
 from temporalio.service import RPCError
 
-from countermand.saga import SagaReport
+from countermand import SagaReport
 from countermand.saga.model.types import ApprovalRequest
 from countermand.testing.waiting import until
 

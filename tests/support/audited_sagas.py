@@ -6,11 +6,11 @@ from pathlib import Path
 
 from temporalio.client import Client
 
+from countermand import SagaState
 from countermand.demo.client import providers_at
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga import SagaState
 from countermand.saga.audit.entries import Entry
 from countermand.saga.audit.leaf_checks import read_leaf
 from countermand.saga.audit.log import LOG_FILE, AuditLog

@@ -6,7 +6,7 @@ from collections import Counter
 from pydantic import Field
 from temporalio import workflow
 
-from countermand.saga import (
+from countermand import (
     ProbeAnswer,
     Probed,
     SagaReport,

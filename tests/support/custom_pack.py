@@ -2,7 +2,7 @@
 
 from pydantic import Field
 
-from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
+from countermand import ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.tools.decorator import tool

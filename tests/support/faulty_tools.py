@@ -9,10 +9,10 @@ from typing import Generic, Literal, TypeVar
 
 from pydantic import BaseModel
 
+from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.demo import client
 from countermand.demo.world.models import cloud, dns, inventory, mail, payments
 from countermand.demo.world.models.common import UndoResult
-from countermand.saga import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.saga.model.retries import CallPolicy
 from countermand.saga.model.tool import OnFailure, Tool
 from countermand.saga.model.toolset import Toolset

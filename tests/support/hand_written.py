@@ -9,8 +9,7 @@ from typing import NoReturn
 
 from temporalio import workflow
 
-from countermand import Policy
-from countermand.saga import Saga, SagaReport, SagaRolledBack, transaction
+from countermand import Policy, Saga, SagaReport, SagaRolledBack, transaction
 from countermand.saga.execution.resets import first_reached_after_reset
 
 with workflow.unsafe.imports_passed_through():

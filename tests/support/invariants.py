@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass
 
+from countermand import SagaReport, SagaState
 from countermand.demo.world.control import State
 from countermand.demo.world.ledger import LedgerEntry
-from countermand.saga import SagaReport, SagaState
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Effect, Outcome, StepReport

@@ -1,7 +1,7 @@
 """The stub's order as a fixed plan, for tests without a model."""
 
+from countermand import PlannedStep
 from countermand.demo.testing import DemoEnv
-from countermand.saga import PlannedStep
 from countermand.saga.model.types import JsonObject
 from countermand.testing.env import Steps
 

@@ -3,7 +3,7 @@
 import asyncio
 from typing import Literal
 
-from countermand.saga import ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand import ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.tools.decorator import tool

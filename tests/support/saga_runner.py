@@ -11,9 +11,9 @@ from functools import partial
 from temporalio.client import Client, WorkflowHandle
 from temporalio.worker import Worker
 
+from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport
 from countermand.demo.client import providers_at
 from countermand.demo.testing import WorldUnderTest
-from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Frozen
 from countermand.testing.env import replay_workflows

@@ -4,7 +4,7 @@ import asyncio
 
 from temporalio import workflow
 
-from countermand.saga import SagaReport, SagaRolledBack, transaction
+from countermand import SagaReport, SagaRolledBack, transaction
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Frozen, JsonObject
 

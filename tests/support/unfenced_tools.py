@@ -2,10 +2,10 @@
 
 from datetime import timedelta
 
+from countermand import ProbeAnswer, Probed, StepContext, Undone
 from countermand.demo import client
 from countermand.demo.world.models import inventory
 from countermand.demo.world.models.common import Page, Undo, UndoResult
-from countermand.saga import ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.retries import CallPolicy
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.toolset import Toolset

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from temporalio import workflow
 
-from countermand.saga import SagaReport, transaction
+from countermand import SagaReport, transaction
 from countermand.saga.model.retries import FORWARD_POLICY
 
 with workflow.unsafe.imports_passed_through():

@@ -10,6 +10,7 @@ import pytest
 import uvicorn
 from temporalio.client import Client
 
+from countermand import SagaOptions
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.team.definition import Team
@@ -22,7 +23,6 @@ from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
-from countermand.saga import SagaOptions
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.servers.web.access import Account, Role

@@ -9,9 +9,9 @@ from pathlib import Path
 import providers
 from temporalio.client import Client, WorkflowFailureError
 
+from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, StepContext, ToolRefused, ToolUnavailable
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, StepContext, ToolRefused, ToolUnavailable
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.saga.model.workflow_ids import RECOVER

@@ -13,6 +13,7 @@ from temporalio.api.common.v1 import Payload
 from temporalio.client import Client
 from temporalio.converter import DataConverter
 
+from countermand import SagaState
 from countermand.demo.client import providers_at
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.payloads.encryption import (
@@ -26,7 +27,6 @@ from countermand.payloads.encryption import (
 )
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga import SagaState
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.replay.bundle import record
 from countermand.testing.replay.check import check

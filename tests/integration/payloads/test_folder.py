@@ -10,10 +10,10 @@ from temporalio.client import Client
 from temporalio.converter import DataConverter
 from temporalio.worker import Worker
 
+from countermand import SagaReport, SagaState
 from countermand.payloads.encryption import AesGcm
 from countermand.payloads.folder import PayloadMissing, storage_in
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga import SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.namespace import register_saga_state
 from countermand.saga.recovery.recover import recover

@@ -13,12 +13,12 @@ from temporalio.exceptions import ApplicationError
 from temporalio.worker import Worker
 from typing_extensions import override
 
+from countermand import SagaReport, SagaState, transaction
 from countermand.demo.client import providers_at
 from countermand.demo.inventory import QuoteOrder, ReserveStock, quote_order, reserve_stock
 from countermand.demo.payments import AuthorizePayment, authorize_payment
 from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga import SagaReport, SagaState, transaction
 from countermand.saga.model.types import Compensation
 from countermand.saga.recovery.namespace import register_saga_state
 from tests.support.namespaces import new_namespace

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from pydantic import JsonValue
 from temporalio.client import Client, WorkflowHandle
 
+from countermand import Plan, PlannedSaga, PlannedStep, SagaReport
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.demo.client import providers_at
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
@@ -15,7 +16,6 @@ from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.provider_queues import queue_of_provider
 from countermand.runtime.worker import run_workers
-from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaReport
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaState, StepContext

@@ -10,13 +10,13 @@ from temporalio.client import Client, WorkflowHandle
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
+from countermand import SagaReport, SagaState
 from countermand.demo.client import providers_at
 from countermand.demo.payments import CapturePayment
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.deployment import NotActivated, activate, deployment_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
-from countermand.saga import SagaReport, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.namespace import register_saga_state
 from countermand.saga.recovery.stranded import stranded_steps

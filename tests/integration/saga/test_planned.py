@@ -3,9 +3,19 @@
 import pytest
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
-from countermand import Frozen, Plan, PlannedSaga, SagaReport, StepContext, Toolset, tool
+from countermand import (
+    CauseKind,
+    Frozen,
+    Plan,
+    PlannedSaga,
+    PlannedStep,
+    SagaReport,
+    SagaState,
+    StepContext,
+    Toolset,
+    tool,
+)
 from countermand.demo.testing import DemoEnv
-from countermand.saga import CauseKind, PlannedStep, SagaState
 from countermand.saga.recovery.recover import recover
 from countermand.testing.env import Steps
 from countermand.testing.waiting import until

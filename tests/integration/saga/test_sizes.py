@@ -11,9 +11,9 @@ import pytest
 from temporalio.client import Client, WorkflowHandle
 from temporalio.worker import Worker
 
+from countermand import SagaReport, SagaState
 from countermand.payloads.encryption import AesGcm
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga import SagaReport, SagaState
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.types import CauseKind, Outcome
 from countermand.saga.model.workflow_ids import RECOVER

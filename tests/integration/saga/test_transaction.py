@@ -4,7 +4,7 @@ import pytest
 from temporalio.client import WorkflowFailureError
 from temporalio.exceptions import ApplicationError
 
-from countermand.saga import Cause, CauseKind, SagaReport, SagaState
+from countermand import Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.types import Outcome
 from countermand.testing.waiting import until
 from tests.support.hand_written import (

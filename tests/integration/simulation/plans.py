@@ -2,7 +2,7 @@
 
 from random import Random
 
-from countermand.saga import Plan, PlannedStep, SagaOptions
+from countermand import Plan, PlannedStep, SagaOptions
 from tests.integration.simulation.tools import NOTIFY, REVERSIBLE
 
 

@@ -6,9 +6,9 @@ from contextvars import ContextVar
 from datetime import timedelta
 from typing import TypeVar
 
+from countermand import ToolRefused, ToolUnavailable
 from countermand.demo.world.control import State
 from countermand.demo.world.ledger import ActiveEffect, Direction, LedgerEntry
-from countermand.saga import ToolRefused, ToolUnavailable
 from tests.integration.simulation.faults import Faults
 
 T = TypeVar("T")

@@ -9,7 +9,7 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.bridge.proto.workflow_commands import ScheduleActivity, ScheduleLocalActivity
 from temporalio.client import Client
 
-from countermand.saga import Plan, SagaReport
+from countermand import Plan, SagaReport
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.history.steps import RecordedStep, recorded_steps

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from countermand.saga import Plan, PlannedStep
+from countermand import Plan, PlannedStep
 from tests.integration.simulation.faults import Faults
 from tests.integration.simulation.run import run, simulate
 from tests.integration.simulation.tools import NOTIFY, REVERSIBLE

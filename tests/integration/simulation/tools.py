@@ -3,7 +3,7 @@
 import asyncio
 from datetime import timedelta
 
-from countermand.saga import ProbeAnswer, Probed, StepContext, ToolUnavailable, Undone
+from countermand import ProbeAnswer, Probed, StepContext, ToolUnavailable, Undone
 from countermand.saga.model.retries import FORWARD_POLICY
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.toolset import Toolset

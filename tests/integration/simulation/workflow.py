@@ -21,7 +21,7 @@ from temporalio.common import MetricMeter, Priority, TypedSearchAttributes
 from temporalio.worker import UnsandboxedWorkflowRunner
 from temporalio.worker._workflow_instance import WorkflowInstanceDetails
 
-from countermand.saga import PlannedSaga
+from countermand import PlannedSaga
 from tests.integration.simulation.attempts import CONVERTER
 from tests.integration.simulation.clock import now
 from tests.integration.simulation.tasks import Turn

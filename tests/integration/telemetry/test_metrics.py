@@ -8,12 +8,12 @@ import httpx2
 import pytest
 from temporalio.client import Client
 
+from countermand import SagaState
 from countermand.demo.client import providers_at
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.http_server import listen
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga import SagaState
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor import Janitor
 from countermand.saga.recovery.janitor_schedule import JANITOR

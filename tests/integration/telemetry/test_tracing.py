@@ -11,12 +11,12 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from temporalio.client import Client
 from temporalio.contrib.opentelemetry import create_tracer_provider
 
+from countermand import SagaState
 from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga import SagaState
 from countermand.telemetry.tracing import TracingPlugin
 from tests.support.toolset import SHARED
 

@@ -5,9 +5,9 @@ from itertools import count
 
 import pytest
 
+from countermand import Plan, PlannedStep
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
 from countermand.demo.testing import DemoEnv
-from countermand.saga import Plan, PlannedStep
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone

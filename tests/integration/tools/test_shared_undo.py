@@ -3,8 +3,8 @@
 import pytest
 from pydantic import BaseModel
 
+from countermand import PlannedStep, SagaState, ToolDeclarationError, ToolRefused
 from countermand.demo.testing import DemoEnv
-from countermand.saga import PlannedStep, SagaState, ToolDeclarationError, ToolRefused
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.decorator import tool

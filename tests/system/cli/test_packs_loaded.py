@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
+from countermand import PlannedStep, SagaState
 from countermand.demo.client import providers_at
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
-from countermand.saga import PlannedStep, SagaState
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_saga_state

@@ -9,11 +9,11 @@ from temporalio.api.enums.v1 import PendingActivityState
 from temporalio.client import WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand import Plan, PlannedSaga
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.world.faults import Fault
-from countermand.saga import Plan, PlannedSaga
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.testing.waiting import DEADLINE, until
 from tests.support.planned_orders import order_plan

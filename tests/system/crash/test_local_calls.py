@@ -9,7 +9,7 @@ from random import Random
 
 from temporalio.api.enums.v1 import PendingWorkflowTaskState
 
-from countermand.saga import Plan, PlannedSaga, SagaOptions
+from countermand import Plan, PlannedSaga, SagaOptions
 from countermand.testing.waiting import until
 from tests.support.planned_orders import AUTHORIZE, BALANCER, BALANCER_2, CAPTURE, order_plan
 from tests.system.crash.cases import SINGLE_ORDER, Case, Disruption, Moment, Order, Phase

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
+from countermand import SagaState
 from countermand.agents.conversation.state import MAX_TEXT
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
@@ -19,7 +20,6 @@ from countermand.agents.turn.workflow import TurnResult
 from countermand.cli import main
 from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.control import State
-from countermand.saga import SagaState
 from countermand.testing.waiting import until
 from tests.support.commands import CommandResult, Commands, Running
 from tests.support.planned_orders import EFFECTS

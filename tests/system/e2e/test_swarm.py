@@ -5,10 +5,10 @@ import uuid
 
 import pytest
 
+from countermand import SagaState
 from countermand.agents.swarm.report import LineReport, SwarmReport
 from countermand.agents.turn.ending import Ending
 from countermand.demo.testing import WorldUnderTest
-from countermand.saga import SagaState
 from countermand.testing.waiting import until
 from tests.support.commands import Commands
 

@@ -7,12 +7,12 @@ import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
+from countermand import SagaState
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.client import NoSuchSwarm, SwarmUnresponsive
 from countermand.agents.swarm.report import LineReport
 from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.client import connect
-from countermand.saga import SagaState
 from countermand.testing.waiting import until
 from tests.support.commands import Commands, Running
 from tests.support.toolset import SHARED

@@ -13,10 +13,10 @@ from temporalio.client import Client, WorkflowExecutionStatus, WorkflowHandle
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import Replayer, Worker
 
+from countermand import SagaOptions
 from countermand.demo.client import providers_at
 from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga import SagaOptions
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
 from countermand.testing.contract import check_tool

@@ -8,6 +8,7 @@ import pytest
 from redis.asyncio import Redis
 from temporalio.client import Client
 
+from countermand import SagaState
 from countermand.agents.context.history import MAX_CONVERSATION_BYTES
 from countermand.agents.context.step_feed import STEP, TEXT
 from countermand.agents.conversation.state import MAX_TEXT
@@ -17,7 +18,6 @@ from countermand.cache.connection import ConnectionOptions
 from countermand.cache.feed import BEGINNING
 from countermand.cache.values import FeedEvent
 from countermand.demo.testing import WorldUnderTest
-from countermand.saga import SagaState
 from tests.support.planned_orders import EFFECTS, active_kinds
 from tests.support.redis_servers import RedisServer, valkey_program
 from tests.support.shared_cache import worker

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 from temporalio.client import WorkflowHandle
 
+from countermand import CauseKind, SagaState
 from countermand.agents.context.messages import as_json
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.testing import DemoEnv
-from countermand.saga import CauseKind, SagaState
 from countermand.testing.waiting import until
 from tests.support.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, TEXT, calls
 from tests.support.planned_orders import EFFECTS, active_kinds

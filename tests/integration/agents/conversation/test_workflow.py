@@ -7,13 +7,13 @@ from langchain_core.messages import AIMessage
 from temporalio.client import WorkflowHandle
 from temporalio.service import RPCError
 
+from countermand import SagaState
 from countermand.agents.context.messages import open_calls
 from countermand.agents.conversation.client import SessionClosed
 from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.testing import DemoEnv
-from countermand.saga import SagaState
 from countermand.testing.env import Talk
 from countermand.testing.waiting import until
 from tests.support.planned_orders import EFFECTS, active_kinds

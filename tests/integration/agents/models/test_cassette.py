@@ -9,6 +9,7 @@ from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, System
 from langchain_core.messages import ToolCall as ModelCall
 from pydantic import BaseModel
 
+from countermand import SagaState
 from countermand.agents.models.cassette import Cassette, CassetteMiss, CassetteModel, cassette_at
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import grant_model, model_grants_in
@@ -18,7 +19,6 @@ from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
 from countermand.demo.pack import DEMO
 from countermand.demo.testing import DemoEnv
-from countermand.saga import SagaState
 from tests.support import served_tools
 from tests.support.chat_orders import TEXT
 from tests.support.model_server import serve_provider

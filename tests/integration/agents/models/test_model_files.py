@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
+from countermand import CauseKind
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import MODEL_FOLDER, check_model_files, grant_model, model_grants_in
 from countermand.agents.models.scripted import ScriptInvalid, load_script
 from countermand.agents.swarm.batch_file import read_batch
 from countermand.demo.pack import DEMO
 from countermand.demo.testing import DemoEnv
-from countermand.saga import CauseKind
 
 PRIVATE = "password: [hunter2\n\tuser: root\n"
 

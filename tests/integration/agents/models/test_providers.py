@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from langchain_core.messages import AIMessageChunk, HumanMessage
 
+from countermand import CauseKind, SagaState
 from countermand.agents.models.clients import TIMEOUT
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_provider
@@ -18,7 +19,6 @@ from countermand.agents.turn.thinker import tool_schemas
 from countermand.demo.pack import DEMO
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
-from countermand.saga import CauseKind, SagaState
 from tests.support.chat_orders import KINDS, TEXT
 from tests.support.model_providers import model_at, use_provider
 from tests.support.model_server import Provider, serve_provider

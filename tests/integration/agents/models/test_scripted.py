@@ -7,13 +7,13 @@ import pytest
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
 from pydantic import BaseModel
 
+from countermand import CauseKind, SagaState
 from countermand.agents.context.messages import Notice, as_notice
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import Expect, RawCall, ScriptCall, ScriptedModel, ScriptMismatch, ScriptStep
 from countermand.demo.pack import DEMO
 from countermand.demo.testing import DemoEnv
-from countermand.saga import CauseKind, SagaState
 
 ORDER = {"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}
 

@@ -9,6 +9,7 @@ import pytest
 from langchain_core.messages import ToolMessage
 from typing_extensions import override
 
+from countermand import Cause, CauseKind, SagaReport, SagaState
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_store import split_into_pages
 from countermand.agents.swarm.line import Line
@@ -21,7 +22,6 @@ from countermand.cli.swarm_report_files import as_csv, as_html
 from countermand.demo.payments import authorize_payment, capture_payment
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
-from countermand.saga import Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.types import Compensation, Outcome, Residual, StepReport
 from tests.support.toolset import SHARED
 

@@ -11,6 +11,7 @@ from temporalio.client import Client, Interceptor, OutboundInterceptor, QueryWor
 from temporalio.service import RPCError
 from typing_extensions import override
 
+from countermand import SagaState
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import MAX_LINES
 from countermand.agents.swarm.batch_pages import BatchRef, PageRef
@@ -27,7 +28,6 @@ from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
-from countermand.saga import SagaState
 from countermand.testing.waiting import until
 
 

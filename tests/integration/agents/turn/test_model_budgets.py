@@ -10,11 +10,10 @@ from decimal import Decimal
 
 import pytest
 
-from countermand import Policy
+from countermand import CauseKind, Policy, SagaState
 from countermand.agents.team.definition import ModelBudgets, Team
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
-from countermand.saga import CauseKind, SagaState
 from countermand.saga.model.types import Money
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.model_budgets import Budget, Used

@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 from langchain_core.messages import HumanMessage, ToolMessage
 from pydantic import JsonValue
 
+from countermand import CauseKind, SagaState
 from countermand.agents.context.messages import open_calls, provider_messages
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.workflow import TurnResult
 from countermand.demo.testing import DemoEnv
-from countermand.saga import CauseKind, SagaState
 from countermand.saga.model.types import JsonObject
 from tests.support.account_payments import CLERK, PAYMENTS
 from tests.support.chat_orders import BYE, COMMIT, ORDER, QUOTE, RESERVE, calls

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 from temporalio.client import Client
 
-from countermand import Policy
+from countermand import Policy, SagaState
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.turn import TurnInput
@@ -16,7 +16,6 @@ from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
-from countermand.saga import SagaState
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from tests.support.approvals import wait_for_approvals
 from tests.support.chat_orders import BYE, COMMIT, KINDS, ORDER, TEXT, calls

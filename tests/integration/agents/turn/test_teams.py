@@ -5,12 +5,12 @@ from collections.abc import Callable
 import pytest
 from langchain_core.messages import ToolMessage
 
+from countermand import SagaState
 from countermand.agents.models.scripted import Expect, ScriptCall, ScriptStep
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.workflow import TurnResult
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
 from countermand.demo.testing import DemoEnv
-from countermand.saga import SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import decide_approval
 from tests.support.approvals import wait_for_approvals

@@ -2,7 +2,7 @@
 
 import pytest
 
-from countermand.saga import CauseKind, SagaState
+from countermand import CauseKind, SagaState
 from tests.support.saga_runner import FinishedSaga, SagaRunner, call
 from tests.support.scripted_saga import UndoTo
 

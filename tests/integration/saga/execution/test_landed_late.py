@@ -1,5 +1,5 @@
+from countermand import SagaState
 from countermand.demo.testing import DemoEnv
-from countermand.saga import SagaState
 from tests.support.planned_orders import EFFECTS, MAIL, ORDER_PLAN, active_kinds
 
 

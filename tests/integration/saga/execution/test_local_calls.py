@@ -5,9 +5,8 @@ from temporalio.api.enums.v1 import EventType
 from temporalio.client import Client
 from temporalio.worker import Replayer
 
-from countermand import CountermandPlugin
+from countermand import CountermandPlugin, Plan, PlannedSaga, SagaOptions, SagaState
 from countermand.demo.testing import DemoEnv
-from countermand.saga import Plan, PlannedSaga, SagaOptions, SagaState
 from countermand.saga.execution.activity_calls import STEP
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.serving import tools_of

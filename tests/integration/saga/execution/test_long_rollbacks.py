@@ -7,7 +7,7 @@ from temporalio.api.enums.v1 import EventType
 from temporalio.client import Client
 from temporalio.worker import Worker
 
-from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport, SagaState
+from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport, SagaState
 from countermand.saga.execution import activities
 from countermand.saga.model.activity_inputs import UndoInput
 from countermand.saga.model.types import Compensation

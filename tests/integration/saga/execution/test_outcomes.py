@@ -2,7 +2,7 @@
 
 import pytest
 
-from countermand.saga import CauseKind, SagaState
+from countermand import CauseKind, SagaState
 from countermand.saga.model.types import Compensation, Outcome
 from tests.support.faulty_tools import CallFault
 from tests.support.saga_runner import SagaRunner, call

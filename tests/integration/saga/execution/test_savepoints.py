@@ -2,7 +2,7 @@
 
 import pytest
 
-from countermand.saga import SagaState
+from countermand import SagaState
 from tests.support.hand_written import UndoesDuringAFailure
 from tests.support.saga_runner import SagaRunner, call
 from tests.support.scripted_saga import UndoTo

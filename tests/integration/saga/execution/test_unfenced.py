@@ -6,7 +6,7 @@ import pytest
 from temporalio.exceptions import ApplicationError
 from temporalio.testing import ActivityEnvironment
 
-from countermand.saga import SagaState, StepContext
+from countermand import SagaState, StepContext
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
 from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput
 from tests.support.faulty_tools import hold_stock

@@ -1,7 +1,7 @@
 """Sagas over HTTP faults, and over a chat's session."""
 
+from countermand import SagaState
 from countermand.demo.testing import DemoEnv
-from countermand.saga import SagaState
 from countermand.testing.waiting import until
 from tests.support.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
 from tests.support.saga_runner import SagaRunner, call

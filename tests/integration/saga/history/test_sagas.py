@@ -4,7 +4,7 @@ from datetime import timedelta
 
 from temporalio.client import Client
 
-from countermand.saga import SagaOptions
+from countermand import SagaOptions
 from countermand.saga.history.search_attributes import initial_state
 from countermand.saga.model.workflow_ids import REVOKE
 from countermand.saga.recovery.namespace import register_saga_state

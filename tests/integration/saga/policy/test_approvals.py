@@ -10,7 +10,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
-from countermand import Policy, Principal
+from countermand import Policy, Principal, SagaState
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
@@ -18,7 +18,6 @@ from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
-from countermand.saga import SagaState
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import ApprovalStatus, NotApprovable, decide_approval, pending_approvals

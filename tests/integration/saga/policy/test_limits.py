@@ -6,12 +6,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from countermand import Limits, Policy
+from countermand import Limits, Policy, SagaState
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.ending import Ending
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
-from countermand.saga import SagaState
 from countermand.saga.model.types import JsonObject, Limit, Money, Outcome
 from countermand.saga.model.workflow_ids import LIMITS, RECOVER
 from countermand.saga.policy.approvals import decide_approval

@@ -10,6 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import JsonValue
 
+from countermand import SagaState, ToolRefused
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.loading import load_tools
 from countermand.demo.cloud import CreateLoadBalancer, create_load_balancer
@@ -18,7 +19,6 @@ from countermand.demo.testing import DemoEnv
 from countermand.demo.world import catalogue
 from countermand.demo.world.control import State
 from countermand.demo.world.models.inventory import QuoteRequest
-from countermand.saga import SagaState, ToolRefused
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.policy.ownership import foreign_id, kind_of, owned_ids
 from countermand.testing.env import Talk

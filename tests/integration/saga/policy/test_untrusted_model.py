@@ -6,11 +6,11 @@ from collections.abc import Callable
 import pytest
 from langchain_core.messages import ToolMessage
 
+from countermand import CauseKind, SagaState
 from countermand.agents.context.messages import open_calls
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.workflow import TurnResult
 from countermand.demo.testing import DemoEnv
-from countermand.saga import CauseKind, SagaState
 from countermand.saga.model.types import JsonObject
 from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, MAIL, ORDER, QUOTE, QUOTED, RESERVE, calls
 

@@ -1,8 +1,8 @@
 from collections.abc import Awaitable, Callable
 from itertools import cycle, islice
 
+from countermand import Plan, PlannedSaga, PlannedStep, SagaState
 from countermand.demo.testing import DemoEnv
-from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaState
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.workflow_ids import RECOVER

@@ -4,8 +4,8 @@ from datetime import timedelta
 import pytest
 from temporalio.client import WorkflowFailureError, WorkflowHandle
 
+from countermand import PlannedSaga, SagaReport, SagaState
 from countermand.demo.testing import DemoEnv
-from countermand.saga import PlannedSaga, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga

@@ -10,8 +10,8 @@ import pytest
 from temporalio.client import WorkflowExecutionStatus, WorkflowHandle
 from temporalio.service import RPCError
 
+from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport, SagaState
 from countermand.demo.testing import DemoEnv
-from countermand.saga import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport, SagaState
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.requests import bounded_gather

@@ -14,8 +14,8 @@ from temporalio.client import (
 )
 from typing_extensions import override
 
+from countermand import PlannedSaga, SagaReport, SagaState, ToolRefused
 from countermand.demo.testing import DemoEnv
-from countermand.saga import PlannedSaga, SagaReport, SagaState, ToolRefused
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover

@@ -6,10 +6,10 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
+from countermand import Plan, PlannedSaga, SagaReport, SagaState
 from countermand.demo.client import providers_at
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
-from countermand.saga import Plan, PlannedSaga, SagaReport, SagaState
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.execution.residuals import Choice, Decision, ResidualsWorkflow
 from countermand.saga.model.types import Compensation

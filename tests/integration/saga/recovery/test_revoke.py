@@ -2,8 +2,8 @@ import asyncio
 
 import pytest
 
+from countermand import SagaState
 from countermand.demo.testing import DemoEnv
-from countermand.saga import SagaState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import NotRevocable, revoke
 from tests.integration.saga.recovery.test_recovery import recovered, terminated_at

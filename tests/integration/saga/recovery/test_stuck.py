@@ -5,9 +5,9 @@ from temporalio.client import Client
 from temporalio.contrib.pydantic import pydantic_data_converter
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
+from countermand import Plan, SagaReport, SagaState
 from countermand.demo.testing import DemoEnv
 from countermand.runtime.worker import build_worker
-from countermand.saga import Plan, SagaReport, SagaState
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.recovery.stuck import STUCK_AT_ATTEMPT, Stuck, StuckCause, stuck_workflows
 from countermand.testing.waiting import until

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from temporalio.client import Client
 
+from countermand import Plan, PlannedSaga, PlannedStep
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.client import providers_at
@@ -15,7 +16,6 @@ from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.server import serve_world
 from countermand.runtime.worker import build_worker
-from countermand.saga import Plan, PlannedSaga, PlannedStep
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga

@@ -8,12 +8,12 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from countermand import CauseKind, SagaState, StepContext
 from countermand.agents.team.packs import Pack
 from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
 from countermand.demo.rerun import WorldRerun, run_in_world
 from countermand.demo.testing import DemoEnv
 from countermand.demo.world.faults import FaultRequest
-from countermand.saga import CauseKind, SagaState, StepContext
 from countermand.saga.model.errors import ToolMissing
 from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, record
 from countermand.testing.replay.check import check

@@ -7,11 +7,9 @@ from langchain_core.tools import BaseTool, ToolException, tool
 from pydantic import BaseModel
 from temporalio.client import Client
 
-from countermand import Plan, PlannedSaga, Trust
+from countermand import Plan, PlannedSaga, PlannedStep, SagaState, ToolDeclarationError, Trust, from_langchain
 from countermand.demo.testing import DemoEnv, WorldUnderTest
-from countermand.saga import PlannedStep, SagaState, ToolDeclarationError
 from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepContext
-from countermand.tools.adapters import from_langchain
 from tests.support.mcp_shop import Shop
 from tests.support.served_tools import served
 

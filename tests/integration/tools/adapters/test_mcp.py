@@ -7,11 +7,10 @@ from fastmcp import Client as McpClient
 from pydantic import ValidationError
 from temporalio.client import Client
 
+from countermand import ExternalResult, PlannedStep, SagaState, ToolDeclarationError, from_mcp
 from countermand.demo.testing import DemoEnv, WorldUnderTest
-from countermand.saga import PlannedStep, SagaState, ToolDeclarationError
 from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepContext, StepReport
 from countermand.testing.contract import check_tool
-from countermand.tools.adapters import ExternalResult, from_mcp
 from countermand.tools.adapters.external_tools import Args
 from countermand.tools.options import Guarantees
 from tests.support.mcp_shop import Shop, open_shop

@@ -9,6 +9,7 @@ from langchain_core.messages import ToolMessage
 from pydantic import BaseModel, field_validator
 from temporalio.client import Client
 
+from countermand import CauseKind, ExternalResult, SagaState
 from countermand.agents.conversation.client import TeamNotServed
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.workflow import TurnResult
@@ -16,10 +17,8 @@ from countermand.demo.client import providers_at
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.saga import CauseKind, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, StepContext
-from countermand.tools.adapters import ExternalResult
 from countermand.tools.adapters.external_tools import ExternalTool, adapt
 from countermand.tools.decorator import tool
 from countermand.tools.options import Execution, Guarantees

@@ -9,11 +9,10 @@ import pytest
 from langchain_core.tools import ToolException, tool
 from temporalio.client import Client
 
+from countermand import PlannedStep, SagaReport, SagaState, from_langchain
 from countermand.demo.testing import WorldUnderTest
-from countermand.saga import PlannedStep, SagaReport, SagaState
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, StepContext
-from countermand.tools.adapters import from_langchain
 from countermand.tools.adapters.external_tools import ExternalResult
 from countermand.tools.options import Execution, Guarantees
 from tests.support.served_tools import served

@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 import pytest
 
+from countermand import ToolRefused
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
-from countermand.saga import ToolRefused
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.builtin.run_script import Script, run_script
 from tests.support.chat_orders import BYE, TEXT, calls

@@ -2,12 +2,11 @@
 
 from collections.abc import Iterator
 
-from countermand import Limits, Policy
+from countermand import Limits, Plan, PlannedStep, Policy, SagaState
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.order_real import ORDER_REAL
 from countermand.demo.testing import DemoEnv
-from countermand.saga import Plan, PlannedStep, SagaState
 from countermand.saga.model.types import Limit, Money
 from countermand.testing import prove_rollback, until
 from countermand.tools.providers.aws.load_balancers import Target

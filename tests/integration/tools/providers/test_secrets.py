@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from countermand import PlannedStep, SagaState
 from countermand.demo import simulated_accounts as simulated
 from countermand.demo.order_real import PACK
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.demo.world.wires.routes import AWS, STRIPE
 from countermand.demo.world.wires.smtp import PASSWORD
-from countermand.saga import PlannedStep, SagaState
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.tools.providers.aws.connection import AwsAccount

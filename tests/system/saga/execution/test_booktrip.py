@@ -8,9 +8,9 @@ import pytest
 from pydantic import BaseModel
 from temporalio.client import Client
 
+from countermand import SagaReport, SagaState
 from countermand.demo.client import providers_at
 from countermand.demo.testing import WorldUnderTest
-from countermand.saga import SagaReport, SagaState
 from countermand.saga.model.types import Compensation, Outcome
 from countermand.saga.recovery.sagas import read_saga
 from tests.support.faulty_tools import CallFault

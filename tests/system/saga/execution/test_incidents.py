@@ -4,8 +4,8 @@ import asyncio
 
 from pydantic import BaseModel
 
+from countermand import PlannedStep, SagaState
 from countermand.demo.testing import DemoEnv
-from countermand.saga import PlannedStep, SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.testing.waiting import until
 from tests.support.planned_orders import ORDER_PLAN, active_kinds

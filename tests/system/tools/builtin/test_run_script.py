@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 from countermand.agents.guard.ownership import owned_ids
 
+from countermand import SagaState
 from countermand.demo.testing import DemoEnv
-from countermand.saga import SagaState
 from countermand.saga.policy.approvals import decide_approval
 from countermand.tools.builtin.run_script import Script, TextFile, run_script, run_scripts_in
 from countermand.tools.sandbox import bwrap

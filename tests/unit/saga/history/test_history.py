@@ -2,7 +2,7 @@
 
 from itertools import permutations
 
-from countermand.saga import StepContext
+from countermand import StepContext
 from countermand.saga.history.steps import RecordedStep, merge_runs
 from countermand.saga.model.types import Outcome
 

@@ -9,8 +9,8 @@ from pydantic import BaseModel, ValidationError
 from temporalio.exceptions import ApplicationError
 from temporalio.testing import ActivityEnvironment
 
+from countermand import StepContext, ToolUnavailable
 from countermand.agents.models.failures import as_failure
-from countermand.saga import StepContext, ToolUnavailable
 from countermand.saga.execution.activities import StepInput, activities_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.sizes import truncated

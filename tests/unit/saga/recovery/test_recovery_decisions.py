@@ -1,7 +1,7 @@
 import pytest
 from temporalio.client import WorkflowExecutionStatus
 
-from countermand.saga import SagaState
+from countermand import SagaState
 from countermand.saga.recovery.recover import RecoveryAction, SagaSnapshot, decide_recovery
 
 RUNNING = WorkflowExecutionStatus.RUNNING

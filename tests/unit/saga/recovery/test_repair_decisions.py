@@ -2,7 +2,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from countermand.saga import SagaState
+from countermand import SagaState
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.types import Compensation, Outcome, StepContext
 from countermand.saga.recovery.reconcile import Finding, FindingKind

@@ -6,9 +6,8 @@ import pytest
 from langchain_core.tools import StructuredTool
 from pydantic import BaseModel, ValidationError
 
-from countermand.saga import ToolDeclarationError
+from countermand import ToolDeclarationError, from_langchain
 from countermand.saga.model.types import JsonObject
-from countermand.tools.adapters import from_langchain
 from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.adapters.external_tools import ExternalTool, args_model
 

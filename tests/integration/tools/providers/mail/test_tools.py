@@ -2,8 +2,8 @@
 
 import pytest
 
+from countermand import PlannedStep, SagaState
 from countermand.demo.testing import DemoEnv, WorldUnderTest
-from countermand.saga import PlannedStep, SagaState
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import Outcome
 from countermand.testing.contract import check_tool

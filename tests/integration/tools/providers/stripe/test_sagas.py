@@ -1,7 +1,7 @@
 """Sagas on the world's Stripe: nothing remains after a rollback, and strays are found."""
 
+from countermand import Plan, PlannedStep, SagaState
 from countermand.demo.testing import DemoEnv
-from countermand.saga import Plan, PlannedStep, SagaState
 from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.reconcile import FindingKind, reconcile
 from countermand.testing import prove_rollback

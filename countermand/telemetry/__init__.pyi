@@ -1,0 +1,1 @@
+from countermand.telemetry.tracing import TracingPlugin as TracingPlugin
