@@ -33,6 +33,8 @@ def _running_module() -> str:
 class Tool(Generic[ArgsT, ResultT]):
     """A named operation that an agent may call; made by the ``@tool`` decorator, which checks it.
 
+    The attributes not listed here are its options: see ``Cost``, ``Guarantees`` and ``ToolOptions``.
+
     Attributes:
         name: What agents call it; also the Temporal activity's type.
         description: What the model reads.
@@ -46,27 +48,7 @@ class Tool(Generic[ArgsT, ResultT]):
         probe: Asks whether the call landed; read-only.
         policy: Timeout and retries of the forward call.
         undo_policy: Timeout and retries of the undo.
-        on_failure: Whether a call that still fails after its retries fails the saga, or is reported to the model.
-        approval: When a person must approve a call first.
-        parallel: Whether other calls of the same model message may run in parallel with it.
-        after: Names of tools whose calls in the same message must have ended before it runs.
-        idempotent: Whether calls with the same key have one effect. Only such calls, and reads, are retried.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
-        rejects_late_calls: Whether the provider refuses a forward call that arrives after its undo.
-        late_calls_within: The declared ``late_window``; None: as long as one attempt may take.
-        price: What a call costs, by its arguments; read-only. Limits and approvals by amount need it.
-        free: Whether an effect costs nothing, or is paid for by another call.
-        purchase: The argument that names what is bought. Tools that serve the same purchase are counted once.
-        paid_by: The tool that pays for the same purchase; agents must call it first.
-        argument_ids: The kinds of things that arguments name, where their names don't show it; None for an argument
-            that the tool checks itself.
-        result_ids: The same for the fields of the result.
-        untrusted_output: Whether the result carries text from third parties, which must not instruct an agent.
-        money: What a call does with the amount in its result: holds, captures or refunds it.
-        list_effects: Lists this tool's effects that are in effect at the provider, for ``reconcile``.
-        max_bytes: The limit for its arguments, and for its result, as JSON: both are kept in history.
-        canary: The arguments of a harmless call, with which drills prove the undo.
-        provider: The account that it calls, where all calls to that account share a limit per second.
         dynamic: Whether workflow and worker each build it from the same description, as the gateway does. Any other
             tool in a workflow must be the very object that the worker serves.
         module: The module whose top-level code created it. Temporal's sandbox must not run that code again.
