@@ -108,7 +108,7 @@ class Chat:
         )
         try:
             return await self.client.execute_update_with_start_workflow(
-                ChatSession.say, message, start_workflow_operation=start
+                "countermand.say", message, result_type=TurnTicket, start_workflow_operation=start
             )
         except (WorkflowUpdateFailedError, WorkflowAlreadyStartedError) as error:
             # The start operation holds the error too; if that is never retrieved, Python prints a warning.
@@ -121,13 +121,13 @@ class Chat:
                 raise TeamNotServed(f"the team can't run: {refused.message}") from error
             raise SessionClosed(f"session {self.session!r} is closed: choose another --session") from error
 
-    async def plan(self, text: str) -> TurnResult:
-        """Let the agents plan a confirmed request without effects. The turn is not part of the session."""
+    async def plan(self, text: str, *, by: str | None = None) -> TurnResult:
+        """Plan a confirmed request ``by`` a user, without effects. The turn is not part of the session."""
         turn = TurnInput(
             text=text,
             model=self.model,
             team=self.team,
-            principal=Principal(tenant=self.tenant),
+            principal=Principal(user=by, tenant=self.tenant),
             confirmed=True,
             dry_run=True,
             model_queue=self.model_queue,

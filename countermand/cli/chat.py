@@ -192,7 +192,9 @@ class Terminal:
             say = Say(turn_id=uuid.uuid4().hex, text=text, confirmed=self._yes, by=local_user())
             if say.text != text:
                 self._console.print(_MASKED, style="yellow", soft_wrap=True)
-            result = run_in(self._runner, self._talk.plan(say.text)) if self._dry_run else self._run_turn(say)
+            result = (
+                run_in(self._runner, self._talk.plan(say.text, by=say.by)) if self._dry_run else self._run_turn(say)
+            )
         except ValidationError:
             return self._fail(f"a message must have 1 to {MAX_TEXT:,} characters")
         except (SessionBusy, SessionClosed, TeamNotServed, TurnLost) as error:

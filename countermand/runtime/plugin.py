@@ -103,7 +103,7 @@ class CountermandPlugin(SimplePlugin):
                 UndoDrills,
             ],
             activities=[
-                *activities_of(served.values(), step_watcher(feed) if feed else None),
+                *activities_of(served.values(), step_watcher(feed) if feed else None).values(),
                 thinker.think,
                 continue_script,
                 count_in_day,

@@ -63,6 +63,8 @@ Actor = Annotated[
 ]
 """Who acted. An operator is an account name, never an e-mail address. ``waiver``: code waived an approval."""
 
+Ruling = Literal["allowed", "refused", "needs_approval"]
+
 RuleName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9._:/-]{1,128}$")]
 """A rule's name, never free text: free text may quote a user."""
 
@@ -103,7 +105,7 @@ class VerdictEntry(EntryBase):
     tool: str
     args: Salted
     rule: RuleName
-    verdict: Literal["allowed", "refused", "needs_approval"]
+    verdict: Ruling
     principal: OnBehalfOf = ANONYMOUS
 
 

@@ -64,8 +64,8 @@ Watcher = Callable[[StepContext, Phase], Awaitable[None]]
 Activity = Callable[..., Any]
 
 
-def activities_of(tools: Iterable[AnyTool], watcher: Watcher | None = None) -> list[Activity]:
-    """The activities that a worker must serve to run these tools; one undo may serve several tools.
+def activities_of(tools: Iterable[AnyTool], watcher: Watcher | None = None) -> dict[str, Activity]:
+    """The activities that a worker must serve to run these tools, by name; one undo may serve several tools.
 
     Args:
         tools: The tools to serve.
@@ -81,7 +81,7 @@ def activities_of(tools: Iterable[AnyTool], watcher: Watcher | None = None) -> l
             made[probe_name(tool)] = _probe(tool)
         if tool.price:
             made[price_name(tool)] = _price(tool)
-    return list(made.values())
+    return made
 
 
 def _forward(tool: AnyTool, watcher: Watcher | None) -> Activity:

@@ -1,8 +1,7 @@
 """The audit journal: a workflow collects a saga's entries in order, and submits them when the saga closes."""
 
 import asyncio
-from datetime import datetime, timedelta
-from typing import Literal, TypedDict
+from datetime import timedelta
 
 from pydantic import JsonValue
 from temporalio import workflow
@@ -21,6 +20,7 @@ from countermand.saga.audit.entries import (
     RecoveryEntry,
     ResidualEntry,
     RevokeEntry,
+    Ruling,
     SagaEntries,
     StepEntry,
     UndoEntry,
@@ -31,18 +31,8 @@ from countermand.saga.execution.recorded_answers import recorded_answer
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.types import ANONYMOUS, Outcome, Principal, SagaReport, SagaState
+from countermand.saga.model.types import ANONYMOUS, UNFINISHED, Outcome, Principal, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import AUDIT
-
-
-class _Base(TypedDict):
-    seq: int
-    time: datetime
-    actor: str
-
-
-_FINAL_STATES = (SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION)
-
 
 _APPEND_TIMEOUT = timedelta(seconds=2)
 """How long a saga's result waits for the log, at most."""
@@ -61,38 +51,16 @@ class Journal:
 
     def record_message(self, text: str, *, by: str) -> None:
         """A person sent the message that the saga acts on. ``by`` is their account."""
-        if self._enabled:
-            self._entries.append(MessageEntry(**self._base(f"operator:{by}"), text=digest(text)))
+        self._add(MessageEntry, f"operator:{by}", text=digest(text))
 
     def record_decision(self, agent: str, *, model: str, prompt: str, reply: JsonValue) -> None:
         """A model replied. ``prompt`` is the digest of everything it received."""
-        if self._enabled:
-            self._entries.append(
-                DecisionEntry(**self._base(f"agent:{agent}"), model=model, prompt=prompt, reply=digest(reply))
-            )
+        self._add(DecisionEntry, f"agent:{agent}", model=model, prompt=prompt, reply=digest(reply))
 
-    def record_verdict(
-        self,
-        tool: str,
-        args: str,
-        *,
-        rule: str,
-        verdict: Literal["allowed", "refused", "needs_approval"],
-        step_no: int | None = None,
-    ) -> None:
+    def record_verdict(self, tool: str, args: str, *, rule: str, verdict: Ruling, step_no: int | None = None) -> None:
         """The guard's verdict on a call. ``args`` is a digest; ``step_no`` is None unless the call becomes a step."""
-        if self._enabled:
-            self._entries.append(
-                VerdictEntry(
-                    **self._base("guard"),
-                    step_no=step_no,
-                    tool=tool,
-                    args=args,
-                    rule=rule,
-                    verdict=verdict,
-                    principal=self._principal,
-                )
-            )
+        call = {"step_no": step_no, "tool": tool, "args": args, "principal": self._principal}
+        self._add(VerdictEntry, "guard", rule=rule, verdict=verdict, **call)
 
     def record_step(self, step: Step, *, needs_approval: bool = False) -> None:
         """A call became a step. Records the guard's verdict and the step."""
@@ -102,22 +70,11 @@ class Journal:
         args = args_digest(step)
         verdict = "needs_approval" if needs_approval else "allowed"
         self.record_verdict(step.tool.name, args, rule=step.call.rule, verdict=verdict, step_no=step.no)
-        self._entries.append(
-            StepEntry(
-                **self._base(actor),
-                step_no=step.no,
-                key=step.call.step_key,
-                tool=step.tool.name,
-                effect=step.tool.effect,
-                args=args,
-            )
-        )
+        self._add(StepEntry, actor, step, tool=step.tool.name, effect=step.tool.effect, args=args)
 
     def record_approval(self, step: Step, *, granted: bool, by: str, reason: str) -> None:
         """A step was approved, refused, or not decided in time. ``by`` is an actor."""
-        if self._enabled:
-            hashed = digest(reason) if reason else None
-            self._entries.append(ApprovalEntry(**self._base(by), step_no=step.no, granted=granted, reason=hashed))
+        self._add(ApprovalEntry, by, step_no=step.no, granted=granted, reason=digest(reason) if reason else None)
 
     def record_recovered_steps(self, steps: list[Step]) -> None:
         """Record the steps of a workflow that closed before it could submit its entries."""
@@ -129,79 +86,41 @@ class Journal:
         """A forward call has an outcome. Recorded once per step."""
         if self._enabled and step not in self._with_outcome:
             self._with_outcome.add(step)
-            self._entries.append(
-                OutcomeEntry(
-                    **self._base("executor"),
-                    step_no=step.no,
-                    key=step.call.step_key,
-                    outcome=step.outcome or Outcome.UNKNOWN,
-                    result=result_digest(step),
-                )
-            )
+            outcome = step.outcome or Outcome.UNKNOWN
+            self._add(OutcomeEntry, "executor", step, outcome=outcome, result=result_digest(step))
 
     def record_undo(self, step: Step, actor: str = "executor") -> None:
         """A compensation finished or failed."""
-        if self._enabled:
-            self._entries.append(
-                UndoEntry(
-                    **self._base(actor),
-                    step_no=step.no,
-                    undo_no=step.undo_no or 1,
-                    key=step.call.step_key,
-                    compensation=step.compensation,
-                )
-            )
+        self._add(UndoEntry, actor, step, undo_no=step.undo_no or 1, compensation=step.compensation)
 
     def record_recovery(self, closed_as: str, state: SagaState) -> None:
         """The janitor recovers a saga whose workflow closed as ``closed_as`` in ``state``."""
-        if self._enabled:
-            self._entries.append(
-                RecoveryEntry.model_validate({**self._base("janitor"), "closed_as": closed_as, "found": state})
-            )
+        self._add(RecoveryEntry, "janitor", closed_as=closed_as, found=state)
 
     def record_revocation(self, by: str, reason: str) -> None:
         """A committed saga is being revoked."""
-        if self._enabled:
-            self._entries.append(RevokeEntry(**self._base(by), reason=digest(reason)))
+        self._add(RevokeEntry, by, reason=digest(reason))
 
     def record_residual(self, step: Step, *, decision: str, by: str, reason: str) -> None:
         """An effect remains (``decision="left"``), or an operator decided on it."""
-        if self._enabled:
-            self._entries.append(
-                ResidualEntry.model_validate(
-                    {
-                        **self._base(by),
-                        "step_no": step.no,
-                        "key": step.call.step_key,
-                        "tool": step.tool.name,
-                        "decision": decision,
-                        "reason": digest(reason) if reason else None,
-                    }
-                )
-            )
+        hashed = digest(reason) if reason else None
+        self._add(ResidualEntry, by, step, tool=step.tool.name, decision=decision, reason=hashed)
 
     async def close(self, report: SagaReport) -> None:
         """Append all entries to the log. An unavailable log delays the saga's result by two seconds at most."""
-        if report.state not in _FINAL_STATES or not recorded_answer("audited", answer=self._worker_has_log):
+        if report.state in UNFINISHED or not recorded_answer("audited", answer=self._worker_has_log):
             return
         cause = report.cause
-        self._entries.append(
-            CloseEntry.model_validate(
-                {
-                    **self._base("executor"),
-                    "state": report.state,
-                    "cancelled": report.cancelled,
-                    "cause": cause.kind if cause else None,
-                    "cause_step": cause.step_no if cause else None,
-                    "message": digest(cause.message) if cause else None,
-                }
-            )
-        )
+        why = {"cause": cause.kind, "cause_step": cause.step_no, "message": digest(cause.message)} if cause else {}
+        self._add(CloseEntry, "executor", state=report.state, cancelled=report.cancelled, **why)
         submitted, self._entries = SagaEntries(saga_id=self._saga_id, entries=tuple(self._entries)), []
         await uninterrupted(asyncio.create_task(_append(submitted)))
 
-    def _base(self, actor: str) -> _Base:
-        return {"seq": len(self._entries) + 1, "time": workflow.now(), "actor": actor}
+    def _add(self, kind: type[Entry], actor: str, step: Step | None = None, /, **fields: object) -> None:
+        if self._enabled:
+            base = {"seq": len(self._entries) + 1, "time": workflow.now(), "actor": actor}
+            of_step = {"step_no": step.no, "key": step.call.step_key} if step else {}
+            self._entries.append(kind.model_validate({**base, **of_step, **fields}))
 
 
 async def _append(entries: SagaEntries) -> None:

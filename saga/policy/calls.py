@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal, Self
 
+from countermand.saga.audit.entries import Ruling
 from countermand.saga.execution.step import Step
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, JsonObject, Limit, Money
@@ -34,7 +35,7 @@ class Verdict(Frozen):
     agent: str | None
     tool: str
     args: str
-    verdict: Literal["allowed", "refused", "needs_approval"]
+    verdict: Ruling
     rule: str
     reason: str = ""
 

@@ -12,12 +12,12 @@ from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
-from typing import Literal, Self
+from typing import Self
 
 from pydantic import BaseModel, JsonValue
 from temporalio import workflow
 
-from countermand.saga.audit.entries import digest
+from countermand.saga.audit.entries import Ruling, digest
 from countermand.saga.execution.activity_calls import call_price
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.step import Step
@@ -222,14 +222,7 @@ class Guard:
             raise
 
     def _add_verdict(
-        self,
-        tool: str,
-        args: JsonValue,
-        caller: Caller,
-        decided: Literal["allowed", "refused", "needs_approval"],
-        rule: str,
-        *,
-        reason: str = "",
+        self, tool: str, args: JsonValue, caller: Caller, decided: Ruling, rule: str, *, reason: str = ""
     ) -> Verdict:
         verdict = Verdict(
             agent=caller.agent, tool=tool[:_MAX_NAME], args=digest(args), verdict=decided, rule=rule, reason=reason

@@ -65,7 +65,7 @@ async def decide(client: Client, saga_id: str, decision: Decision, signer: Signe
     await _check_worker(client, saga_id)
     handle = client.get_workflow_handle_for(ResidualsWorkflow.run, f"{RESIDUALS}{saga_id}")
     try:
-        decided = await if_found(handle.execute_update(ResidualsWorkflow.decide, decision))
+        decided = await if_found(handle.execute_update("countermand.decide", decision, result_type=Decided))
     except WorkflowUpdateFailedError as error:
         raise NoSuchResidual(str(error.cause)) from error
     if decided is not None:

@@ -26,9 +26,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.execution.activities import Activity, activities_of
-from countermand.saga.model.activity_inputs import price_name, probe_name
 from countermand.saga.model.serving import ToolsetInterceptor
-from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import StepContext
 from countermand.servers.gateway.abandoned import roll_back_abandoned
@@ -74,7 +72,7 @@ class Steps:
         for served in catalogue.tools:
             tool = as_step(served.rule, self.servers, self._report)
             tools[tool.name] = tool
-            self._activities.update(zip(_names(tool), activities_of([tool]), strict=True))
+            self._activities.update(activities_of([tool]))
         self.serving.tools = Toolset(*tools.values())
         self._hub.publish(catalogue)
 
@@ -91,12 +89,6 @@ class Steps:
     async def _report(self, call: StepContext, done: float, total: float | None, message: str | None) -> None:
         if call.request is not None:
             self._hub.publish(CallProgress(request=call.request, progress=done, total=total, message=message))
-
-
-def _names(tool: AnyTool) -> list[str]:
-    """The names of a tool's activities, in the order of ``activities_of``."""
-    names = (tool.name, tool.undo_name, tool.probe and probe_name(tool), tool.price and price_name(tool))
-    return [name for name in names if name]
 
 
 class GatewayPlugin(CountermandPlugin):

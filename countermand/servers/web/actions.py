@@ -112,9 +112,9 @@ class Actions:
         say = Say.model_validate({**message.model_dump(exclude={"session", "team"}), "by": user.name})
         return as_json(await (await join(self.template, message.session, message.team)).say(say))
 
-    async def plan(self, request: Plan, _user: User) -> JsonValue:
+    async def plan(self, request: Plan, user: User) -> JsonValue:
         """The steps that a request would run, with their prices and undos."""
-        result = await (await join(self.template, request.session, request.team)).plan(request.text)
+        result = await (await join(self.template, request.session, request.team)).plan(request.text, by=user.name)
         return {"text": result.text, "plan": [as_json(line) for line in result.plan]}
 
     async def stop(self, stop: Stop, user: User) -> JsonValue:

@@ -31,7 +31,7 @@ ENDS_WITHIN = 3600.0
 """Simulated seconds within which every saga must end, and after which nothing is on its way any more."""
 
 _SAGA = "saga"
-_ACTIVITIES = by_name(activities_of(TOOLS.values()))
+_ACTIVITIES = activities_of(TOOLS.values())
 
 
 def simulate(seed: int) -> None:

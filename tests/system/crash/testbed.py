@@ -21,8 +21,8 @@ from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor_schedule import schedule_janitor
 from countermand.settings import Settings
-from countermand.testing.proxy import TcpProxy, tcp_proxy
 from countermand.testing.waiting import until
+from tests.support.tcp_proxy import TcpProxy, tcp_proxy
 from tests.support.toolset import SHARED
 
 JANITOR_EVERY = timedelta(seconds=1)

@@ -37,7 +37,7 @@ async def test_the_undo_of_a_cancelled_call_waits_until_the_call_can_no_longer_l
 async def test_an_attempt_ends_at_its_timeout_without_waiting_for_a_heartbeat() -> None:
     there = ActivityEnvironment()
     there.info = replace(there.info, start_to_close_timeout=HEARTBEAT_INTERVAL / 10)
-    forward, *_ = activities_of([hold_stock])
+    forward, *_ = activities_of([hold_stock]).values()
     given = StepInput(
         call=StepContext(saga_id="saga-late", step_no=1, key="saga-late:1"), args={"forward": ["hangs_before"]}
     )

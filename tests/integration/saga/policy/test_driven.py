@@ -1,7 +1,7 @@
 """Transactions that a client drives, whose requests may overlap, repeat or stop."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
 from datetime import timedelta
 
 import pytest
@@ -9,6 +9,7 @@ import pytest
 from countermand import Limit, Limits, Policy, Principal, SagaState
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallRequest, OpenTransaction
+from countermand.testing.env import replay_workflows
 from tests.support.approvals import wait_for_approvals
 from tests.support.bank import booked
 from tests.support.entry_points import EntryPoints
@@ -18,12 +19,13 @@ Open = Callable[..., DrivenTransaction]
 
 
 @pytest.fixture
-def opened(entry_points: EntryPoints, account: str) -> Open:
+async def opened(entry_points: EntryPoints, account: str) -> AsyncGenerator[Open]:
     def handle(**options: object) -> DrivenTransaction:
         start = OpenTransaction.model_validate({"lease": timedelta(minutes=5), **options})
         return DrivenTransaction(entry_points.client, account, start, task_queue=entry_points.queue)
 
-    return handle
+    yield handle
+    await replay_workflows(entry_points.client, [account])
 
 
 def debit(account: str, amount: int) -> CallRequest:

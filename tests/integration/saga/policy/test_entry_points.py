@@ -77,7 +77,7 @@ async def test_a_rule_holds_at_an_entry_point(
     verdicts = [entry for entry in entries if entry.kind == "verdict"]
     assert {entry.rule for entry in verdicts if entry.verdict == "needs_approval"} == {case.asks} - {None}
     assert {entry.rule for entry in verdicts if entry.verdict == "refused"} == {case.refuses} - {None}
-    assert {entry.principal for entry in verdicts} == {job.principal}
+    assert all(entry.principal == job.principal for entry in verdicts)
     answer = ("guard", False) if case.refuses else ("operator:grace", True)
     assert {(entry.actor, entry.granted) for entry in entries if entry.kind == "approval"} == (
         {answer} if case.asks else set()

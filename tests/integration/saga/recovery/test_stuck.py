@@ -52,7 +52,7 @@ async def test_a_saga_whose_workflow_task_keeps_failing_is_reported_and_resumes_
         Client(**config),
         task_queue=released.task_queue,
         workflows=[BrokenRelease],
-        activities=activities_of(SHARED.values()),
+        activities=[*activities_of(SHARED.values()).values()],
         workflow_runner=UnsandboxedWorkflowRunner(),
     )
 

@@ -62,7 +62,7 @@ async def test_a_langchain_tool_is_undone_by_another_with_a_field_of_its_result(
     report = await house.run_plan(
         PlannedStep(tool="seats_left"),
         PlannedStep(tool="book_seat", args={"amount": 149}, waive_approval="it does not use what was read"),
-        PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"}),
+        PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"}, waive_approval="nor does this"),
     )
 
     key = f"{report.id}:2"
