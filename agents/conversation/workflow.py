@@ -132,7 +132,7 @@ class ChatSession:
         )
 
     @workflow.update(name="countermand.put_fact")
-    async def put_fact(self, put: PutFact) -> Fact | FactConflict:
+    def put_fact(self, put: PutFact) -> Fact | FactConflict:
         """Store a fact if its current version is the expected one; 0 means that it does not exist."""
         known = self._facts.get(put.name)
         version = known.version if known else 0

@@ -86,7 +86,7 @@ class Guard:
         given = args.model_dump(mode="json", by_alias=True) if isinstance(args, BaseModel) else args
         with self.recording_refusal(tool, given, caller):
             allowed = self._allowed_tool(tool, caller)
-            if not isinstance(args, allowed.args):
+            if isinstance(args, dict) or not isinstance(args, allowed.args):
                 args = parse_arguments(allowed.args, given, dry_run=self.simulated is not None)
             call = Call(allowed, stored_arguments(args), caller)
             self._check_ownership(call)
