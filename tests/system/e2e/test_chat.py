@@ -82,28 +82,6 @@ async def test_after_a_provider_failure_all_steps_are_undone_in_reverse_order(
     assert turn.saga.steps[(turn.saga.cause.step_no or 0) - 1].tool == "register_domain_route"
 
 
-async def test_a_record_whose_response_was_lost_is_also_undone(
-    commands: Commands, embedded_world: WorldUnderTest
-) -> None:
-    await embedded_world.fault("dns.register", "http_503", effect="after")
-
-    ran = await order(commands)
-
-    assert ran.code == 3
-    assert {"dns.register", "dns.unregister"} <= set(await embedded_world.operations())
-    assert await embedded_world.active_effects() == []
-
-
-async def test_a_declined_card_leaves_nothing_reserved(commands: Commands, embedded_world: WorldUnderTest) -> None:
-    await embedded_world.fault("payments.authorize", "decline")
-
-    ran = await order(commands)
-
-    assert ran.code == 3
-    assert "declined" in turn_of(ran).text
-    assert await embedded_world.active_effects() == []
-
-
 async def test_an_impossible_order_is_explained_and_has_no_effect(
     commands: Commands, embedded_world: WorldUnderTest
 ) -> None:

@@ -198,7 +198,7 @@ async def test_sigterm_stops_a_command_that_runs_forever(commands: Commands, run
 
 async def test_sigterm_stops_a_replay_with_its_servers(commands: Commands) -> None:
     process = await commands.start("replay", "run", str(BUNDLE))
-    await until(lambda: _has_children(process.pid))
+    await until(lambda: _runs_temporal(process.pid))
 
     process.send_signal(signal.SIGTERM)
 
@@ -206,10 +206,10 @@ async def test_sigterm_stops_a_replay_with_its_servers(commands: Commands) -> No
     assert (ran.code, clean(ran)) == (143, True), ran
 
 
-async def _has_children(pid: int) -> bool:
-    listing = await asyncio.create_subprocess_exec("/bin/ps", "-A", "-o", "ppid=", stdout=PIPE)
+async def _runs_temporal(pid: int) -> bool:
+    listing = await asyncio.create_subprocess_exec("/bin/ps", "-A", "-o", "ppid=,args=", "-ww", stdout=PIPE)
     out, _ = await listing.communicate()
-    return str(pid).encode() in out.split()
+    return any(int(row.split()[0]) == pid and b"start-dev" in row for row in out.splitlines())
 
 
 @pytest.mark.parametrize("arguments", [("--help",), ("world", "operations", "--json"), ("chat", "-m", "hello")])

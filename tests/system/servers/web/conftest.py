@@ -16,7 +16,7 @@ async def browser() -> AsyncGenerator[Browser]:
     program = CHROMIUM.require()
     async with async_playwright() as playwright:
         # Chromium's sandbox does not run as root, as in a container.
-        browser = await playwright.chromium.launch(executable_path=program, args=["--no-sandbox"])
+        browser = await playwright.chromium.launch(executable_path=program, args=["--no-sandbox", "--disable-gpu"])
         yield browser
         await browser.close()
 
@@ -24,7 +24,8 @@ async def browser() -> AsyncGenerator[Browser]:
 @pytest.fixture
 async def page(browser: Browser, served: Served) -> AsyncGenerator[Page]:
     """A window; the test fails if a script on the page fails."""
-    context = await browser.new_context(base_url=served.url, extra_http_headers=HEADERS)
+    # Without a graphics card, animations keep a core busy.
+    context = await browser.new_context(base_url=served.url, extra_http_headers=HEADERS, reduced_motion="reduce")
     context.set_default_timeout(DEADLINE)
     problems: list[str] = []
     context.on("weberror", lambda error: problems.append(str(error.error)))

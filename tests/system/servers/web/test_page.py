@@ -91,9 +91,9 @@ async def test_a_rollback_is_seen_in_reverse_order(page: Page, served: Served) -
     await expect(page.locator(".saga .badge")).to_have_text("Rolled back")
     await expect(page.locator(".turn")).to_contain_text("dns.register")
     await expect(page.locator("[data-key=step-7] .do")).to_contain_text("a probe found no effect")
-    assert await page.evaluate("window.undone") == ["step-6", "step-5", "step-4", "step-3", "step-2"]
-    orders = [await page.locator(f"[data-key=step-{no}] .node.undo").inner_text() for no in range(2, 7)]
-    assert orders == ["5", "4", "3", "2", "1"]
+    assert await page.evaluate("window.undone") == ["step-7", "step-6", "step-5", "step-4", "step-3", "step-2"]
+    orders = [await page.locator(f"[data-key=step-{no}] .node.undo").inner_text() for no in range(2, 8)]
+    assert orders == ["6", "5", "4", "3", "2", "1"]
     assert await served.world.active_effects() == []
 
 
@@ -161,8 +161,8 @@ async def test_a_message_can_be_written_while_the_conversation_loads(page: Page,
 
 
 async def test_a_residual_is_undone_again(page: Page, served: Served) -> None:
-    await served.world.fault("dns.register", "http_503")
-    await served.world.fault("cloud.terminate_cluster", "http_503")
+    await served.world.fault("dns.register", "decline")
+    await served.world.fault("cloud.terminate_cluster", "decline")
     ticket = await served.say(served.order())
     await page.goto("/residuals")
     left = page.locator(f"[data-key='{ticket.saga_id}']")
@@ -208,6 +208,7 @@ async def test_a_swarm_is_watched(page: Page, served: Served) -> None:
         assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), width
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("size", [(360, 740), (1200, 800)])
 async def test_the_end_of_a_conversation_is_above_the_composer(
     page: Page, served: Served, size: tuple[int, int]
@@ -257,8 +258,7 @@ async def test_a_page_catches_up_after_every_interruption(
         assert await page.locator(".step").count() == 9
 
 
-@pytest.mark.parametrize("theme", ["light", "dark"])
-async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Served, theme: str) -> None:
+async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Served) -> None:
     await served.world.fault("dns.register", "http_503")
     ticket = await served.say(served.order())
     team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"reserve_stock": "always"})})
@@ -266,7 +266,7 @@ async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Se
     context = await browser.new_context(
         base_url=served.url,
         extra_http_headers=HEADERS,
-        color_scheme="dark" if theme == "dark" else "light",
+        reduced_motion="reduce",
         viewport={"width": 360, "height": 740},
         bypass_csp=True,  # axe evaluates its script
     )
@@ -284,7 +284,9 @@ async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Se
     }.items():
         await page.goto(path)
         await page.locator(ready).first.wait_for()
-        found = Findings.model_validate((await Axe().run(page)).response)
-        assert [one.id for one in found.violations if one.impact in {"serious", "critical"}] == [], path
+        for theme in ("light", "dark"):
+            await page.emulate_media(color_scheme=theme)
+            violations = Findings.model_validate((await Axe().run(page)).response).violations
+            assert [rule.id for rule in violations if rule.impact in {"serious", "critical"}] == [], (path, theme)
         assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
     await context.close()

@@ -28,14 +28,7 @@ async def run_python(source: str, limits: Limits = LIMITS, **files: bytes) -> Sa
     return await microvm.run(files, ["python3", "-c", source], limits)
 
 
-async def test_a_job_returns_its_exit_code_its_text_and_the_files_that_it_changed() -> None:
-    result = await microvm.run({"given": b"text"}, ["sh", "-c", "cat given; tr a-z A-Z <given >upper; exit 3"], LIMITS)
-
-    assert (result.exit_code, result.stdout, result.files) == (3, "text", {"upper": b"TEXT"})
-    assert (result.backend, result.isolation_level) == ("qemu-microvm", "vm")
-
-
-async def test_a_script_has_no_network_no_rights_and_few_resources() -> None:
+async def test_a_script_returns_its_outcome_and_has_no_network_no_rights_and_few_resources() -> None:
     attempts = [
         "open('/etc/hostname')",
         "socket.socket(type=socket.SOCK_DGRAM).connect(('192.0.2.1', 9))",
@@ -47,8 +40,13 @@ async def test_a_script_has_no_network_no_rights_and_few_resources() -> None:
         "for n in range(99): open(str(n), 'wb').write(b'x' * 10**6)",
     ]
 
-    result = await run_python(f"import time\n{ATTEMPTS.format(attempts=attempts)}{FORKS}")
+    script = "tr a-z A-Z <given >upper; python3 attempts.py; exit 3"
+    source = f"import time\n{ATTEMPTS.format(attempts=attempts)}{FORKS}"
 
+    result = await microvm.run({"given": b"text", "attempts.py": source.encode()}, ["sh", "-c", script], LIMITS)
+
+    assert (result.exit_code, result.files["upper"]) == (3, b"TEXT")
+    assert (result.backend, result.isolation_level) == ("qemu-microvm", "vm")
     *outcomes, forks = result.stdout.split()
     assert len(outcomes) == len(attempts)
     assert [attempt for attempt, outcome in zip(attempts, outcomes, strict=True) if outcome == "succeeded"] == []
