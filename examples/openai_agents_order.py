@@ -10,6 +10,7 @@ import asyncio
 import json
 
 from reference_article import (
+    TOOLS,
     ChargePayment,
     ProvisionServer,
     RegisterDomain,
@@ -23,9 +24,8 @@ from temporalio.openai_agents.testing import AgentEnvironment, ResponseBuilders,
 from temporalio.worker import Worker
 
 from agents import Agent, Runner  # noqa: TID251 - the OpenAI Agents SDK
-from countermand import CountermandPlugin, JsonObject, SagaOptions, SagaRolledBack, tool_for, transaction
+from countermand import CountermandPlugin, JsonObject, Policy, SagaOptions, SagaRolledBack, tool_for, transaction
 from countermand.demo.client import providers_at
-from countermand.demo.pack import DEMO
 from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.server import serve_world
 from countermand.testing import temporal_skipping
@@ -43,7 +43,8 @@ class OrderAgent:
         tools = [tool_for("openai-agents", tool) for tool in (charge_payment, provision_server, register_domain)]
         agent = Agent(name="orders", instructions="Place the order.", tools=[*tools])
         try:
-            async with transaction(SagaOptions(visibility=False)):
+            # The fake model makes up the server's id, which the default policy refuses. Keep the check for a real one.
+            async with transaction(SagaOptions(visibility=False), policy=Policy(check_ownership=False)):
                 result = await Runner.run(agent, text)
         except SagaRolledBack as error:
             return {"state": error.report.state, "why": error.message}
@@ -70,7 +71,7 @@ async def main() -> None:
             if fault:
                 await world.fault("dns.register", fault)
             async with AgentEnvironment(model=fake_model()) as environment:
-                plugins = [environment.openai_agents_plugin, CountermandPlugin(DEMO)]
+                plugins = [environment.openai_agents_plugin, CountermandPlugin(TOOLS)]
                 client = await Client.connect(temporal.client.service_client.config.target_host, plugins=plugins)
                 async with Worker(client, task_queue=f"orders-{number}", workflows=[OrderAgent]):
                     outcome = await client.execute_workflow(

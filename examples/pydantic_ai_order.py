@@ -10,6 +10,7 @@ from pydantic_ai import Agent, ModelMessage, ModelResponse, TextPart, ToolCallPa
 from pydantic_ai.durable_exec.temporal import AgentPlugin, PydanticAIPlugin, TemporalDurability
 from pydantic_ai.models.function import AgentInfo, FunctionModel
 from reference_article import (
+    TOOLS,
     ChargePayment,
     ProvisionServer,
     RegisterDomain,
@@ -21,9 +22,8 @@ from temporalio import workflow
 from temporalio.client import Client
 from temporalio.worker import Worker
 
-from countermand import CountermandPlugin, JsonObject, SagaOptions, SagaRolledBack, tool_for, transaction
+from countermand import CountermandPlugin, JsonObject, Policy, SagaOptions, SagaRolledBack, tool_for, transaction
 from countermand.demo.client import providers_at
-from countermand.demo.pack import DEMO
 from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.server import serve_world
 from countermand.testing import temporal_skipping
@@ -62,7 +62,8 @@ class OrderAgent:
     async def run(self, text: str) -> JsonObject:
         """Place the order that the text describes."""
         try:
-            async with transaction(SagaOptions(visibility=False)):
+            # The fake model makes up the server's id, which the default policy refuses. Keep the check for a real one.
+            async with transaction(SagaOptions(visibility=False), policy=Policy(check_ownership=False)):
                 result = await agent.run(text)
         except SagaRolledBack as error:
             return {"state": error.report.state, "why": error.message}
@@ -73,7 +74,7 @@ async def main() -> None:
     """Place the order while DNS is down, then once more while it works."""
     async with serve_world() as served, temporal_skipping() as temporal, providers_at(served.url):
         host = temporal.client.service_client.config.target_host
-        client = await Client.connect(host, plugins=[PydanticAIPlugin(), CountermandPlugin(DEMO)])
+        client = await Client.connect(host, plugins=[PydanticAIPlugin(), CountermandPlugin(TOOLS)])
         world = WorldUnderTest(served.url)
         async with Worker(client, task_queue="orders", workflows=[OrderAgent], plugins=[AgentPlugin(agent)]):
             for number, fault in enumerate(("http_503", None)):

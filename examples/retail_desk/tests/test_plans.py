@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 
-from countermand import SagaState, Team
+from countermand import Compensation, SagaState, Team
 from countermand.testing import SagaEnv, ScriptStep, TurnResult, prove_rollback
 from retail_desk.seed import fill, records
 
@@ -67,7 +67,10 @@ async def test_a_plan_that_fails_at_any_write_leaves_no_change(play: Play, shop:
                 for batch in batches([plan for plan in cases.plans if write in plan.accepted]):
                     results = await play(*(plan.script for plan in batch))
 
-                    ended = [(one.saga.state, sum(1 for step in one.saga.steps if step.undo_no)) for one in results]
+                    ended = [
+                        (one.saga.state, sum(1 for step in one.saga.steps if step.compensation is Compensation.DONE))
+                        for one in results
+                    ]
                     undone = [plan.accepted.index(write) for plan in batch]
                     assert ended == [(SagaState.COMPENSATED, many) for many in undone], [one.text for one in results]
                     assert await shop.snapshot() == start

@@ -131,7 +131,7 @@ async def test_with_the_pack_installed_as_an_entry_point_a_saga_is_revoked(sagas
     installed = tmp_path / "pocket-1.0.dist-info"
     installed.mkdir()
     (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: pocket\nVersion: 1.0\n")
-    (installed / "entry_points.txt").write_text(f"[countermand.tools]\npocket = {PACK}:spend\n")
+    (installed / "entry_points.txt").write_text(f"[countermand.tools]\npocket = {PACK}\n")
 
     revoked = await sagas.run("saga", "revoke", sagas.committed, PYTHONPATH=str(tmp_path))
 
