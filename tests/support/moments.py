@@ -27,7 +27,8 @@ class Moments:
         self.reached.append(name)
         for act in (self.acts.pop(name, None), self.acts.pop(len(self.reached), None)):
             if act is not None:
-                await act()
+                # On a busy machine the attempt may time out first, and the test would wait for the act forever.
+                await asyncio.shield(act())
         async with self._changed:
             self._changed.notify_all()
 

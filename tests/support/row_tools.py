@@ -1,6 +1,7 @@
 """A tool whose results are rows, as of a database, and whose undos can fail."""
 
 import asyncio
+from datetime import timedelta
 from typing import Literal
 
 from countermand import ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone
@@ -40,7 +41,7 @@ DROPPED: dict[str, list[int]] = {}
 async def drop_rows(call: StepContext, args: Keep, result: Kept | None) -> Undone:  # noqa: ARG001 - the undo's signature
     """Delete the rows."""
     if args.undo == "unavailable":
-        raise ToolUnavailable("no connection")
+        raise ToolUnavailable("no connection", retry_after=timedelta(milliseconds=10))
     if args.undo == "cancelled":
         # As a library does that cancels its requests when it loses a connection.
         raise asyncio.CancelledError
@@ -67,7 +68,7 @@ async def keep_rows(call: StepContext, args: Keep) -> Kept:  # noqa: ARG001 - th
     """Keep some rows."""
     if args.refused:
         raise ToolRefused("no room")
-    return Kept(rows=tuple(Row(id=no, name=f"row {no}", price=no * 1.25) for no in range(args.rows)))
+    return Kept(rows=tuple(Row(id=no, name=f"row {no}".ljust(500), price=no * 1.25) for no in range(args.rows)))
 
 
 TOOLS = Toolset(keep_rows)

@@ -1,9 +1,9 @@
-"""The MCP server in a separate process, over HTTP and stdio."""
+"""The MCP server over HTTP, and in a separate process over stdio."""
 
 import json
 import subprocess
 import sys
-from collections.abc import Generator
+from collections.abc import AsyncGenerator
 
 import httpx2
 import pytest
@@ -14,13 +14,12 @@ from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server, http_config
 from countermand.cache.values import JsonObject
-from countermand.runtime.http_server import listen
-from countermand.testing.servers import servers_group
+from countermand.runtime.http_server import listen, serve_app, url_of
 from tests.support.contexts import context
-from tests.support.mcp_client import TOKEN
 from tests.support.redis_servers import RedisServer
 from tests.support.sessions import Sessions
 
+TOKEN = "a token for tests"  # noqa: S105 - only for this test's server
 MODULE = ["-m", "tests.support.mcp_client"]
 LIST_TOOLS: JsonObject = {"jsonrpc": "2.0", "id": 1, "method": "tools/list"}
 INITIALIZE: JsonObject = {
@@ -41,16 +40,11 @@ READ_FEED: JsonObject = {
 }
 
 
-@pytest.fixture(scope="module")
-def url(shared_valkey: RedisServer) -> Generator[str]:
+@pytest.fixture
+async def url(cache: ContextCache, feed: Feed) -> AsyncGenerator[str]:
     with listen() as listener:
-        fd = listener.fileno()
-        command = [sys.executable, *MODULE, shared_valkey.url, str(fd)]
-        server = subprocess.Popen(command, pass_fds=[fd], process_group=servers_group())
-        host, port = listener.getsockname()
-        yield f"http://{host}:{port}/mcp"
-        server.terminate()
-        assert server.wait(timeout=60) in {0, -15}
+        async with serve_app(http_config(create_server(Sessions(), cache, feed, TOKEN)), listener):
+            yield f"{url_of(listener)}/mcp"
 
 
 async def test_over_http_a_client_with_the_token_reads_a_context(url: str, other_worker: ContextCache) -> None:

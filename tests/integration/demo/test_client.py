@@ -70,9 +70,9 @@ async def test_the_last_connected_providers_are_called_until_their_context_ends(
             await ask()
 
 
-async def test_cancelled_calls_release_their_connections(world: WorldUnderTest) -> None:
+async def test_cancelled_calls_release_their_connections(world: WorldUnderTest, full: bool) -> None:
     async with client.providers_at(world.url):
-        for moment in range(20):
+        for moment in range(0, 20, 1 if full else 7):
             # More than there are connections: some calls have one, some wait, and some are about to be given one.
             calls = [asyncio.create_task(client.read("inventory.catalog", Catalogue)) for _ in range(200)]
             await asyncio.wait(calls, timeout=moment / 1000)

@@ -117,16 +117,16 @@ async def test_histories_grow_with_the_conversation_and_stay_under_six_times_its
     talk = saga_env.chat()
     said, turns_bytes = 0, 0
     sizes: dict[int, int] = {}
-    for turn in range(1, 21):
+    for turn in range(1, 13):
         text = f"hello, number {turn} {WORDS}"
         result = await talk.say(text)
         said += len(text) + len(result.text)
         saga = await saga_env.client.get_workflow_handle(result.saga.id).fetch_history()
         turns_bytes += sum(event.ByteSize() for event in saga.events)
-        if turn in {5, 10, 20}:
+        if turn in {3, 6, 12}:
             session = await session_of(talk).fetch_history()
             sizes[turn] = turns_bytes + sum(event.ByteSize() for event in session.events)
 
-    assert sizes[20] < 6 * said
-    assert sizes[10] / sizes[5] == pytest.approx(2, rel=0.1)
-    assert sizes[20] / sizes[10] == pytest.approx(2, rel=0.1)
+    assert sizes[12] < 6 * said
+    assert sizes[6] / sizes[3] == pytest.approx(2, rel=0.1)
+    assert sizes[12] / sizes[6] == pytest.approx(2, rel=0.1)

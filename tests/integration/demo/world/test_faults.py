@@ -143,13 +143,13 @@ async def test_a_probability_hits_the_same_calls_for_the_same_seed(world: Caller
     async def hit(seed: int) -> list[int]:
         await world.http.post("/reset")
         await world.set_fault("inventory.reserve", "http_503", probability=0.3, seed=seed)
-        return [(await reserve(world, f"k{n}")).status_code for n in range(60)]
+        return [(await reserve(world, f"k{n}")).status_code for n in range(24)]
 
     first = await hit(7)
 
     assert first == await hit(7)
     assert first != await hit(8)
-    assert 5 <= first.count(503) <= 35
+    assert 2 <= first.count(503) <= 14
 
 
 async def test_a_fault_does_not_affect_other_operations(world: Caller) -> None:

@@ -13,7 +13,7 @@ from countermand.saga.model.activity_inputs import UndoInput
 from countermand.saga.model.types import Compensation
 from tests.support.row_tools import DROPPED, Keep
 
-LARGE = 4_500
+LARGE = 430
 """Rows of a result that is just below the default limit."""
 
 

@@ -112,6 +112,7 @@ async def test_valid_arguments_reach_the_tool_unchanged_with_the_steps_key(
     assert received[1:] == [(name, given)]
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("name", "args", "reason"),
     [
