@@ -26,7 +26,7 @@ from countermand.saga.model.types import (
     SagaState,
 )
 from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.calls import Caller, Consent
+from countermand.saga.policy.calls import Admitted, Caller, Consent
 from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.session import SessionState
 
@@ -68,8 +68,12 @@ class Saga:
             ToolUnavailable: A call that is allowed to fail could not be made; the saga can continue.
             SagaFailed: The saga can only be rolled back now.
         """
-        call = await self._guard.prepare(tool, args, Caller(agent))
-        return cast("ResultT", await self._guard.run(self._guard.admit(call, consent=Consent.waiver(waive_approval))))
+
+        async def admit() -> Admitted:
+            call = await self._guard.prepare(tool, args, Caller(agent))
+            return self._guard.admit(call, consent=Consent.waiver(waive_approval))
+
+        return cast("ResultT", await self._guard.call(admit))
 
     async def undo_to(self, step_no: int) -> None:
         """Undo all steps after ``step_no`` in reverse order, and continue from there; 0 keeps none.

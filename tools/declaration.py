@@ -9,6 +9,7 @@ from countermand.saga.model.plan import validate_plan
 from countermand.saga.model.retries import CallPolicy
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect
+from countermand.saga.policy.ownership import fields_of
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
 
 
@@ -59,9 +60,12 @@ def _check(tool: Tool[ArgsT, ResultT], cost: Cost[ArgsT] | Literal["free"] | Non
     if (
         isinstance(cost, Cost)
         and cost.purchase not in {None, *tool.args.model_fields}
-        and (cost.purchase not in tool.args.model_json_schema().get("properties", {}))
+        and (cost.purchase not in tool.args.model_json_schema(by_alias=False).get("properties", {}))
     ):
         raise ToolDeclarationError(f"{name}: purchase={cost.purchase!r} is not one of its arguments")
+    for field in options.get("trust", Trust()).argument_ids:
+        if not any(field in names for names in fields_of(tool.args)):
+            raise ToolDeclarationError(f"{name}: argument_ids names {field!r}, which is not one of its arguments")
 
 
 def _check_canary(tool: AnyTool) -> None:

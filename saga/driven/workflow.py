@@ -17,7 +17,7 @@ from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError,
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool, Tool
 from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen, JsonObject, SagaState, StepContext
-from countermand.saga.policy.calls import Call, Caller, Consent
+from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
 from countermand.saga.policy.guard import Guard
 from countermand.saga.transaction import commit_or_roll_back
 
@@ -104,6 +104,10 @@ class DrivenSaga:
         return await self._guard.prepare(request.tool, request.args, self._caller)
 
     async def _run(self, request: CallRequest) -> JsonObject | None:
+        await self._guard.call(lambda: self._admit(request), lambda: self._is_over() or request.id in self._cancelled)
+        return self._steps[request.id].result
+
+    async def _admit(self, request: CallRequest) -> Admitted:
         consent = None
         if request.approved is not None and not (request.approved and self._start.policy.four_eyes):
             consent = Consent("granted" if request.approved else "refused", by="user")
@@ -113,15 +117,7 @@ class DrivenSaga:
         admitted = self._guard.admit(call, ask=ask, consent=consent)
         step = self._steps[request.id] = admitted.step
         step.call = step.call.model_copy(update={"request": request.id})
-
-        def withdrawn() -> bool:
-            return self._is_over() or request.id in self._cancelled
-
-        await self._guard.clear(admitted, withdrawn=withdrawn)
-        if withdrawn():
-            admitted.refuse("cancelled by the client")
-        await self._guard.run(admitted)
-        return step.result
+        return admitted
 
     async def _serve(self, work: Callable[[], Awaitable[JsonObject | None]]) -> Reply:
         """Serve a request; the lease does not run out meanwhile."""

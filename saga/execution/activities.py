@@ -40,7 +40,7 @@ from countermand.saga.model.types import (
     StepContext,
     Undone,
 )
-from countermand.saga.model.values import load
+from countermand.saga.model.values import check_result, load
 from countermand.saga.model.wording import as_one_line
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
@@ -109,7 +109,7 @@ def _payload(tool: AnyTool, result: BaseModel) -> JsonObject:
     """
     try:
         payload = JSON_OBJECT.validate_python(well_formed_texts(result.model_dump(mode="json", by_alias=False)))
-        load(type(result), payload)
+        check_result(result, payload)
     except ValueError as error:
         raise ApplicationError(
             f"its result can't be kept: {well_formed(as_one_line(error))}", type=RESULT_INVALID, non_retryable=True

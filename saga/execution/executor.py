@@ -136,7 +136,7 @@ class Executor:
     def launch(self, step: Step) -> None:
         """Start a registered step in a separate task, unless it was started or refused. Raises as ``register`` does."""
         self.check_open()
-        if step.task is None and step.outcome is None:
+        if step.is_waiting:
             step.task = asyncio.create_task(self._runner.run(step), name=step.call.key)
 
     async def finish(self, step: Step) -> BaseModel:
@@ -189,6 +189,8 @@ class Executor:
         await uninterrupted(asyncio.create_task(undo_steps_after(self._ledger, step_no, stop_at_failure=True)))
         if any(step.compensation is Compensation.FAILED for step in self.steps):
             raise self._ledger.fail(Cause(kind=CauseKind.UNKNOWN, message=f"the undo back to step {step_no} failed"))
+        # A cancel that arrived meanwhile is delivered only once.
+        self.check_open()
 
     async def commit(self) -> SagaReport:
         """Close the saga and keep its effects.

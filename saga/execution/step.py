@@ -135,6 +135,11 @@ class Step:
         )
 
     @property
+    def is_waiting(self) -> bool:
+        """True if the call was neither launched nor refused."""
+        return self.task is None and self.outcome is None
+
+    @property
     def in_doubt(self) -> bool:
         """True if the outcome is unknown, and neither a key nor a probe can identify the effect: a person decides."""
         return self.outcome is Outcome.UNKNOWN and not self.tool.undoes_by_key and self.tool.probe is None

@@ -14,6 +14,8 @@ from countermand.saga.execution.size_limits import InFlight, too_large
 from countermand.saga.execution.step import Step
 from countermand.saga.model.types import Cause, CauseKind, Outcome
 
+PARALLEL_FAILED = "not run, because a parallel step was not done"
+
 
 class StepRunner:
     """Runs the steps of one saga; each in a separate task."""
@@ -31,7 +33,7 @@ class StepRunner:
     async def _may_run(self, step: Step) -> bool:
         """Wait until the call may be sent; where it may never be, record why."""
         if step.irreversible and not await self._siblings_done(step):
-            step.refuse("not run, because a parallel step was not done")
+            step.refuse(PARALLEL_FAILED)
             return False
         if step.irreversible and self._cancelled_while_waiting():
             step.fail(Outcome.REFUSED, CauseKind.CANCELLED, "not run")

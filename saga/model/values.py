@@ -23,6 +23,16 @@ def load(model: type[ModelT], stored: JsonValue) -> ModelT:
     return model.model_validate_json(json.dumps(stored), by_alias=False, by_name=True)
 
 
+def check_result(result: BaseModel, stored: JsonObject) -> None:
+    """Raise ``ValueError`` if an undo would get other values than its call returned, such as another amount."""
+    model = type(result)
+    loaded = load(model, stored)
+    lossy = any(field.exclude for field in model.model_fields.values())
+    # An untyped field may get a list for a tuple, which is the same JSON.
+    if loaded != result and (lossy or loaded.model_dump(mode="json", by_alias=False) != stored):
+        raise ValueError(f"{model.__name__} reads other values from its own JSON")
+
+
 def _drop_omitted(complete: JsonValue, given: JsonValue) -> None:
     if isinstance(complete, dict) and isinstance(given, dict):
         for name, value in list(complete.items()):

@@ -7,7 +7,8 @@
 ``admit`` is not a coroutine, so no parallel call can come between the check of a limit and its use.
 """
 
-from collections.abc import Callable, Generator, Mapping
+import asyncio
+from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
@@ -21,14 +22,16 @@ from countermand.saga.audit.entries import Ruling, digest
 from countermand.saga.execution.activity_calls import call_price
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.step import Step
+from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Cause, CauseKind, Compensation, JsonObject, Outcome, SagaReport
+from countermand.saga.model.types import Cause, CauseKind, Compensation, Effect, JsonObject, Outcome, SagaReport
 from countermand.saga.policy.approvals import Approvals, approval_rule
 from countermand.saga.policy.arguments import parse_arguments, stored_arguments
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent, Verdict
 from countermand.saga.policy.limits import Spending, purchase_of
+from countermand.saga.policy.overlaps import OpenCall
 from countermand.saga.policy.ownership import foreign_id, owned_ids
 from countermand.saga.policy.reservation import Reservations
 from countermand.saga.policy.session import SessionState
@@ -59,6 +62,8 @@ class Guard:
         self.verdicts: list[Verdict] = []
         self.simulated: list[Call] | None = None
         self._tools = tools
+        self._admitting = asyncio.Lock()
+        self._open: list[OpenCall] = []
         self._day = Reservations(saga, policy.limits.day, self.spending)
 
     def report(self) -> SagaReport:
@@ -137,7 +142,7 @@ class Guard:
     async def clear(
         self, admitted: Admitted, *, withdrawn: Callable[[], bool] = lambda: False, within: timedelta | None = None
     ) -> None:
-        """Wait for a step's approval and for its share of the daily limit; parallel steps run meanwhile.
+        """Wait for a step's approval and for its share of the daily limit.
 
         Args:
             admitted: The step.
@@ -155,7 +160,29 @@ class Guard:
             if admitted.reservation is not None:
                 await self._day.take(admitted.reservation)
 
-    async def run(self, admitted: Admitted) -> BaseModel:
+    async def call(
+        self, admit: Callable[[], Awaitable[Admitted]], withdrawn: Callable[[], bool] = lambda: False
+    ) -> BaseModel:
+        """Admit and run one of the calls that may arrive at any time, in the order of arrival. Raises as ``run``."""
+        own, admitted = OpenCall(earlier=[*self._open]), None
+        for other in self._open:
+            other.later.append(own)
+        self._open.append(own)
+        try:
+            async with self._admitting:
+                admitted = await admit()
+            own.step = admitted.step
+            await self.clear(admitted, withdrawn=withdrawn)
+            if own.step.irreversible and not await own.others_succeed():
+                admitted.refuse(PARALLEL_FAILED)
+            return await self.run(admitted, withdrawn)
+        finally:
+            own.ended = True
+            self._open.remove(own)
+            if admitted and admitted.step.is_waiting:
+                admitted.refuse("not run, because its caller stopped waiting")
+
+    async def run(self, admitted: Admitted, withdrawn: Callable[[], bool] = lambda: False) -> BaseModel:
         """Clear a step and make its call.
 
         Raises:
@@ -168,7 +195,15 @@ class Guard:
         if any(payment.outcome is None for payment in payments):
             # A payment that runs in parallel may still be refused.
             await workflow.wait_condition(lambda: all(payment.outcome for payment in payments if payment.no < step.no))
+        # Undos run in reverse order of the steps' numbers, so effects must start in that order.
+        ahead = [other for other in self.saga.steps[: step.no - 1] if other.is_waiting and other.tool.undo]
+        if ahead and step.tool.effect is not Effect.READ:
+            await workflow.wait_condition(lambda: withdrawn() or not any(other.is_waiting for other in ahead))
+            if step.irreversible and any(other.outcome is Outcome.REFUSED for other in ahead):
+                admitted.refuse(PARALLEL_FAILED)
         await self.saga.wait_for_undos()
+        if withdrawn():
+            admitted.refuse("cancelled by the client")
         with self._refusing_step(admitted):
             self._check_paid(admitted.call, done=True)
         self.saga.launch(step)

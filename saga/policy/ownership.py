@@ -33,26 +33,28 @@ def kind_of(field: str) -> str | None:
 
 def owned_ids(tool: AnyTool, result: JsonValue) -> list[str]:
     """The ids that a call's result returned, as ``kind/id``."""
-    return [f"{kind}/{id_}" for _, kind, id_ in _ids_in(result, tool.result_ids, returned=True) if len(id_) <= MAX_ID]
+    returned = _ids_in(result, _kinds(tool.result, tool.result_ids), returned=True)
+    return [f"{kind}/{id_}" for _, kind, id_ in returned if len(id_) <= MAX_ID]
 
 
 def foreign_id(tool: AnyTool, args: JsonValue, owned: Collection[str], tools: Collection[AnyTool]) -> str | None:
     """The first id in a call's arguments that must be in ``owned`` and is not, with its field; or None."""
-    for field, kind, id_ in _ids_in(args, tool.argument_ids):
-        if f"{kind}/{id_}" not in owned and _is_checked(tool, field, kind, tools):
+    for field, kind, id_ in _ids_in(args, _kinds(tool.args, tool.argument_ids)):
+        if f"{kind}/{id_}" not in owned and _is_checked(tool, kind, tools):
             return f"{field} {id_[:MAX_ID]!r}"
     return None
 
 
 def unchecked_ids(tool: AnyTool, tools: Collection[AnyTool]) -> list[str]:
     """The arguments that are named like ids, but in which any id passes."""
-    named = {field: tool.argument_ids.get(field, kind_of(field)) for field in _fields(tool.args)}
-    return sorted(field for field, kind in named.items() if kind and not _is_checked(tool, field, kind, tools))
+    named = _kinds(tool.args, tool.argument_ids)
+    return sorted(field for field, kind in named.items() if kind and not _is_checked(tool, kind, tools))
 
 
-def _is_checked(tool: AnyTool, field: str, kind: str, tools: Iterable[AnyTool]) -> bool:
+def _is_checked(tool: AnyTool, kind: str, tools: Iterable[AnyTool]) -> bool:
     """A declared id always is. Of the others, a kind that none of the ``tools`` returns can only come from the user."""
-    return field in tool.argument_ids or any(kind in _returned_kinds(other) for other in tools)
+    returned = (_kinds(other.result, other.result_ids).values() for other in tools)
+    return kind in tool.argument_ids.values() or any(kind in kinds for kinds in returned)
 
 
 def _ids_in(
@@ -87,21 +89,26 @@ def _leaves(value: JsonValue, *, returned: bool) -> Iterator[str]:
             yield str(value)
 
 
-def _returned_kinds(tool: AnyTool) -> set[str]:
-    fields = {*_fields(tool.result), *tool.result_ids}
-    return {kind for field in fields if (kind := tool.result_ids.get(field, kind_of(field))) is not None}
+def _kinds(model: type[BaseModel], declared: Mapping[str, str | None]) -> dict[str, str | None]:
+    """What each field names, by its declaration, its name or its alias."""
+    kinds = dict(declared)
+    for name, alias in fields_of(model):
+        kinds[name] = kinds.get(name) or declared.get(name, declared.get(alias, kind_of(name) or kind_of(alias)))
+    return kinds
 
 
 @cache
-def _fields(model: type[BaseModel]) -> frozenset[str]:
-    """The names of a model's fields at any depth. Cached, because creating a schema takes a millisecond."""
-    return frozenset(_properties(_SCHEMA.validate_python(model.model_json_schema())))
+def fields_of(model: type[BaseModel]) -> tuple[tuple[str, str], ...]:
+    """The name and alias of a model's fields at any depth. Cached, because creating a schema takes a millisecond."""
+    names, aliases = (_SCHEMA.validate_python(model.model_json_schema(by_alias=by_alias)) for by_alias in (False, True))
+    return tuple(zip(field_names(names), field_names(aliases), strict=False))
 
 
-def _properties(schema: JsonValue) -> Iterator[str]:
+def field_names(schema: JsonValue) -> Iterator[str]:
+    """The names of a JSON schema's properties, at any depth."""
     if isinstance(schema, list):
-        yield from (name for part in schema for name in _properties(part))
+        yield from (name for part in schema for name in field_names(part))
     elif isinstance(schema, dict):
         fields = schema.get("properties")
         yield from fields if isinstance(fields, dict) else ()
-        yield from (name for part in schema.values() for name in _properties(part))
+        yield from (name for part in schema.values() for name in field_names(part))

@@ -7,6 +7,7 @@ from pydantic import BaseModel
 
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.types import JSON_OBJECT, JsonObject
+from countermand.saga.policy.ownership import field_names, kind_of
 from countermand.servers.gateway.config import GatewayConfig, ServerConfig
 from countermand.servers.gateway.expressions import Path, references
 from countermand.servers.gateway.link import Catalogue, ServedTool
@@ -32,6 +33,9 @@ def join(config: GatewayConfig, listed: Mapping[str, Iterable[mcp_types.Tool]]) 
     """
     served: dict[str, ServedTool] = {}
     problems: list[str] = []
+    returned = {
+        kind for server in config.servers.values() for rule in server.tools for kind in rule.result_ids.values()
+    }
     for name, server in config.servers.items():
         tools = {tool.name: tool for tool in listed.get(name, ())}
         if name in listed:
@@ -40,6 +44,8 @@ def join(config: GatewayConfig, listed: Mapping[str, Iterable[mcp_types.Tool]]) 
         for tool in tools.values():
             shown = f"{server.prefix}{tool.name}"
             rule = _rule(name, server, tool)
+            ids = {field: kind_of(field) for field in field_names(tool.input_schema) if kind_of(field) in returned}
+            rule = rule.model_copy(update={"argument_ids": ids | rule.argument_ids})
             rule_problems = list(check(rule, tools))
             if shown in CONTROLS or shown in served:
                 other = served[shown].rule.server if shown in served else "the gateway"

@@ -89,7 +89,11 @@ def describe(report: SagaReport, *, wanted: bool = True) -> str:
     """How a transaction ended, in words; ``wanted`` is whether the client asked for this end."""
     cause = f" ({report.cause.message})" if report.cause else ""
     if report.state is SagaState.COMMITTED:
-        why = "" if wanted else " It could not be undone any more, because it contains a call that can't be undone."
+        why = (
+            ""
+            if wanted or report.cause is None
+            else " It could not be undone any more, because it contains a call that can't be undone."
+        )
         return f"The transaction is committed.{why}"
     if report.state is SagaState.COMPENSATED:
         steps = sorted((step for step in report.steps if step.undo_no), key=lambda step: step.undo_no or 0)

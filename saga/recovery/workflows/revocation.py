@@ -3,6 +3,7 @@
 from pydantic import Field
 from temporalio import workflow
 
+from countermand.saga.audit.entries import Actor
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.step import Step
 from countermand.saga.history.steps import RecordedStep
@@ -15,7 +16,7 @@ class RevokeInput(Frozen):
 
     saga_id: str
     by: str = Field(description="Identifies the request: a repeated one has the same value.")
-    actor: str = Field(description="The person, as the audit log names people.")
+    actor: Actor = Field(description="The person, as the audit log names people.")
     reason: str
     steps: tuple[RecordedStep, ...] = Field(min_length=1)
     options: SagaOptions = SagaOptions()

@@ -36,7 +36,14 @@ async def send_payout(step: StepContext, args: Payout) -> Payout:
     return args
 
 
-SERVED = Toolset(send_payout)
+@tool(effect="compensable", undo=recall_payout, cost="free")
+async def send_with_fee(step: StepContext, args: Payout) -> Payout:
+    """Pay out, for a fee."""
+    RECEIVED[step.saga_id] = []
+    return Payout.model_validate({"from": args.source, "fee": 5})
+
+
+SERVED = Toolset(send_payout, send_with_fee)
 
 
 async def test_aliases_decimals_dates_and_omitted_fields_are_kept(saga_env: DemoEnv) -> None:
@@ -58,3 +65,11 @@ async def test_a_value_that_validation_would_change_again_is_refused(saga_env: D
     assert report.id not in RECEIVED
     assert report.cause is not None
     assert "fee would reach the tool with another value" in report.cause.message
+
+
+async def test_no_undo_receives_another_amount_than_its_call_returned(saga_env: DemoEnv) -> None:
+    refused = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
+
+    report = await saga_env.run_plan(PlannedStep(tool="send_with_fee", args={"from": "a1"}), refused)
+
+    assert (RECEIVED[report.id], report.state) == ([], "needs_attention")

@@ -1,0 +1,47 @@
+"""An id is recognized by its field's name or alias, and no declaration is silently ignored."""
+
+import mcp_types
+import pytest
+from pydantic import BaseModel, Field
+
+from countermand import StepContext, Trust, tool
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.policy.ownership import foreign_id
+from countermand.servers.gateway.catalogue import join
+from countermand.servers.gateway.config import GatewayConfig
+
+
+class Refund(BaseModel):
+    reference: str = Field(alias="payment_id")
+    source: str = Field(alias="from")
+
+
+class Payment(BaseModel):
+    payment_id: str = Field(alias="id")
+
+
+async def look_up(_step: StepContext, args: Refund) -> Payment:
+    """Look up a payment."""
+    return Payment(id=args.reference)
+
+
+@pytest.mark.parametrize("field", ["reference", "source"])
+def test_an_id_behind_an_alias_must_be_owned(field: str) -> None:
+    declared = tool(effect="read", trust=Trust(argument_ids={"from": "account"}))(look_up)
+
+    assert foreign_id(declared, {field: "x"}, [], [declared]) == f"{field} 'x'"
+    assert foreign_id(declared, {field: "x"}, ["payment/x", "account/x"], [declared]) is None
+
+
+def test_a_misspelled_argument_is_rejected() -> None:
+    with pytest.raises(ToolDeclarationError, match="argument_ids names 'form'"):
+        tool(effect="read", trust=Trust(argument_ids={"form": "account"}))(look_up)
+
+
+def test_the_gateway_checks_the_kinds_of_ids_that_its_rules_return() -> None:
+    server = {"url": "http://127.0.0.1/mcp", "tools": [{"do": "charge", "result_ids": {"id": "payment"}}]}
+    refund = mcp_types.Tool(name="refund", input_schema=Refund.model_json_schema())
+
+    (served,) = join(GatewayConfig.model_validate({"servers": {"bank": server}}), {"bank": [refund]}).tools
+
+    assert served.rule.argument_ids == {"payment_id": "payment"}
