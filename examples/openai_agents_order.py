@@ -8,6 +8,8 @@ Run ``python examples/openai_agents_order.py``. A fake model chooses the calls; 
 
 import asyncio
 import json
+from functools import partial
+from typing import Any
 
 from reference_article import (
     TOOLS,
@@ -22,9 +24,10 @@ from temporalio import workflow
 from temporalio.client import Client
 from temporalio.openai_agents.testing import AgentEnvironment, ResponseBuilders, TestModel
 from temporalio.worker import Worker
+from typing_extensions import override
 
 from agents import Agent, Runner  # noqa: TID251 - the OpenAI Agents SDK
-from countermand import CountermandPlugin, JsonObject, Policy, SagaOptions, SagaRolledBack, tool_for, transaction
+from countermand import CountermandPlugin, JsonObject, SagaOptions, SagaRolledBack, tool_for, transaction
 from countermand.demo.client import providers_at
 from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.server import serve_world
@@ -43,23 +46,33 @@ class OrderAgent:
         tools = [tool_for("openai-agents", tool) for tool in (charge_payment, provision_server, register_domain)]
         agent = Agent(name="orders", instructions="Place the order.", tools=[*tools])
         try:
-            # The fake model makes up the server's id, which the default policy refuses. Keep the check for a real one.
-            async with transaction(SagaOptions(visibility=False), policy=Policy(check_ownership=False)):
+            async with transaction(SagaOptions(visibility=False)):
                 result = await Runner.run(agent, text)
         except SagaRolledBack as error:
             return {"state": error.report.state, "why": error.message}
         return {"state": "committed", "answer": str(result.final_output)}
 
 
-def fake_model() -> TestModel:
+class FakeModel(TestModel):
     """Chooses the three calls of an order, one after the other."""
-    calls = (
-        ("charge_payment", ChargePayment(order_id=ORDER, amount=149_00)),
-        ("provision_server", ProvisionServer(order_id=ORDER)),
-        ("register_domain", RegisterDomain(order_id=ORDER, server_id="cl_1")),
-    )
-    responses = [ResponseBuilders.tool_call(args.model_dump_json(), name, call_id=name) for name, args in calls]
-    return TestModel.returning_responses([*responses, ResponseBuilders.output_message("Your order is placed.")])
+
+    def __init__(self) -> None:
+        super().__init__(partial(ResponseBuilders.output_message, "Your order is placed."))
+
+    @override
+    async def get_response(self, *_args: Any, **request: Any) -> Any:
+        match [item["output"] for item in request["input"] if "output" in item]:
+            case []:
+                name, args = "charge_payment", ChargePayment(order_id=ORDER, amount=149_00)
+            case [_]:
+                name, args = "provision_server", ProvisionServer(order_id=ORDER)
+            case [_, server]:
+                # The policy refuses an id that no tool returned.
+                server_id = json.loads(server)["server_id"]
+                name, args = "register_domain", RegisterDomain(order_id=ORDER, server_id=server_id)
+            case _:
+                return self.fn()
+        return ResponseBuilders.tool_call(args.model_dump_json(), name, call_id=name)
 
 
 async def main() -> None:
@@ -70,7 +83,7 @@ async def main() -> None:
             await world.clear_faults()
             if fault:
                 await world.fault("dns.register", fault)
-            async with AgentEnvironment(model=fake_model()) as environment:
+            async with AgentEnvironment(model=FakeModel()) as environment:
                 plugins = [environment.openai_agents_plugin, CountermandPlugin(TOOLS)]
                 client = await Client.connect(temporal.client.service_client.config.target_host, plugins=plugins)
                 async with Worker(client, task_queue=f"orders-{number}", workflows=[OrderAgent]):

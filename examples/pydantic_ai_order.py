@@ -6,7 +6,7 @@ Run ``python examples/pydantic_ai_order.py``. A fake model chooses the calls; it
 import asyncio
 import json
 
-from pydantic_ai import Agent, ModelMessage, ModelResponse, TextPart, ToolCallPart
+from pydantic_ai import Agent, ModelMessage, ModelResponse, TextPart, ToolCallPart, ToolReturnPart
 from pydantic_ai.durable_exec.temporal import AgentPlugin, PydanticAIPlugin, TemporalDurability
 from pydantic_ai.models.function import AgentInfo, FunctionModel
 from reference_article import (
@@ -22,26 +22,29 @@ from temporalio import workflow
 from temporalio.client import Client
 from temporalio.worker import Worker
 
-from countermand import CountermandPlugin, JsonObject, Policy, SagaOptions, SagaRolledBack, tool_for, transaction
+from countermand import CountermandPlugin, JsonObject, SagaOptions, SagaRolledBack, tool_for, transaction
 from countermand.demo.client import providers_at
 from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.server import serve_world
 from countermand.testing import temporal_skipping
 
 ORDER = "ord_9901"
-CALLS = (
-    ("charge_payment", ChargePayment(order_id=ORDER, amount=149_00)),
-    ("provision_server", ProvisionServer(order_id=ORDER)),
-    ("register_domain", RegisterDomain(order_id=ORDER, server_id="cl_1")),
-)
 
 
 def choose(messages: list[ModelMessage], _info: AgentInfo) -> ModelResponse:
     """The fake model: chooses the three calls of an order, one after the other."""
-    done = sum(isinstance(message, ModelResponse) for message in messages)
-    if done == len(CALLS):
-        return ModelResponse(parts=[TextPart("Your order is placed.")])
-    name, args = CALLS[done]
+    match [
+        part.model_response_str() for message in messages for part in message.parts if isinstance(part, ToolReturnPart)
+    ]:
+        case []:
+            name, args = "charge_payment", ChargePayment(order_id=ORDER, amount=149_00)
+        case [_]:
+            name, args = "provision_server", ProvisionServer(order_id=ORDER)
+        case [_, server]:
+            # The policy refuses an id that no tool returned.
+            name, args = "register_domain", RegisterDomain(order_id=ORDER, server_id=json.loads(server)["server_id"])
+        case _:
+            return ModelResponse(parts=[TextPart("Your order is placed.")])
     return ModelResponse(parts=[ToolCallPart(name, args.model_dump())])
 
 
@@ -62,8 +65,7 @@ class OrderAgent:
     async def run(self, text: str) -> JsonObject:
         """Place the order that the text describes."""
         try:
-            # The fake model makes up the server's id, which the default policy refuses. Keep the check for a real one.
-            async with transaction(SagaOptions(visibility=False), policy=Policy(check_ownership=False)):
+            async with transaction(SagaOptions(visibility=False)):
                 result = await agent.run(text)
         except SagaRolledBack as error:
             return {"state": error.report.state, "why": error.message}
