@@ -80,13 +80,8 @@ SAMPLE = {
     "simulation without the wait for a provider that accepts late calls": _simulated(
         Change("saga/execution/rollback.py", "await workflow.sleep(step.tool.late_window)\n", "pass\n")
     ),
-    "crash matrix without the shield": Mutation(
-        f"{_MATRIX}[cancel]",
-        EXECUTOR["without the shield"].changes,
-        "it needs attention although all faults are removed",
-    ),
 }
-"""Every guarantee of the executor, and one proof each that the simulation and the crash matrix can fail."""
+"""Every guarantee of the executor, and one proof that the simulation can fail."""
 
 ALL = {
     **SAMPLE,
@@ -101,6 +96,11 @@ ALL = {
             "if tool.effect is Effect.READ:\n            raise\n",
             "if True:\n            raise\n",
         )
+    ),
+    "crash matrix without the shield": Mutation(
+        f"{_MATRIX}[cancel]",
+        EXECUTOR["without the shield"].changes,
+        "it needs attention although all faults are removed",
     ),
     "crash matrix without the janitor": Mutation(
         f"{_MATRIX}[terminate]",

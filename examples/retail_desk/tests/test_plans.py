@@ -12,7 +12,7 @@ from retail_desk.seed import fill, records
 from .cases import ALL, SMALL_SET, Cases, Plan
 from .conftest import Shop, by_row_name
 
-MAX_CONCURRENT = 8
+MAX_CONCURRENT = 4
 MESSAGE = "Please make the changes we discussed."
 
 Script = Callable[..., str]

@@ -25,8 +25,8 @@ LOCAL_STEPS = (AUTHORIZE, BALANCER, BALANCER_2, CAPTURE)
 HELD_S = 0.8
 """How long a call is held; less than the time limit of a local call."""
 
-MOST_ROUNDS = 6
-"""A saga on a busy machine may make the call that triggers the disruption in an activity: then another round runs."""
+SINGLE_ROUNDS = 5
+"""A busy worker makes its calls in activities. If no local call was hit, orders then run one at a time."""
 
 DISRUPTIONS = [one for one in Disruption if one is not Disruption.CUT_REDIS]
 SAMPLE = [Disruption.KILL_WORKER, Disruption.RESET]
@@ -35,17 +35,18 @@ SAMPLE = [Disruption.KILL_WORKER, Disruption.RESET]
 async def test_an_order_disrupted_in_a_local_call_is_complete_or_undone(testbed: CrashTestbed, full: bool) -> None:
     """Eight orders or more for each disruption of the sample; 32 for every disruption with ``--full``."""
     for disruption in DISRUPTIONS if full else SAMPLE:
-        within = rounds = 0
-        while rounds < (4 if full else 1) or (not within and rounds < MOST_ROUNDS):
-            within += await _run_round(testbed, disruption, rounds)
-            rounds += 1
+        within = 0
+        for number in range(4 if full else 1):
+            within += await _run_round(testbed, list(_orders(disruption, number)), number)
+        for number in range(SINGLE_ROUNDS):
+            within = within or await _run_round(testbed, [next(_orders(disruption, number))], number)
         assert within > 0, f"{disruption}: no order was disrupted within a local call"
 
 
-async def _run_round(testbed: CrashTestbed, disruption: Disruption, number: int) -> int:
-    """Disrupt eight orders and check them; returns how many were disrupted within a local call."""
+async def _run_round(testbed: CrashTestbed, held: list[Held], number: int) -> int:
+    """Disrupt the orders and check them; returns how many were disrupted within a local call."""
     await testbed.world.reset()
-    held = list(_orders(disruption, number))
+    disruption = held[0].case.disruption
     await asyncio.gather(*(_begin(testbed, one) for one in held))
     if disruption in SINGLE_ORDER:
         within = sum(await asyncio.gather(*(_disrupt(testbed, one) for one in held)))

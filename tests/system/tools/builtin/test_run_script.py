@@ -3,11 +3,11 @@
 from collections.abc import Callable
 
 import pytest
-from countermand.agents.guard.ownership import owned_ids
 
 from countermand import SagaState
 from countermand.demo.testing import DemoEnv
 from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.policy.ownership import owned_ids
 from countermand.tools.builtin.run_script import Script, TextFile, run_script, run_scripts_in
 from countermand.tools.sandbox import bwrap
 from tests.integration.tools.builtin.test_run_script import CALL, PROPOSES_AN_ORDER, TEAM
