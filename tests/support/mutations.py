@@ -8,6 +8,9 @@ _EXECUTION = "tests/integration/saga/execution"
 _SIMULATION = "tests/integration/simulation/test_simulation.py::test_every_simulated_saga_ends_whole"
 _MATRIX = "tests/system/crash/test_matrix.py::test_a_disrupted_order_is_complete_or_undone"
 
+IMPATIENT = Change("countermand/testing/waiting.py", "DEADLINE = 90.0", "DEADLINE = 30.0")
+"""Made in every copy, also in the control: a mutant may fail by waiting in vain."""
+
 
 class Mutation(NamedTuple):
     """The test that must fail, the changes that make it fail, and a part of its output."""

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.changed_tree import copy_with, run_in
-from tests.support.mutations import ALL, SAMPLE, Mutation
+from tests.support.mutations import ALL, IMPATIENT, SAMPLE, Mutation
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -20,8 +20,8 @@ def run_tests(tree: Path, *tests: str) -> subprocess.CompletedProcess[str]:
     return run_in(tree, "pytest", *options, *tests)
 
 
-def test_the_same_tests_pass_in_an_unchanged_copy(tmp_path: Path, full: bool) -> None:
-    copy_with([], tmp_path)
+def test_the_same_tests_pass_without_a_mutation(tmp_path: Path, full: bool) -> None:
+    copy_with([IMPATIENT], tmp_path)
 
     ran = run_tests(tmp_path, *sorted({mutation.test for mutation in (ALL if full else SAMPLE).values()}))
 
@@ -29,7 +29,7 @@ def test_the_same_tests_pass_in_an_unchanged_copy(tmp_path: Path, full: bool) ->
 
 
 def test_a_removed_guarantee_fails_its_test(mutation: Mutation, tmp_path: Path) -> None:
-    copy_with(mutation.changes, tmp_path)
+    copy_with([IMPATIENT, *mutation.changes], tmp_path)
 
     ran = run_tests(tmp_path, mutation.test)
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.breaking_changes import BREAKS
 from tests.support.changed_tree import ROOT
-from tests.support.mutations import ALL
+from tests.support.mutations import ALL, IMPATIENT
 
 
 @pytest.mark.parametrize("name", ALL)
@@ -14,7 +14,7 @@ def test_a_mutation_applies_and_its_test_exists(name: str) -> None:
     file, _, function = ALL[name].test.partition("[")[0].partition("::")
 
     assert f"def {function}(" in (ROOT / file).read_text("utf-8")
-    for change in ALL[name].changes:
+    for change in (IMPATIENT, *ALL[name].changes):
         ast.parse(change.applied_in(ROOT))
 
 
