@@ -269,12 +269,15 @@ def _describe(error: Exception) -> tuple[int, *tuple[str, ...]]:
         return error.code if isinstance(error, CommandError) else USAGE, _describe_usage(error)
     # Imported here to keep --help and --version fast.
     from pydantic import ValidationError  # noqa: PLC0415
+    from temporalio.exceptions import TemporalError  # noqa: PLC0415
     from temporalio.service import RPCError  # noqa: PLC0415
 
     from countermand.saga.model.errors import CountermandError  # noqa: PLC0415
     from countermand.saga.model.wording import as_one_line  # noqa: PLC0415
     from countermand.settings import SettingsInvalid  # noqa: PLC0415
 
+    if isinstance(error, TemporalError) and isinstance(error.__cause__, CountermandError):
+        error = error.__cause__  # The SDK wraps the errors of a payload folder.
     if isinstance(error, CountermandError):
         return (USAGE, *error.problems) if isinstance(error, SettingsInvalid) else (ERROR, str(error))
     if isinstance(error, OSError) and error.strerror:

@@ -222,6 +222,9 @@ async def _look(call: StepContext, args: CallFaults) -> Made:
 hold_stock = faulty_tool("hold_stock", STOCK)
 hold_money = faulty_tool("hold_money", MONEY)
 hold_money_patiently = faulty_tool("hold_money_patiently", MONEY, attempts=5)
+# Many sagas on a busy machine need more than START_TO_CLOSE.
+hold_stock_slowly = faulty_tool("hold_stock_slowly", STOCK, start_to_close=timedelta(seconds=30))
+hold_money_slowly = faulty_tool("hold_money_slowly", MONEY, start_to_close=timedelta(seconds=30))
 make_cluster = faulty_tool("make_cluster", CLUSTER)
 write_route = faulty_tool("write_route", ROUTE)
 try_stock = faulty_tool("try_stock", STOCK, on_failure="continue")
@@ -243,6 +246,8 @@ look_up = Tool(
 )
 
 TOOLS = Toolset(
+    hold_stock_slowly,
+    hold_money_slowly,
     hold_stock,
     hold_money,
     hold_money_patiently,

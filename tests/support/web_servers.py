@@ -55,12 +55,12 @@ class Served:
 
     @property
     def client(self) -> Client:
-        return self.site.desk.client
+        return self.site.template.client
 
     async def say(self, text: str, *, team: Team | None = None, model: str = "stub") -> TurnTicket:
         """Start a conversation whose customer has confirmed in advance."""
-        desk = self.site.desk
-        chat = replace(desk, session=f"chat-{uuid.uuid4().hex[:8]}", team=team or desk.team, model=model)
+        template = self.site.template
+        chat = replace(template, session=f"chat-{uuid.uuid4().hex[:8]}", team=team or template.team, model=model)
         return await chat.say(Say(turn_id="one", text=text, confirmed=True))
 
     def order(self) -> str:
@@ -99,7 +99,7 @@ async def site(
         client = Client(**config)
         await stack.enter_async_context(providers_at(world.url))
         await stack.enter_async_context(run_workers(client, task_queue=queue))
-        desk = Chat(
+        template = Chat(
             client=client,
             task_queue=queue,
             session="",
@@ -110,7 +110,7 @@ async def site(
             feed=feed,
         )
         yield Site(
-            template=desk,
+            template=template,
             feed=feed,
             state_folder=tmp_path,
             accounts={"owner": Account(role=Role.OPERATOR, token=TOKEN)},

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 from temporalio.converter import DataConverter
+from temporalio.exceptions import TemporalError
 from temporalio.worker import Worker
 
 from countermand import SagaReport, SagaState
@@ -85,8 +86,11 @@ async def test_a_changed_file_is_reported(client: Client, tmp_path: Path) -> Non
     await client.execute_workflow(BulkSaga.run, PLAN, id="changed", task_queue="huge")
     change_files(tmp_path)
 
-    with pytest.raises(PayloadMissing, match="has a part of a history, and was changed"):
+    with pytest.raises(TemporalError) as wrapped:
         await read_saga(client, "changed")
+
+    assert isinstance(wrapped.value.__cause__, PayloadMissing)
+    assert "has a part of a history, and was changed" in str(wrapped.value.__cause__)
 
 
 async def test_without_a_folder_a_huge_result_is_undone_with_the_reason(temporal_local: Client) -> None:

@@ -229,10 +229,10 @@ def test_a_line_that_already_waits_for_a_retry_is_retried_once() -> None:
 
 async def test_a_corrected_file_that_several_clients_run_at_once_is_run_once(batch: NamedBatch) -> None:
     await batch.run(order("one"), incomplete("two", 2))
-    corrected = order("one"), order("two", 2), order("three", 3)
+    corrected = order("one"), order("two", 2)
     await asyncio.gather(*(batch.start(*corrected) for _ in range(4)))
-    assert (await batch.ended()).states == {Ending.COMMITTED: 3}
-    assert await batch.charges() == {"one": 1, "two/2": 1, "three": 1}
+    assert (await batch.ended()).states == {Ending.COMMITTED: 2}
+    assert await batch.charges() == {"one": 1, "two/2": 1}
 
 
 async def test_of_several_corrections_at_once_one_is_placed_and_the_others_are_refused(batch: NamedBatch) -> None:

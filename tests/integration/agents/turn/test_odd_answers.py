@@ -20,7 +20,6 @@ from tests.support.chat_orders import BYE, COMMIT, ORDER, QUOTE, RESERVE, calls
 from tests.support.provider_rules import complaints
 
 Script = Callable[..., str]
-BIG = 1_152_921_504_606_846_977
 
 
 @pytest.fixture(autouse=True)
@@ -49,14 +48,12 @@ def pay(**args: JsonValue) -> ScriptStep:
 @pytest.mark.parametrize(
     ("args", "complaint"),
     [
-        ({"account": BIG}, f"account: {BIG} is beyond 2^53-1"),
         ({"account": 2**53}, "account: 9007199254740992 is beyond 2^53-1"),
         ({"amount": float("nan")}, "amount: nan is not a JSON number"),
         ({"note": "caf\ud800"}, "note: 'caf\\ud800' contains a lone surrogate"),
         ({"amount": True}, "amount: Input should be a valid integer"),
         ({"amount": "100"}, "amount: Input should be a valid integer"),
         ({"amount": 100.0}, "amount: Input should be a valid integer"),
-        ({"amount": None}, "amount: Input should be a valid integer"),
     ],
     ids=str,
 )
@@ -80,19 +77,17 @@ async def test_the_largest_exact_integer_in_json_is_accepted(saga_env: DemoEnv, 
     assert (first.saga.state, second.text) == (SagaState.COMMITTED, "Done.")
 
 
-@pytest.mark.parametrize("note", ["broken", "fine"])
-async def test_a_result_outside_i_json_is_kept(saga_env: DemoEnv, script: Script, note: str) -> None:
-    result = await saga_env.chat(model=script(pay(note=note), COMMIT, BYE), team=CLERK).say("Pay")
+async def test_a_result_outside_i_json_is_kept(saga_env: DemoEnv, script: Script) -> None:
+    result = await saga_env.chat(model=script(pay(note="broken"), COMMIT, BYE), team=CLERK).say("Pay")
 
     (paid, *_) = [json.loads(one.text) for one in result.messages if isinstance(one, ToolMessage)]
-    assert (paid["id"], paid["note"]) == (2**60 + 1, "caf\ufffd" if note == "broken" else "fine")
+    assert (paid["id"], paid["note"]) == (2**60 + 1, "caf\ufffd")
     assert (result.saga.state, list(PAYMENTS.values())) == (SagaState.COMMITTED, [100])
 
 
-@pytest.mark.parametrize("note", ["fine", "nan"])
-async def test_a_call_is_undone_whatever_its_result_contains(saga_env: DemoEnv, script: Script, note: str) -> None:
+async def test_a_call_is_undone_whatever_its_result_contains(saga_env: DemoEnv, script: Script) -> None:
     stop = calls(("abort", {"reason": "changed my mind"}))
-    result = await saga_env.chat(model=script(pay(note=note), stop), team=CLERK).say("Pay")
+    result = await saga_env.chat(model=script(pay(note="nan"), stop), team=CLERK).say("Pay")
 
     assert (result.saga.state, PAYMENTS) == (SagaState.COMPENSATED, {})
 

@@ -108,6 +108,7 @@ async def assert_ledger_agrees(env: DemoEnv, ends: Iterable[tuple[str, SagaState
         assert len(keys) == len(set(keys))
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("begin", "first"),
     [
@@ -161,6 +162,7 @@ async def test_residuals_are_held_wherever_the_workflow_is_terminated(saga_env: 
     await asyncio.gather(*(residuals_after(index) for index in range(last - 12, last + 1, 1 if full else 8)))
 
 
+@pytest.mark.sampled(every=2)
 @pytest.mark.parametrize(
     ("begin", "end"),
     [

@@ -2,10 +2,12 @@
 
 from countermand import Plan, PlannedStep, SagaState
 from countermand.demo.testing import DemoEnv
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.reconcile import FindingKind, reconcile
 from countermand.testing import prove_rollback
 from countermand.tools.providers.stripe.tools import HoldCardPayment, hold_card_payment
+from tests.support.served_tools import served
 
 HOLD = PlannedStep(
     tool="hold_card_payment",
@@ -22,11 +24,13 @@ async def test_a_payment_is_undone_wherever_its_saga_fails(saga_env: DemoEnv) ->
     assert len(points) == 8
 
 
-async def test_reconcile_finds_the_payments_that_no_saga_keeps(saga_env: DemoEnv) -> None:
-    kept, stray = await saga_env.run_plan(HOLD, CAPTURE), StepContext(saga_id="stray", step_no=1, key="stray:1")
-    held = await hold_card_payment.forward(stray, HoldCardPayment.model_validate(HOLD.args))
+async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: DemoEnv, real_tools: Toolset) -> None:
+    async with served(isolated_env.client, isolated_env.world, real_tools) as env:
+        kept, stray = await env.run_plan(HOLD, CAPTURE), StepContext(saga_id="stray", step_no=1, key="stray:1")
+        held = await hold_card_payment.forward(stray, HoldCardPayment.model_validate(HOLD.args))
+        findings = (await reconcile(env.client)).findings
+
     assert kept.state is SagaState.COMMITTED
-    found = [one for one in (await reconcile(saga_env.client)).findings if one.tool.endswith("_card_payment")]
-    assert [(one.kind, one.id, one.amount) for one in found if one.saga_id in {kept.id, "stray"}] == [
-        (FindingKind.ORPHAN, held.payment_id, 18_500)
-    ]
+    assert [
+        (finding.kind, finding.id, finding.amount) for finding in findings if finding.tool.endswith("_card_payment")
+    ] == [(FindingKind.ORPHAN, held.payment_id, 18_500)]
