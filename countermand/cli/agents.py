@@ -1,15 +1,13 @@
 """``countermand agents``: show a team's agents, their tools, limits and handoffs."""
 
-from typing import Annotated
-
-from cyclopts import App, Parameter
+from cyclopts import App
 from pydantic import JsonValue
 from rich.table import Table
 
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.team.loading import load_tools
 from countermand.agents.turn.graph import draw_handoffs
-from countermand.cli.console import COMMITTED, print_json, stderr, stdout
+from countermand.cli.console import COMMITTED, Json, print_json, stderr, stdout
 from countermand.cli.teams import TeamChoice, resolve_team
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, Limit
@@ -21,9 +19,7 @@ agents = App(name="agents")
 
 
 @agents.command
-def show(
-    *, team: TeamChoice = None, json_output: Annotated[bool, Parameter(name="--json", help="Print JSON.")] = False
-) -> int:
+def show(*, team: TeamChoice = None, json_output: Json = False) -> int:
     """Show a team, and its handoffs as a Mermaid diagram.
 
     Example: countermand agents show --team four

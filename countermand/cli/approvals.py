@@ -1,22 +1,19 @@
 """``countermand approvals``: list tool calls that wait for approval, and decide about them."""
 
 import getpass
-import re
 from typing import Annotated
 
 from cyclopts import App, Parameter
 from rich.table import Table
 
-from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, print_json, stdout
-from countermand.cli.saga import Json, temporal_client
+from countermand.cli.console import COMMITTED, ERROR, Json, print_json, stdout
+from countermand.cli.saga import By, checked_id, temporal_client
 from countermand.runtime.approver import load_approver
-from countermand.saga.model.types import ID_PATTERN
 from countermand.saga.policy.approvals import ApprovalStatus, decide_approval, pending_approvals
 from countermand.settings import Settings
 
 approvals = App(name="approvals")
 Id = Annotated[str, Parameter(help="The approval's id, as shown by 'approvals list'.")]
-By = Annotated[str | None, Parameter(help="Who decided. Default: your account.")]
 Reason = Annotated[str, Parameter(help="The reason. The agent sees the reason for a refusal.")]
 Digest = Annotated[str | None, Parameter(help="Decide only if the call's arguments have this digest.")]
 
@@ -72,9 +69,7 @@ async def refuse(
 async def _decide(
     approval: str, wanted: ApprovalStatus, *, by: str | None, reason: str, digest: str | None, json_output: bool
 ) -> int:
-    who = by or getpass.getuser()
-    if not re.fullmatch(ID_PATTERN, who):
-        raise CommandError(f"--by {who!r}: use 1 to 64 letters, digits, dots, underscores or dashes", USAGE)
+    who = checked_id("--by", by or getpass.getuser())
     signer = load_approver(Settings())
     async with temporal_client() as client:
         decision = await decide_approval(

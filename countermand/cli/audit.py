@@ -10,7 +10,7 @@ from pydantic import JsonValue
 
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.cli import interruption
-from countermand.cli.console import ERROR, print_json, stdout
+from countermand.cli.console import ERROR, Json, print_json, stdout
 from countermand.cli.saga import SagaId, temporal_client
 from countermand.runtime.audit_log import log_place, salts_place
 from countermand.saga.audit.entries import CloseEntry, DecisionEntry, Entry, OutcomeEntry, StepEntry, UndoEntry
@@ -49,7 +49,6 @@ LogPlace = Annotated[
     str | None, Parameter(name="--log", help="SQLite file or database URL. Default: the log that workers write.")
 ]
 KeysPlace = Annotated[Path | None, Parameter(name="--keys", help="File with the public keys that you trust.")]
-AsJson = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
 
 
 @audit.command
@@ -61,7 +60,7 @@ def verify(
     ] = None,
     keys: KeysPlace = None,
     against_temporal: Annotated[bool, Parameter(help="Also compare with the sagas in Temporal.")] = False,
-    as_json: AsJson = False,
+    as_json: Json = False,
 ) -> int:
     """Verify the whole log offline and show all findings.
 
@@ -74,7 +73,7 @@ def verify(
 
 
 @audit.command
-def show(saga: SagaId, /, *, log: LogPlace = None, as_json: AsJson = False) -> int:
+def show(saga: SagaId, /, *, log: LogPlace = None, as_json: Json = False) -> int:
     """Show a saga's receipts and entries without verifying them.
 
     To check that they are authentic, use 'countermand audit verify'.
@@ -140,7 +139,7 @@ def forget(
         str | None,
         Parameter(name="--salts", help="SQLite file or database URL of the salts. Default: those of the workers."),
     ] = None,
-    as_json: AsJson = False,
+    as_json: Json = False,
 ) -> int:
     """Delete a saga's salt, so that its digests can't be linked to data any more. The log still verifies.
 
@@ -165,7 +164,7 @@ def trust(
     log: LogPlace = None,
     keys: KeysPlace = None,
     since: Annotated[int | None, Parameter(help="The first leaf that the key signs. Default: the next one.")] = None,
-    as_json: AsJson = False,
+    as_json: Json = False,
 ) -> int:
     """Trust the current signing key for all new leaves, and the previous key only for older ones.
 

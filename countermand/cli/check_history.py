@@ -9,8 +9,8 @@ from pydantic import ValidationError
 from temporalio.client import WorkflowHistory
 
 from countermand.agents.team.loading import load_tools
-from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, print_json, stderr, stdout
-from countermand.cli.saga import Json, SagaId, temporal_client
+from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
+from countermand.cli.saga import SagaId, temporal_client
 from countermand.runtime.client import configured_converter
 from countermand.saga.model.types import JSON_OBJECT
 from countermand.settings import Settings

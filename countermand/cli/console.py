@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import sys
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
+from cyclopts import Parameter
 from rich.console import Console
 from rich.segment import Segment
 from typing_extensions import override
@@ -22,6 +23,8 @@ if TYPE_CHECKING:  # keeps --help fast
 
     from countermand.agents.turn.ending import Ending
     from countermand.saga.model.types import SagaState
+
+Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
 
 COMMITTED = 0
 ERROR = 1

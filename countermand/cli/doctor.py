@@ -1,11 +1,7 @@
 """``countermand doctor``: check the settings, the servers and this machine."""
 
-from typing import Annotated
-
-from cyclopts import Parameter
-
 from countermand.agents.team.loading import load_tools
-from countermand.cli.console import COMMITTED, ERROR, print_json, print_progress, stdout
+from countermand.cli.console import COMMITTED, ERROR, Json, print_json, print_progress, stdout
 from countermand.payloads.encryption import EncryptionError, load_cipher
 from countermand.runtime.doctor.checks import Finding, Status, diagnose, from_message
 from countermand.runtime.doctor.collect import collect
@@ -16,9 +12,7 @@ from countermand.settings import Settings, SettingsInvalid
 _STYLES = {Status.OK: "green", Status.WARNING: "yellow", Status.ERROR: "red"}
 
 
-async def doctor(
-    *, json_output: Annotated[bool, Parameter(name="--json", negative="", help="Print JSON.")] = False
-) -> int:
+async def doctor(*, json_output: Json = False) -> int:
     """Print the findings; the exit code is 1 if there is an error."""
     findings = await _findings()
     if json_output:

@@ -8,10 +8,17 @@ from cyclopts import Parameter
 from rich.table import Table
 
 from countermand.agents.team.loading import load_tools
-from countermand.cli.console import COMMITTED, NEEDS_ATTENTION, USAGE, CommandError, print_json, print_progress, stdout
+from countermand.cli.console import (
+    COMMITTED,
+    NEEDS_ATTENTION,
+    USAGE,
+    CommandError,
+    Json,
+    print_json,
+    stdout,
+)
+from countermand.cli.saga import temporal_client
 from countermand.runtime.approver import options_of
-from countermand.runtime.client import connect
-from countermand.runtime.embedded import use_servers
 from countermand.saga.drills.proofs import UndoProof, last_proofs, run_drills, schedule_drills
 from countermand.saga.drills.workflows import Drilled
 from countermand.saga.model.tool import AnyTool
@@ -25,7 +32,7 @@ async def drill(
         timedelta | None, Parameter(help="Schedule the drills instead, such as 1d; replaces the previous schedule.")
     ] = None,
     status: Annotated[bool, Parameter(help="Only show when each undo was last proven.")] = False,
-    json_output: Annotated[bool, Parameter(name="--json", help="Print JSON.")] = False,
+    json_output: Json = False,
 ) -> int:
     """Drill tools, schedule their drills, or show the proofs; returns the exit code."""
     if every is not None and (status or every < timedelta(minutes=1)):
@@ -33,13 +40,12 @@ async def drill(
     settings = Settings()
     tools = load_tools(settings.tools)
     chosen = _chosen(tools, names)
-    async with use_servers(settings, notify=print_progress) as endpoints:
-        client = await connect(endpoints, tools=tools)
+    async with temporal_client() as client:
         drilled: Sequence[Drilled] = ()
         if every is not None:
-            await schedule_drills(client, chosen, options_of(settings), task_queue=endpoints.task_queue, every=every)
+            await schedule_drills(client, chosen, options_of(settings), task_queue=settings.task_queue, every=every)
         elif not status:
-            drilled = await run_drills(client, chosen, options_of(settings), task_queue=endpoints.task_queue)
+            drilled = await run_drills(client, chosen, options_of(settings), task_queue=settings.task_queue)
         proofs = await last_proofs(client, [tools[name] for name in names] or tools.values(), drilled)
     problems = {result.tool: result for result in drilled if result.problem}
     if json_output:

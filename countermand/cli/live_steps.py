@@ -1,6 +1,5 @@
 """Live display of a saga's steps while they run and while they are undone."""
 
-from types import TracebackType
 from typing import Self
 
 from rich.console import Console, Group
@@ -47,9 +46,7 @@ class LiveSteps:
             self._refresh()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if self._live:
             # Remove the streamed text: the complete answer is printed afterwards.
             self._live.update(self._table)

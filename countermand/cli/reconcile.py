@@ -2,14 +2,12 @@
 
 from typing import Annotated
 
-from cyclopts import App, Parameter
+from cyclopts import Parameter
 from rich.table import Table
 
-from countermand.agents.team.loading import load_tools
-from countermand.cli.console import COMMITTED, NEEDS_ATTENTION, print_json, print_progress, stdout
+from countermand.cli.console import COMMITTED, NEEDS_ATTENTION, Json, print_json, stdout
+from countermand.cli.saga import temporal_client
 from countermand.runtime.approver import options_of
-from countermand.runtime.client import connect
-from countermand.runtime.embedded import use_servers
 from countermand.saga.model.types import JsonObject, in_major_units
 from countermand.saga.model.wording import counted
 from countermand.saga.recovery.reconcile import Reconciliation
@@ -17,25 +15,19 @@ from countermand.saga.recovery.reconcile import reconcile as compare
 from countermand.saga.recovery.repair import Repairs, repair
 from countermand.settings import Settings
 
-reconcile = App(name="reconcile")
 
-
-@reconcile.default
-async def _reconcile(
+async def reconcile(
     *,
     with_repair: Annotated[bool, Parameter(name="--repair", negative="", help="Start repairs.")] = False,
-    json_output: Annotated[bool, Parameter(name="--json", negative="", help="Print JSON.")] = False,
+    json_output: Json = False,
 ) -> int:
+    """Compare, and repair if asked to; returns the exit code."""
     settings = Settings()
-    tools = load_tools(settings.tools)
-    async with use_servers(settings, notify=print_progress) as endpoints:
-        client = await connect(endpoints, tools=tools)
+    async with temporal_client() as client:
         reconciliation = await compare(client)
         repairs = None
         if with_repair:
-            repairs = await repair(
-                client, reconciliation, task_queue=endpoints.task_queue, options=options_of(settings)
-            )
+            repairs = await repair(client, reconciliation, task_queue=settings.task_queue, options=options_of(settings))
     if json_output:
         whole: JsonObject = reconciliation.model_dump(mode="json")
         print_json({**whole, "mended": repairs.model_dump(mode="json") if repairs else None})

@@ -8,8 +8,8 @@ from typing import Annotated
 from cyclopts import Parameter
 
 from countermand.agents.team.loading import load_tools
-from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, print_json, stderr, stdout
-from countermand.cli.saga import Json, SagaId, temporal_client
+from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
+from countermand.cli.saga import SagaId, temporal_client
 from countermand.saga.model.wording import counted
 from countermand.settings import Settings
 from countermand.testing.replay import bundle as bundles

@@ -1,7 +1,6 @@
 """``countermand saga resolve`` and ``saga revoke``: an operator's decisions about sagas."""
 
 import getpass
-import re
 from typing import Annotated
 
 from cyclopts import Parameter
@@ -11,6 +10,7 @@ from countermand.cli.console import (
     NEEDS_ATTENTION,
     USAGE,
     CommandError,
+    Json,
     exit_code_of,
     print_json,
     stderr,
@@ -18,12 +18,11 @@ from countermand.cli.console import (
 )
 from countermand.cli.escaping import one_line
 from countermand.cli.hints import with_hint
-from countermand.cli.saga import Json, SagaId, saga, temporal_client
+from countermand.cli.saga import By, SagaId, checked_id, saga, temporal_client
 from countermand.runtime.approver import load_approver
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.types import ID_PATTERN
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke as revoke_saga
 from countermand.settings import Settings
@@ -32,8 +31,6 @@ _WAITING = (
     "Still undoing. Is the worker running that served this saga? For transactions of the MCP gateway, that is the "
     "gateway itself, or 'countermand gateway worker'."
 )
-
-By = Annotated[str | None, Parameter(help="Who decided. Default: your account.")]
 
 
 @saga.command
@@ -86,9 +83,7 @@ async def revoke(
 
     Example: countermand saga revoke chat-1a2b3c4d/t2
     """
-    who = by or getpass.getuser()
-    if not re.fullmatch(ID_PATTERN, who):
-        raise CommandError(f"--by {who!r}: use 1 to 64 letters, digits, dots, underscores or dashes", USAGE)
+    who = checked_id("--by", by or getpass.getuser())
     async with temporal_client() as client:
         revoking = revoke_saga(client, saga_id, by=who, actor=f"operator:{who}", reason=reason)
         report = await with_hint(stderr(), _WAITING, revoking)

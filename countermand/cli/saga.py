@@ -1,5 +1,6 @@
 """``countermand saga``: list sagas and show their steps."""
 
+import re
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from datetime import datetime
@@ -11,19 +12,29 @@ from temporalio.client import Client
 
 from countermand.agents.team.loading import load_tools
 from countermand.agents.turn.saga_usage import usage_in
-from countermand.cli.console import COMMITTED, exit_code_of, print_json, print_progress, stderr, stdout
+from countermand.cli.console import (
+    COMMITTED,
+    USAGE,
+    CommandError,
+    Json,
+    exit_code_of,
+    print_json,
+    print_progress,
+    stderr,
+    stdout,
+)
 from countermand.cli.escaping import one_line
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, SagaState, in_major_units
+from countermand.saga.model.types import ID_PATTERN, JsonObject, Outcome, ProbeAnswer, SagaState, in_major_units
 from countermand.saga.recovery.janitor_schedule import janitor_health
 from countermand.saga.recovery.sagas import list_sagas, read_saga
 from countermand.settings import Settings
 
 saga = App(name="saga")
+By = Annotated[str | None, Parameter(help="Who decided. Default: your account.")]
 SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflow id.")]
-Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
 
 
 @asynccontextmanager
@@ -33,6 +44,13 @@ async def temporal_client() -> AsyncGenerator[Client]:
     tools = load_tools(settings.tools)
     async with use_servers(settings, notify=print_progress) as endpoints:
         yield await connect(endpoints, tools=tools)
+
+
+def checked_id(option: str, value: str) -> str:
+    """The value of an option that becomes part of ids. Raises ``CommandError`` if it can't."""
+    if not re.fullmatch(ID_PATTERN, value):
+        raise CommandError(f"{option} {value!r}: use 1 to 64 letters, digits, dots, underscores or dashes", USAGE)
+    return value
 
 
 @saga.command(name="list")

@@ -1,20 +1,15 @@
 """``countermand setup``: one-time preparation of a Temporal namespace."""
 
-from typing import Annotated
-
-from cyclopts import App, Parameter
 from temporalio.client import Client
 from temporalio.service import RPCError
 
-from countermand.cli.console import USAGE, CommandError, print_json, stderr, stdout
+from countermand.cli.console import USAGE, CommandError, Json, print_json, stderr, stdout
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.recovery.janitor_schedule import SWEEP_EVERY, schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_saga_state, retention
 from countermand.settings import Settings
-
-setup = App(name="setup")
 
 
 class SetupResult(Frozen):
@@ -27,10 +22,8 @@ class SetupResult(Frozen):
     warnings: tuple[str, ...]
 
 
-@setup.default
-async def _setup(
-    *, json_output: Annotated[bool, Parameter(name="--json", negative="", help="Print JSON.")] = False
-) -> int:
+async def setup(*, json_output: Json = False) -> int:
+    """Prepare the namespace; returns the exit code."""
     settings = Settings()
     if settings.embedded:
         raise CommandError(

@@ -37,13 +37,13 @@ from countermand.cli.console import (
 )
 from countermand.cli.escaping import in_json, one_line
 from countermand.cli.models import check_lines, check_team, choose_model
-from countermand.cli.saga import temporal_client
+from countermand.cli.saga import checked_id, temporal_client
 from countermand.cli.swarm_progress import SwarmProgress, status_line
 from countermand.cli.swarm_report_files import as_csv, as_html
 from countermand.cli.teams import TeamChoice, resolve_team
 from countermand.runtime.approver import options_of
 from countermand.saga.history.requests import bounded_gather
-from countermand.saga.model.types import ID_PATTERN, Principal
+from countermand.saga.model.types import Principal
 from countermand.saga.model.wording import counted
 from countermand.settings import Settings
 
@@ -95,9 +95,7 @@ async def run(
     _report_invalid(file, read.bad, as_json=json_output)
     if read.bad and (strict or not read.lines):
         raise _nothing_done(file, read.bad)
-    name = batch or default_batch_id(file, read.lines)
-    if not re.fullmatch(ID_PATTERN, name):
-        raise CommandError(f"--batch {name!r}: use 1 to 64 letters, digits, dots, underscores or dashes", USAGE)
+    name = checked_id("--batch", batch or default_batch_id(file, read.lines))
     swarms.check_batch_id(name)
     ref, _ = split_into_pages(name, read.lines)
     # Piped input with an explicit batch id has no file name to compare with other batches.

@@ -1,7 +1,6 @@
 """A swarm's progress: live on a terminal; in a pipe only the batch id, pauses and the final status."""
 
 from time import monotonic
-from types import TracebackType
 from typing import Self
 
 from rich.console import Console, Group
@@ -50,9 +49,7 @@ class SwarmProgress:
                 self._live.start()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._live.stop()
         if self._last is not None and not self._quiet:
             self._console.print(status_line(self._last), soft_wrap=True)

@@ -9,7 +9,7 @@ from cyclopts import App, Parameter
 from pydantic import BaseModel, ValidationError
 
 from countermand.agents.team.loading import load_tools
-from countermand.cli.console import ERROR, USAGE, CommandError, print_json, print_progress, stdout
+from countermand.cli.console import ERROR, USAGE, CommandError, Json, print_json, print_progress, stdout
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.errors import ToolError
 from countermand.saga.model.tool import AnyTool
@@ -30,7 +30,7 @@ async def check(
         str, Parameter(help="MODULE:FUNCTION that prepares each call and returns its arguments, instead of ARGS.")
     ] = "",
     settle: Annotated[float, Parameter(help="Seconds to wait before each look at the account.")] = 0,
-    json_output: Annotated[bool, Parameter(name="--json", negative="", help="Print JSON.")] = False,
+    json_output: Json = False,
 ) -> int:
     """Call a tool as sagas do: twice, after its undo, without its result. Then undo what is left.
 

@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 from cyclopts import Parameter
 
-from countermand.cli.console import CommandError, print_json, stdout
+from countermand.cli.console import CommandError, Json, print_json, stdout
 from countermand.cli.logs import log_to_stderr
 from countermand.runtime.embedded.connect import find_servers, wait_until_stopped
 from countermand.runtime.embedded.endpoints import SupervisorReply
@@ -21,7 +21,6 @@ from countermand.servers.web import PORT
 from countermand.settings import Settings, without_password
 
 Port = Annotated[int, Parameter(help="Port to serve on; 0 selects a free one.")]
-Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
 
 
 async def up(

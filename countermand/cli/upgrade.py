@@ -4,16 +4,13 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from countermand.agents.team.loading import load_tools
-from countermand.cli.console import COMMITTED, NEEDS_ATTENTION, CommandError, print_json, print_progress, stdout
-from countermand.runtime.client import connect
+from countermand.cli.console import COMMITTED, NEEDS_ATTENTION, CommandError, Json, print_json, stdout
+from countermand.cli.saga import temporal_client
 from countermand.runtime.deployment import activate as activate_build
-from countermand.runtime.embedded import use_servers
 from countermand.saga.recovery.stranded import StrandedStep, stranded_steps
 from countermand.settings import Settings
 
 upgrade = App(name="upgrade")
-Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
 
 
 @upgrade.command
@@ -24,10 +21,8 @@ async def check(*, json_output: Json = False) -> int:
 
     Example: countermand upgrade check
     """
-    settings = Settings()
-    tools = load_tools(settings.tools)
-    async with use_servers(settings, notify=print_progress) as endpoints:
-        stranded = await stranded_steps(await connect(endpoints, tools=tools))
+    async with temporal_client() as client:
+        stranded = await stranded_steps(client)
     if json_output:
         print_json([step.model_dump(mode="json") for step in stranded])
     else:
@@ -54,9 +49,7 @@ async def activate(
     Example: countermand upgrade activate 2026-03-01
     """
     settings = Settings()
-    tools = load_tools(settings.tools)
-    async with use_servers(settings, notify=print_progress) as endpoints:
-        client = await connect(endpoints, tools=tools)
+    async with temporal_client() as client:
         stranded = [] if force else await stranded_steps(client)
         if stranded:
             raise CommandError(
@@ -64,11 +57,11 @@ async def activate(
                 "see 'countermand upgrade check'",
                 NEEDS_ATTENTION,
             )
-        await activate_build(client, endpoints.task_queue, build_id)
+        await activate_build(client, settings.task_queue, build_id)
     if json_output:
-        print_json({"current": build_id, "task_queue": endpoints.task_queue})
+        print_json({"current": build_id, "task_queue": settings.task_queue})
     else:
-        stdout().print(f"New sagas on {endpoints.task_queue} run on build {build_id}.")
+        stdout().print(f"New sagas on {settings.task_queue} run on build {build_id}.")
     return COMMITTED
 
 

@@ -3,6 +3,7 @@
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import timedelta
+from functools import partial
 from types import MappingProxyType
 
 from temporalio.client import Client
@@ -51,46 +52,27 @@ async def run_workers(
     deployment = deployment_of(task_queue, build_id) if build_id else None
     swarms = queue_of_swarms(task_queue)
     tools = tools_of(client).values()
+    worker_for = partial(build_worker, client, deployment=deployment)
     workers = [
-        build_worker(
-            client,
-            task_queue=queue_of_provider(task_queue, provider),
-            rate=provider_rates.get(provider),
-            deployment=deployment,
-        )
+        worker_for(task_queue=queue_of_provider(task_queue, provider), rate=provider_rates.get(provider))
         for provider in providers_of(tools)
     ]
     if queues in {"all", "chats"}:
-        workers += [
-            build_worker(
-                client,
-                task_queue=task_queue,
-                deployment=deployment,
-                interceptors=[ProviderQueues(task_queue, tools, CHAT)],
-            ),
-            _model_worker(client, task_queue, model_rate, deployment),
-        ]
+        chat_worker = worker_for(task_queue=task_queue, interceptors=[ProviderQueues(task_queue, tools, CHAT)])
+        workers += [chat_worker, worker_for(task_queue=queue_of_models(task_queue), rate=model_rate)]
     if queues in {"all", "swarms"}:
-        swarm_worker = build_worker(
-            client,
+        swarm_worker = worker_for(
             task_queue=swarms,
             activities=SWARM_ACTIVITIES,
             workflow_tasks=SWARM_WORKFLOW_TASKS,
             takeover_after=SWARM_TAKEOVER,
-            deployment=deployment,
             interceptors=[ProviderQueues(task_queue, tools, SWARM)],
         )
-        workers += [swarm_worker, _model_worker(client, swarms, model_rate, deployment)]
+        workers += [swarm_worker, worker_for(task_queue=queue_of_models(swarms), rate=model_rate)]
     async with tools_of(client).connected(), AsyncExitStack() as stack:
         for worker in workers:
             await stack.enter_async_context(worker)
         yield
-
-
-def _model_worker(
-    client: Client, task_queue: str, rate: float | None, deployment: WorkerDeploymentConfig | None
-) -> Worker:
-    return build_worker(client, task_queue=queue_of_models(task_queue), rate=rate, deployment=deployment)
 
 
 def build_worker(

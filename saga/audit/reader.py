@@ -10,15 +10,7 @@ from sqlalchemy import Connection, and_, false, func, or_, select
 from countermand.saga.audit.chain import TreeHead
 from countermand.saga.audit.database import EntryRow, HeadRow, LogTables, NodeRow, ReceiptRow, open_database, reading
 from countermand.saga.audit.errors import AuditError
-from countermand.saga.audit.merkle import (
-    Lookup,
-    Node,
-    Range,
-    consistency_ranges,
-    inclusion_ranges,
-    nodes_of,
-    range_hash,
-)
+from countermand.saga.audit.merkle import Lookup, Node, inclusion_ranges, nodes_of, range_hash
 
 _LEAVES_AT_ONCE = 1000
 
@@ -92,11 +84,9 @@ class LogReader:
 
     def inclusion(self, leaf: int, size: int) -> list[bytes]:
         """The inclusion proof of a leaf in the tree of that size, nearest sibling first."""
-        return self._hashes(inclusion_ranges(leaf, size))
-
-    def consistency(self, first: int, second: int) -> list[bytes]:
-        """The proof that the tree of size ``first`` is a prefix of the tree of size ``second``."""
-        return self._hashes(consistency_ranges(first, second))
+        ranges = inclusion_ranges(leaf, size)
+        lookup = fetch_nodes(self._connection, [node for leaves in ranges for node in nodes_of(leaves)])
+        return [range_hash(leaves, lookup) for leaves in ranges]
 
     def _between(self, after: int | None, last: int | None) -> Iterator[Leaf]:
         """The leaves after ``after`` up to and including ``last``; None means no bound."""
@@ -115,10 +105,6 @@ class LogReader:
             records.setdefault(leaf, []).append((seq, body))
         for number in sorted(receipts.keys() | records.keys()):
             yield Leaf(number, receipts.get(number), tuple(records.get(number, ())))
-
-    def _hashes(self, ranges: list[Range]) -> list[bytes]:
-        lookup = fetch_nodes(self._connection, [node for leaves in ranges for node in nodes_of(leaves)])
-        return [range_hash(leaves, lookup) for leaves in ranges]
 
 
 @contextmanager

@@ -103,7 +103,7 @@ async def recorded_steps(
             step = STEP_ID.match(task.activity_id)
             if step is None:
                 if task.activity_type.name in {f"{known.tool}{_PROBE}" for known in steps.values()}:
-                    probes[event.event_id] = (await _decode(converter, task.input, StepInput)).call.step_no
+                    probes[event.event_id] = (await decode(converter, task.input, StepInput)).call.step_no
                 continue
             if step["undo"]:
                 undos[event.event_id] = await _start_undos(steps, task, converter, when)
@@ -111,10 +111,10 @@ async def recorded_steps(
                 calls[event.event_id] = int(step["no"])
                 steps[int(step["no"])] = await _start_forward(task, converter, when)
             continue
-        probed = steps.get(probes.get(_scheduled_event_id(event) or 0, 0))
+        closed = scheduled_event_id(event)
+        probed = steps.get(probes.get(closed, 0))
         if probed is not None:
             steps[probed.no] = await _close_probe(probed, event, converter)
-        closed = _scheduled_event_id(event) or 0
         if (no := calls.get(closed)) is not None:
             steps[no] = await _close_forward(steps[no], event, converter, when)
         if closed in undos:
@@ -136,7 +136,7 @@ async def _add_local(steps: dict[int, RecordedStep], marker: LocalMarker, conver
         return
     no = int(step["no"])
     if marker.result:
-        output = await _decode(converter, Payloads(payloads=marker.result), LocalOutput)
+        output = await decode(converter, Payloads(payloads=marker.result), LocalOutput)
         steps[no] = RecordedStep(
             tool=marker.type,
             call=output.step.call,
@@ -149,7 +149,7 @@ async def _add_local(steps: dict[int, RecordedStep], marker: LocalMarker, conver
         )
     elif marker.failure is not None and marker.failure.application_failure_info.type == REFUSED:
         # Any other failure was followed by a regular activity, or by an undo.
-        given = await _decode(converter, marker.failure.application_failure_info.details, StepInput)
+        given = await decode(converter, marker.failure.application_failure_info.details, StepInput)
         steps[no] = RecordedStep(
             tool=marker.type,
             call=given.call,
@@ -199,23 +199,18 @@ def _undo_certainty(step: RecordedStep) -> tuple[int, float]:
     return order.index(step.compensation), step.undo_ended.timestamp() if step.undo_ended else 0.0
 
 
-def _scheduled_event_id(event: HistoryEvent) -> int | None:
-    """The id of the activity's scheduled event if this event closes an activity, or None."""
-    match event.event_type:
-        case EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
-            return event.activity_task_completed_event_attributes.scheduled_event_id
-        case EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
-            return event.activity_task_failed_event_attributes.scheduled_event_id
-        case EventType.EVENT_TYPE_ACTIVITY_TASK_TIMED_OUT:
-            return event.activity_task_timed_out_event_attributes.scheduled_event_id
-        case EventType.EVENT_TYPE_ACTIVITY_TASK_CANCELED:
-            return event.activity_task_canceled_event_attributes.scheduled_event_id
-        case _:
-            return None
+def scheduled_event_id(event: HistoryEvent) -> int:
+    """The id of the event that scheduled the activity that this event closes; 0, which no event has, for others."""
+    return (
+        event.activity_task_completed_event_attributes.scheduled_event_id
+        or event.activity_task_failed_event_attributes.scheduled_event_id
+        or event.activity_task_timed_out_event_attributes.scheduled_event_id
+        or event.activity_task_canceled_event_attributes.scheduled_event_id
+    )
 
 
 async def _start_forward(task: Scheduled, converter: DataConverter, when: datetime) -> RecordedStep:
-    given = await _decode(converter, task.input, StepInput)
+    given = await decode(converter, task.input, StepInput)
     return RecordedStep(
         tool=task.activity_type.name, call=given.call, args=given.args, outcome=Outcome.UNKNOWN, started=when
     )
@@ -225,7 +220,7 @@ async def _start_undos(
     steps: dict[int, RecordedStep], task: Scheduled, converter: DataConverter, when: datetime
 ) -> list[int]:
     """Add the undos that an activity may make; returns the numbers of their steps, in this order."""
-    given = await _decode(converter, task.input, UndoInput)
+    given = await decode(converter, task.input, UndoInput)
     for undo in (given, *given.followed_by):
         steps[undo.call.step_no] = _undoing(steps, undo, when)
     return [undo.call.step_no for undo in (given, *given.followed_by)]
@@ -258,7 +253,7 @@ async def _close_forward(
 ) -> RecordedStep:
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         payloads = event.activity_task_completed_event_attributes.result
-        output = await _decode(converter, payloads, StepOutput)
+        output = await decode(converter, payloads, StepOutput)
         return _change(step, outcome=Outcome.DONE, result=output.result, stray_attempt=output.attempt > 1, ended=when)
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
         failure = event.activity_task_failed_event_attributes.failure
@@ -278,7 +273,7 @@ async def _close_probe(step: RecordedStep, event: HistoryEvent, converter: DataC
     """Add a probe's answer. If the call landed, the probe's result is the call's result."""
     if step.result is not None or event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         return step
-    probed = await _decode(converter, event.activity_task_completed_event_attributes.result, ProbeOutput)
+    probed = await decode(converter, event.activity_task_completed_event_attributes.result, ProbeOutput)
     step = _change(step, probe=probed.answer)
     if probed.answer is not ProbeAnswer.LANDED or probed.result is None:
         return step
@@ -295,7 +290,7 @@ async def _close_undos(
         first = numbers[0]
         steps[first] = _change(steps[first], compensation=Compensation.FAILED, undo_ended=when, message=message)
         return
-    first = await _decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
+    first = await decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
     for no, undone in zip(numbers, (first, *first.followed_by), strict=False):
         compensation = Compensation.DONE if undone.effective else Compensation.NOOP
         steps[no] = _change(steps[no], compensation=compensation, undo_ended=when)
@@ -313,5 +308,6 @@ def _change(step: RecordedStep, **fields: object) -> RecordedStep:
     return step.model_copy(update=fields)
 
 
-async def _decode(converter: DataConverter, payloads: Payloads, hint: type[T]) -> T:
+async def decode(converter: DataConverter, payloads: Payloads, hint: type[T]) -> T:
+    """The first value of an event's input or result."""
     return (await converter.decode(payloads.payloads, [hint]))[0]

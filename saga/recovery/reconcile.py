@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 from datetime import UTC, datetime
 from enum import StrEnum
 
-from pydantic import Field, JsonValue
+from pydantic import Field
 from temporalio.client import Client
 
 from countermand.saga.history.requests import bounded_gather
@@ -140,7 +140,8 @@ def _check_amount(tool: AnyTool, effect: ListedEffect, step: RecordedStep) -> Fi
     expected = (total.get("amount"), total.get("currency")) if isinstance(total, dict) else None
     if effect.amount is None or expected is None or expected == (effect.amount, effect.currency):
         return None
-    return _finding(FindingKind.AMOUNT_DIFFERS, tool, effect, f"the saga recorded {_money(*expected)}")
+    amount, currency = expected
+    return _finding(FindingKind.AMOUNT_DIFFERS, tool, effect, f"the saga recorded {amount} {currency} in minor units")
 
 
 def _missing_effects(
@@ -182,7 +183,3 @@ def _finding(kind: FindingKind, tool: AnyTool, effect: ListedEffect, detail: str
         args=effect.args,
         detail=detail,
     )
-
-
-def _money(amount: JsonValue, currency: JsonValue) -> str:
-    return f"{amount} {currency} in minor units"

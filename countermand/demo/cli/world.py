@@ -13,7 +13,7 @@ from rich.table import Table
 from sqlalchemy.exc import DatabaseError
 
 from countermand.cli import interruption
-from countermand.cli.console import USAGE, CommandError, print_json, print_progress, stdout
+from countermand.cli.console import USAGE, CommandError, Json, print_json, print_progress, stdout
 from countermand.cli.listening import listen_on
 from countermand.demo.world.access import LOOPBACK
 from countermand.demo.world.control import State, known_operation, list_operations, unknown_operation
@@ -25,7 +25,6 @@ from countermand.runtime.http_server import url_of
 from countermand.saga.model.types import in_major_units
 from countermand.settings import WORLD_TOKEN, Settings, server_url, without_password
 
-AsJson = Annotated[bool, Parameter("--json", help="Print JSON.")]
 Url = Annotated[str | None, Parameter("--url", help="The world's base URL. Default: the configured or embedded one.")]
 
 world = App(name="world")
@@ -42,7 +41,7 @@ world.command(fault)
 
 
 @world.command
-async def serve(*, port: int = 8700, host: str = "127.0.0.1", db: Path | None = None, as_json: AsJson = False) -> int:
+async def serve(*, port: int = 8700, host: str = "127.0.0.1", db: Path | None = None, as_json: Json = False) -> int:
     """Run the world simulator until it is stopped.
 
     Every user of this machine can change it, unless COUNTERMAND_WORLD_TOKEN is set. Clients then need the token in the
@@ -75,7 +74,7 @@ async def serve(*, port: int = 8700, host: str = "127.0.0.1", db: Path | None = 
 
 
 @world.command
-async def state(*, as_json: AsJson = False, url: Url = None) -> int:
+async def state(*, as_json: Json = False, url: Url = None) -> int:
     """Show the effects in place, the stock, and the ledger of all effects.
 
     Example: countermand world state --json
@@ -84,7 +83,7 @@ async def state(*, as_json: AsJson = False, url: Url = None) -> int:
 
 
 @world.command
-async def reset(*, as_json: AsJson = False, url: Url = None) -> int:
+async def reset(*, as_json: Json = False, url: Url = None) -> int:
     """Delete everything: tables, ledger, idempotency keys and faults.
 
     Example: countermand world reset
@@ -93,7 +92,7 @@ async def reset(*, as_json: AsJson = False, url: Url = None) -> int:
 
 
 @world.command
-async def operations(*, as_json: AsJson = False) -> int:
+async def operations(*, as_json: Json = False) -> int:
     """List the operations that faults can be set for.
 
     Example: countermand world operations
@@ -120,7 +119,7 @@ async def add(
     seed: int = 0,
     delay: float = 1.0,
     retry_after: int | None = None,
-    as_json: AsJson = False,
+    as_json: Json = False,
     url: Url = None,
 ) -> int:
     """Add a fault. Without --nth, --times or --probability it affects every call.
@@ -165,7 +164,7 @@ async def add(
 
 
 @fault.command(name="list")
-async def list_(*, as_json: AsJson = False, url: Url = None) -> int:
+async def list_(*, as_json: Json = False, url: Url = None) -> int:
     """List the active faults, and how many calls each has affected.
 
     Example: countermand world fault list
@@ -174,7 +173,7 @@ async def list_(*, as_json: AsJson = False, url: Url = None) -> int:
 
 
 @fault.command
-async def clear(fault_id: int | None = None, *, as_json: AsJson = False, url: Url = None) -> int:
+async def clear(fault_id: int | None = None, *, as_json: Json = False, url: Url = None) -> int:
     """Remove one fault by its id, or all faults.
 
     Example: countermand world fault clear

@@ -42,22 +42,18 @@ def create_app(db: Path | None, token: str = "") -> FastAPI:
             tags=[operation.provider],
         )
     add_wires(app, simulation)
-    app.add_exception_handler(ApiError, _answer_api_error)
-    app.add_exception_handler(RequestValidationError, _answer_invalid_request)
-    app.add_exception_handler(HTTPException, _answer_http_error)
+    app.exception_handler(ApiError)(_answer_api_error)
+    app.exception_handler(RequestValidationError)(_answer_invalid_request)
+    app.exception_handler(HTTPException)(_answer_http_error)
     return app
 
 
-async def _answer_api_error(_request: Request, error: Exception) -> Response:
-    if not isinstance(error, ApiError):
-        raise error
+async def _answer_api_error(_request: Request, error: ApiError) -> Response:
     return Response(error.body.model_dump_json(), error.status, media_type="application/json")
 
 
-async def _answer_invalid_request(request: Request, error: Exception) -> Response:
+async def _answer_invalid_request(request: Request, error: RequestValidationError) -> Response:
     """One line that names each invalid field and the reason."""
-    if not isinstance(error, RequestValidationError):
-        raise error
     problems = [
         f"{'.'.join(str(part) for part in problem['loc'][1:]) or 'body'}: {problem['msg']}"
         for problem in error.errors()
@@ -65,9 +61,7 @@ async def _answer_invalid_request(request: Request, error: Exception) -> Respons
     return await _answer_api_error(request, ApiError(422, "parameter_invalid", "; ".join(problems)))
 
 
-async def _answer_http_error(request: Request, error: Exception) -> Response:
+async def _answer_http_error(request: Request, error: HTTPException) -> Response:
     """An unknown path or method."""
-    if not isinstance(error, HTTPException):
-        raise error
     unknown = ApiError(error.status_code, "unknown_operation", f"{request.url.path}: {error.detail}.")
     return await _answer_api_error(request, unknown)

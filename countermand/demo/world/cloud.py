@@ -17,14 +17,14 @@ from countermand.demo.world.models.cloud import (
     CreateLoadBalancer,
     LoadBalancer,
 )
-from countermand.demo.world.models.common import ById, Page, Paging, PlanName, ProbeRequest, Region, Undo, UndoResult
+from countermand.demo.world.models.common import ById, PlanName, ProbeRequest, Region, Undo, UndoResult
 from countermand.demo.world.operations import (
     Call,
     Provider,
-    by_id,
+    all_rows,
     by_own_id,
     effect,
-    page,
+    get_and_list,
     read,
     resource_id,
     undo_target,
@@ -159,34 +159,11 @@ def settle(call: Call) -> None:
             row.status = _NEXT_STATUS[row.status]
 
 
-def get_cluster(call: Call, body: ById) -> Cluster:
-    """One cluster."""
-    return Cluster.model_validate(by_id(call, ClusterRow, "cluster", body.id))
-
-
-def list_clusters(call: Call, body: Paging) -> Page[Cluster]:
-    """Clusters, oldest first."""
-    return page(call, ClusterRow, "cluster", Cluster, body)
-
-
-def get_load_balancer(call: Call, body: ById) -> LoadBalancer:
-    """One load balancer."""
-    return LoadBalancer.model_validate(by_own_id(call, LoadBalancerRow, "load balancer", body.id))
-
-
-def list_load_balancers(call: Call, body: Paging) -> Page[LoadBalancer]:
-    """Load balancers, oldest first."""
-    return page(call, LoadBalancerRow, "load balancer", LoadBalancer, body)
-
-
 def tables(session: Session) -> CloudState:
     """All of the provider's tables."""
     return CloudState(
-        clusters=[Cluster.model_validate(row) for row in session.scalars(select(ClusterRow).order_by(ClusterRow.seq))],
-        load_balancers=[
-            LoadBalancer.model_validate(row)
-            for row in session.scalars(select(LoadBalancerRow).order_by(LoadBalancerRow.seq))
-        ],
+        clusters=[Cluster.model_validate(row) for row in all_rows(session, ClusterRow)],
+        load_balancers=[LoadBalancer.model_validate(row) for row in all_rows(session, LoadBalancerRow)],
     )
 
 
@@ -213,10 +190,8 @@ PROVIDER = Provider(
         effect("cloud.terminate_cluster", Undo, terminate_cluster, undoes=("cloud.create_cluster",)),
         effect("cloud.create_load_balancer", CreateLoadBalancer, create_load_balancer),
         effect("cloud.delete_load_balancer", Undo, delete_load_balancer, undoes=("cloud.create_load_balancer",)),
-        read("cloud.get_cluster", ById, get_cluster),
-        read("cloud.list_clusters", Paging, list_clusters),
-        read("cloud.get_load_balancer", ById, get_load_balancer),
-        read("cloud.list_load_balancers", Paging, list_load_balancers),
+        *get_and_list("cloud", "cluster", ClusterRow, Cluster),
+        *get_and_list("cloud", "load balancer", LoadBalancerRow, LoadBalancer, own_only=True),
         read("cloud.probe", ProbeRequest, probe),
     ),
     tables=tables,

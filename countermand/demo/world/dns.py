@@ -155,10 +155,6 @@ def active_effects(session: Session) -> list[ActiveEffect]:
     ]
 
 
-def settle(_call: Call) -> None:
-    """Nothing to do: ``resolve`` checks the clock itself."""
-
-
 def _changes(name: RecordName) -> Select[ChangeRow]:
     """The changes of a name, newest first."""
     matching = (ChangeRow.name == name.name, ChangeRow.type == name.type)
@@ -211,5 +207,4 @@ PROVIDER = Provider(
     ),
     tables=tables,
     active_effects=active_effects,
-    settle=settle,
 )

@@ -29,7 +29,7 @@ class Handler(Protocol):
 async def answer(simulation: Simulation, request: Request, handler: Handler, fault: Fault | None) -> Response:
     """Handle one request, with the fault that hits it, if any."""
     if fault is None:
-        return _response(handler.execute())
+        return as_http(handler.execute())
     if fault.kind in WIRE_KINDS:
         if fault.effect == "after":
             handler.execute()
@@ -37,8 +37,8 @@ async def answer(simulation: Simulation, request: Request, handler: Handler, fau
     if fault.kind == "slow":
         return await _answer_late(simulation, request, handler, fault)
     if fault.kind == "stale":
-        return _response(handler.execute(stale_s=fault.delay_s))
-    return _response(handler.fail(fault))
+        return as_http(handler.execute(stale_s=fault.delay_s))
+    return as_http(handler.fail(fault))
 
 
 async def _answer_late(simulation: Simulation, request: Request, handler: Handler, fault: Fault) -> Response:
@@ -52,7 +52,7 @@ async def _answer_late(simulation: Simulation, request: Request, handler: Handle
     except TimeoutError:
         # After a reset in the meantime, the call must not have an effect.
         if generation == simulation.generation:
-            return _response(response or handler.execute())
+            return as_http(response or handler.execute())
     return await _disconnect(simulation, request, fault)
 
 
@@ -82,5 +82,6 @@ async def _disconnected(request: Request) -> None:
         pass
 
 
-def _response(raw: RawResponse) -> Response:
+def as_http(raw: RawResponse) -> Response:
+    """The response as the server sends it."""
     return Response(raw.content, raw.status, raw.headers, media_type="application/json")

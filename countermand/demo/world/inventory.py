@@ -9,17 +9,7 @@ from countermand.demo.world.database import Base, ResourceRow
 from countermand.demo.world.errors import ApiError, missing
 from countermand.demo.world.idempotency import probe
 from countermand.demo.world.ledger import ActiveEffect
-from countermand.demo.world.models.common import (
-    ById,
-    Money,
-    Nothing,
-    Page,
-    Paging,
-    PlanName,
-    ProbeRequest,
-    Undo,
-    UndoResult,
-)
+from countermand.demo.world.models.common import ById, Money, Nothing, PlanName, ProbeRequest, Undo, UndoResult
 from countermand.demo.world.models.inventory import (
     Catalogue,
     InventoryState,
@@ -29,7 +19,16 @@ from countermand.demo.world.models.inventory import (
     Reservation,
     Reserve,
 )
-from countermand.demo.world.operations import Call, Provider, by_id, effect, page, read, resource_id, undo_target
+from countermand.demo.world.operations import (
+    Call,
+    Provider,
+    all_rows,
+    effect,
+    get_and_list,
+    read,
+    resource_id,
+    undo_target,
+)
 
 
 class StockRow(Base, kw_only=True):
@@ -123,21 +122,11 @@ def release(call: Call, body: Undo) -> UndoResult[Reservation]:
     return UndoResult[Reservation](outcome="done", result=Reservation.model_validate(row))
 
 
-def get_reservation(call: Call, body: ById) -> Reservation:
-    """One reservation."""
-    return Reservation.model_validate(by_id(call, ReservationRow, "reservation", body.id))
-
-
-def list_reservations(call: Call, body: Paging) -> Page[Reservation]:
-    """Reservations, oldest first."""
-    return page(call, ReservationRow, "reservation", Reservation, body)
-
-
 def tables(session: Session) -> InventoryState:
     """All of the provider's tables."""
     return InventoryState(
         plans=_plans(session),
-        reservations=[Reservation.model_validate(row) for row in _reservations(session)],
+        reservations=[Reservation.model_validate(row) for row in all_rows(session, ReservationRow)],
         quotes=[Quote.model_validate_json(row.content) for row in session.scalars(select(QuoteRow))],
     )
 
@@ -146,17 +135,9 @@ def active_effects(session: Session) -> list[ActiveEffect]:
     """Reservations that are not released."""
     return [
         ActiveEffect(provider="inventory", kind="reservation", id=row.id, key=row.key)
-        for row in _reservations(session)
+        for row in all_rows(session, ReservationRow)
         if row.status == "held"
     ]
-
-
-def settle(_call: Call) -> None:
-    """Nothing here depends on time."""
-
-
-def _reservations(session: Session) -> list[ReservationRow]:
-    return list(session.scalars(select(ReservationRow).order_by(ReservationRow.seq)))
 
 
 def _plans(session: Session) -> list[Plan]:
@@ -180,11 +161,9 @@ PROVIDER = Provider(
         read("inventory.catalog", Nothing, show_catalogue),
         read("inventory.quote", QuoteRequest, quote, method="POST"),
         read("inventory.get_quote", ById, get_quote),
-        read("inventory.get_reservation", ById, get_reservation),
-        read("inventory.list_reservations", Paging, list_reservations),
+        *get_and_list("inventory", "reservation", ReservationRow, Reservation),
         read("inventory.probe", ProbeRequest, probe),
     ),
     tables=tables,
     active_effects=active_effects,
-    settle=settle,
 )

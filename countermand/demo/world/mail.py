@@ -6,9 +6,9 @@ from sqlalchemy.orm import Mapped, Session, mapped_column
 from countermand.demo.world.database import Base, ResourceRow
 from countermand.demo.world.idempotency import probe
 from countermand.demo.world.ledger import ActiveEffect
-from countermand.demo.world.models.common import ById, Page, Paging, ProbeRequest
+from countermand.demo.world.models.common import ProbeRequest
 from countermand.demo.world.models.mail import FromSender, Inbox, Letter, MailState, Message, Received, Send
-from countermand.demo.world.operations import Call, Provider, by_id, effect, page, read, resource_id
+from countermand.demo.world.operations import Call, Provider, all_rows, effect, get_and_list, read, resource_id
 
 
 class MessageRow(ResourceRow, kw_only=True):
@@ -57,48 +57,30 @@ def send(call: Call, body: Send) -> Message:
     return Message.model_validate(row)
 
 
-def get_message(call: Call, body: ById) -> Message:
-    """One message."""
-    return Message.model_validate(by_id(call, MessageRow, "message", body.id))
-
-
-def list_messages(call: Call, body: Paging) -> Page[Message]:
-    """Messages, oldest first."""
-    return page(call, MessageRow, "message", Message, body)
-
-
 def tables(session: Session) -> MailState:
     """All of the provider's tables."""
     received = session.scalars(select(ReceivedRow).order_by(ReceivedRow.seq))
     return MailState(
-        messages=[Message.model_validate(row) for row in _messages(session)],
+        messages=[Message.model_validate(row) for row in all_rows(session, MessageRow)],
         received=[Received.model_validate(row) for row in received],
     )
 
 
 def active_effects(session: Session) -> list[ActiveEffect]:
     """All sent messages."""
-    return [ActiveEffect(provider="mail", kind="message", id=row.id, key=row.key) for row in _messages(session)]
-
-
-def settle(_call: Call) -> None:
-    """Nothing here depends on time."""
-
-
-def _messages(session: Session) -> list[MessageRow]:
-    return list(session.scalars(select(MessageRow).order_by(MessageRow.seq)))
+    return [
+        ActiveEffect(provider="mail", kind="message", id=row.id, key=row.key) for row in all_rows(session, MessageRow)
+    ]
 
 
 PROVIDER = Provider(
     name="mail",
     operations=(
         effect("mail.send", Send, send),
-        read("mail.get_message", ById, get_message),
-        read("mail.list_messages", Paging, list_messages),
+        *get_and_list("mail", "message", MessageRow, Message),
         read("mail.list_received", FromSender, list_received),
         read("mail.probe", ProbeRequest, probe),
     ),
     tables=tables,
     active_effects=active_effects,
-    settle=settle,
 )

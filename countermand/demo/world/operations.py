@@ -1,10 +1,10 @@
 """Operations: each has a name, a request model, and a function that runs in one transaction."""
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
-from typing import Literal, TypeVar, cast
+from typing import Any, Literal, TypeVar
 
 from pydantic import BaseModel
 from sqlalchemy import select
@@ -13,7 +13,7 @@ from sqlalchemy.orm import Mapped, Session, mapped_column
 from countermand.demo.world.database import Base, ResourceRow
 from countermand.demo.world.errors import missing
 from countermand.demo.world.ledger import ActiveEffect, Direction, LedgerRow
-from countermand.demo.world.models.common import Money, Page, Paging, Undo, WireModel
+from countermand.demo.world.models.common import ById, Money, Page, Paging, Undo, WireModel
 from countermand.demo.world.settings import Settings
 
 BodyT = TypeVar("BodyT", bound=BaseModel)
@@ -77,7 +77,8 @@ class Operation:
     method: Literal["GET", "POST"]
     effect: bool
     body: type[BaseModel]
-    run: Callable[[Call, BaseModel], BaseModel]
+    # One table holds operations of many request types; the endpoint has validated the request against ``body``.
+    run: Callable[[Call, Any], BaseModel]
     undoes: tuple[str, ...] = ()
 
     @property
@@ -99,7 +100,7 @@ class Provider:
     operations: tuple[Operation, ...]
     tables: Callable[[Session], BaseModel]
     active_effects: Callable[[Session], list[ActiveEffect]]
-    settle: Callable[[Call], None]
+    settle: Callable[[Call], None] = lambda _call: None
 
 
 class OperationInfo(WireModel):
@@ -117,7 +118,7 @@ def effect(
     name: str, body: type[BodyT], run: Callable[[Call, BodyT], BaseModel], *, undoes: tuple[str, ...] = ()
 ) -> Operation:
     """Define an operation with an effect: ``POST`` with an idempotency key."""
-    return Operation(name=name, method="POST", effect=True, body=body, run=_untyped(run), undoes=undoes)
+    return Operation(name=name, method="POST", effect=True, body=body, run=run, undoes=undoes)
 
 
 def read(
@@ -128,15 +129,23 @@ def read(
     method: Literal["GET", "POST"] = "GET",
 ) -> Operation:
     """Define a read-only operation; the request is sent as query parameters, or as the body of a ``POST``."""
-    return Operation(name=name, method=method, effect=False, body=body, run=_untyped(run))
+    return Operation(name=name, method=method, effect=False, body=body, run=run)
 
 
-def _untyped(run: Callable[[Call, BodyT], BaseModel]) -> Callable[[Call, BaseModel], BaseModel]:
-    # One table holds operations of many request types; the endpoint has validated the body against ``body``.
-    def untyped(call: Call, body: BaseModel) -> BaseModel:
-        return run(call, cast("BodyT", body))
+def get_and_list(
+    provider: str, kind: str, row: type[ResourceRow], model: type[BaseModel], *, own_only: bool = False
+) -> tuple[Operation, Operation]:
+    """Define ``get_<kind>`` and ``list_<kind>s``. With ``own_only``, the first finds no other account's resource."""
+    name, find = kind.replace(" ", "_"), by_own_id if own_only else by_id
+    return (
+        read(f"{provider}.get_{name}", ById, lambda call, body: model.model_validate(find(call, row, kind, body.id))),
+        read(f"{provider}.list_{name}s", Paging, lambda call, paging: _page(call, row, kind, model, paging)),
+    )
 
-    return untyped
+
+def all_rows(session: Session, row: type[RowT]) -> Sequence[RowT]:
+    """All resources of a table, oldest first."""
+    return session.scalars(select(row).order_by(row.seq)).all()
 
 
 def resource_id(prefix: str, call: Call) -> str:
@@ -168,7 +177,7 @@ def undo_target(call: Call, row: type[RowT], kind: str, undo: Undo) -> RowT | No
     return call.session.scalar(select(row).where(row.key == undo.original_key))
 
 
-def page(call: Call, row: type[RowT], kind: str, model: type[ModelT], paging: Paging) -> Page[ModelT]:
+def _page(call: Call, row: type[RowT], kind: str, model: type[ModelT], paging: Paging) -> Page[ModelT]:
     """One page of resources, oldest first."""
     query = select(row).order_by(row.seq).limit(paging.limit + 1)
     if paging.after is not None:

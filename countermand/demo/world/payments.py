@@ -8,7 +8,7 @@ from countermand.demo.world.database import Base, ResourceRow
 from countermand.demo.world.errors import ApiError
 from countermand.demo.world.idempotency import probe
 from countermand.demo.world.ledger import ActiveEffect, Direction, LedgerRow
-from countermand.demo.world.models.common import ById, Money, Page, Paging, ProbeRequest, Undo, UndoResult
+from countermand.demo.world.models.common import Money, ProbeRequest, Undo, UndoResult
 from countermand.demo.world.models.payments import (
     Authorize,
     Capture,
@@ -20,10 +20,11 @@ from countermand.demo.world.models.payments import (
 from countermand.demo.world.operations import (
     Call,
     Provider,
+    all_rows,
     by_id,
     by_own_id,
     effect,
-    page,
+    get_and_list,
     read,
     resource_id,
     undo_target,
@@ -197,40 +198,18 @@ def settle(call: Call) -> None:
         _record_automatic(call, "expired", "undo", row, row.amount)
 
 
-def get_payment(call: Call, body: ById) -> Payment:
-    """One payment."""
-    return Payment.model_validate(by_id(call, PaymentRow, "payment", body.id))
-
-
-def list_payments(call: Call, body: Paging) -> Page[Payment]:
-    """Payments, oldest first."""
-    return page(call, PaymentRow, "payment", Payment, body)
-
-
-def get_refund(call: Call, body: ById) -> RefundAnswer:
-    """One refund."""
-    return RefundAnswer.model_validate(by_id(call, RefundRow, "refund", body.id))
-
-
-def list_refunds(call: Call, body: Paging) -> Page[RefundAnswer]:
-    """Refunds, oldest first."""
-    return page(call, RefundRow, "refund", RefundAnswer, body)
-
-
 def tables(session: Session) -> PaymentsState:
     """All of the provider's tables."""
     return PaymentsState(
-        payments=[Payment.model_validate(row) for row in session.scalars(select(PaymentRow).order_by(PaymentRow.seq))],
-        refunds=[
-            RefundAnswer.model_validate(row) for row in session.scalars(select(RefundRow).order_by(RefundRow.seq))
-        ],
+        payments=[Payment.model_validate(row) for row in all_rows(session, PaymentRow)],
+        refunds=[RefundAnswer.model_validate(row) for row in all_rows(session, RefundRow)],
     )
 
 
 def active_effects(session: Session) -> list[ActiveEffect]:
     """Payments with an authorized amount, or with a captured amount that is not refunded."""
     effects: list[ActiveEffect] = []
-    for row in session.scalars(select(PaymentRow).order_by(PaymentRow.seq)):
+    for row in all_rows(session, PaymentRow):
         amount = row.amount if row.status == "authorized" else row.refundable
         if amount:
             effects.append(
@@ -292,10 +271,8 @@ PROVIDER = Provider(
         effect("payments.capture", Capture, capture),
         effect("payments.void", Undo, void, undoes=("payments.authorize",)),
         effect("payments.refund", Refund, refund, undoes=("payments.capture", "payments.authorize")),
-        read("payments.get_payment", ById, get_payment),
-        read("payments.list_payments", Paging, list_payments),
-        read("payments.get_refund", ById, get_refund),
-        read("payments.list_refunds", Paging, list_refunds),
+        *get_and_list("payments", "payment", PaymentRow, Payment),
+        *get_and_list("payments", "refund", RefundRow, RefundAnswer),
         read("payments.probe", ProbeRequest, probe),
     ),
     tables=tables,

@@ -47,7 +47,15 @@ class Simulation:
     def transaction(self, operation: str, key: str = "", account: str = "") -> Generator[Call]:
         """Open a transaction. The body must not await; see ``database.open_database``."""
         with self._sessions.begin() as session:
-            yield self._call(session, operation, key, account)
+            yield Call(
+                session=session,
+                operation=operation,
+                key=key,
+                now=time.time() + self.settings.clock_offset_s,
+                settings=self.settings,
+                in_flight=self._in_flight.keys(),
+                account=account,
+            )
 
     @contextmanager
     def claim(self, provider: str, key: str, fingerprint: str) -> Generator[None]:
@@ -132,17 +140,6 @@ class Simulation:
         """Apply all changes that are due, at every provider."""
         for settle in _SETTLE.values():
             settle(call)
-
-    def _call(self, session: Session, operation: str, key: str, account: str) -> Call:
-        return Call(
-            session=session,
-            operation=operation,
-            key=key,
-            now=time.time() + self.settings.clock_offset_s,
-            settings=self.settings,
-            in_flight=self._in_flight.keys(),
-            account=account,
-        )
 
 
 def _run(call: Call, operation: Operation, body: BaseModel) -> RawResponse:

@@ -100,13 +100,11 @@ async def wait_until_stopped(folder: Path) -> None:
     """Wait until the folder's supervisor and its servers have ended.
 
     Raises:
-        EmbeddedError: They still run after 90 s.
+        EmbeddedError: They do not end in time.
     """
     try:
         async with asyncio.timeout(_DEADLINE):
-            while True:
-                if supervisor_pid(folder) is None:
-                    return
+            while supervisor_pid(folder) is not None:  # noqa: ASYNC110 - a lock file sends no event
                 await asyncio.sleep(_POLL)
     except TimeoutError as error:
         raise EmbeddedError(f"the supervisor of {folder} (process {supervisor_pid(folder)}) does not stop") from error

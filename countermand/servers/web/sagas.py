@@ -11,7 +11,7 @@ from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.saga.history.steps import recorded_steps
+from countermand.saga.history.steps import decode, recorded_steps
 from countermand.saga.history.unrecorded import STEP
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Principal, SagaState
@@ -99,16 +99,17 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
     """A saga as its own workflow records it."""
     start, last = events[0], events[-1]
     running = last.event_type != EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED
-    result = None if running else await _result(client, start, last)
+    is_turn = start.workflow_execution_started_event_attributes.workflow_type.name == AgentSaga.__name__
     converter = client.data_converter
+    completed = last.workflow_execution_completed_event_attributes
+    result = await decode(converter, completed.result, TurnResult) if is_turn and not running else None
     steps = await recorded_steps(events, converter, tools_of(client))
     report = result.saga if result else None
     # Pages must not slow down the workers: a saga is asked only for what its history does not have.
     if report is None and (not running or _waits(events) or any(step.undo_no for step in steps)):
         report = await read_report(client, saga_id, within=_QUERY_TIMEOUT)
-    is_turn = start.workflow_execution_started_event_attributes.workflow_type.name == AgentSaga.__name__
-    given = start.workflow_execution_started_event_attributes.input.payloads
-    said = (await converter.decode(given, [_Said]))[0] if is_turn else _Said()
+    given = start.workflow_execution_started_event_attributes.input
+    said = await decode(converter, given, _Said) if is_turn else _Said()
     return SagaView(
         id=saga_id,
         state=report.state if report else SagaState.OPEN,
@@ -136,15 +137,6 @@ def _waits(events: Sequence[HistoryEvent]) -> bool:
         timers.discard(event.timer_fired_event_attributes.started_event_id)
         timers.discard(event.timer_canceled_event_attributes.started_event_id)
     return bool(timers)
-
-
-async def _result(client: Client, start: HistoryEvent, last: HistoryEvent) -> TurnResult | None:
-    """The result of an agent's turn; None for other sagas."""
-    if start.workflow_execution_started_event_attributes.workflow_type.name != AgentSaga.__name__:
-        return None
-    payloads = last.workflow_execution_completed_event_attributes.result.payloads
-    (result,) = await client.data_converter.decode(payloads, [TurnResult])
-    return result
 
 
 def _attempts(events: Sequence[HistoryEvent]) -> dict[int, int]:

@@ -2,10 +2,9 @@
 
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Self, TypeVar
+from typing import Self
 
 from pydantic import Field
-from temporalio.api.common.v1 import Payloads
 from temporalio.api.enums.v1 import EventType
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.converter import DataConverter
@@ -14,7 +13,7 @@ from countermand.saga.execution.resets import steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.history.local_markers import LocalMarker, local_marker
 from countermand.saga.history.search_attributes import SAGA_STATE
-from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.history.steps import RecordedStep, decode, recorded_steps, scheduled_event_id
 from countermand.saga.history.unrecorded import STEP_ID
 from countermand.saga.model.activity_inputs import REFUSED, ProbeOutput, StepInput, UndoInput, UndoOutput
 from countermand.saga.model.tool import AnyTool
@@ -25,8 +24,6 @@ from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSa
 from countermand.testing.proofs import executor
 from countermand.testing.proofs.state import Call, Ledger, Run, RunState, Step, Tool, Undo
 from countermand.testing.proofs.trace import NotAPath, Trace
-
-T = TypeVar("T")
 
 _EARLIER = steps_of_all_runs.__name__
 _PROBE = ".probe"
@@ -109,9 +106,9 @@ class _Reader:
         started = events[0].workflow_execution_started_event_attributes
         taken_over: Sequence[RecordedStep] = ()
         if started.workflow_type.name == RecoverySaga.__name__:
-            taken_over = (await _decode(converter, started.input, RecoveryInput)).steps
+            taken_over = (await decode(converter, started.input, RecoveryInput)).steps
         elif started.workflow_type.name == RevokeSaga.__name__:
-            taken_over = (await _decode(converter, started.input, RevokeInput)).steps
+            taken_over = (await decode(converter, started.input, RevokeInput)).steps
         earlier = await _steps_of_earlier_runs(events, converter)
         recorded = [*taken_over, *earlier, *await recorded_steps(events, converter, tools)]
         optional = started.workflow_type.name in _DRIVEN
@@ -134,12 +131,7 @@ class _Reader:
         match event.event_type:
             case EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
                 await self._schedule(event)
-            case (
-                EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED
-                | EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED
-                | EventType.EVENT_TYPE_ACTIVITY_TASK_TIMED_OUT
-                | EventType.EVENT_TYPE_ACTIVITY_TASK_CANCELED
-            ):
+            case _ if scheduled_event_id(event):
                 await self._close(event)
             case EventType.EVENT_TYPE_UPSERT_WORKFLOW_SEARCH_ATTRIBUTES:
                 changed = event.upsert_workflow_search_attributes_event_attributes.search_attributes.indexed_fields
@@ -167,18 +159,18 @@ class _Reader:
                 self._activities[event.event_id] = ("undo" if step["undo"] else "call", no)
                 if step["undo"]:
                     self._trace.undoes(no)
-                    given = await _decode(self._converter, task.input, UndoInput)
+                    given = await decode(self._converter, task.input, UndoInput)
                     self._undone_next[event.event_id] = [other.call.step_no - 1 for other in given.followed_by]
                 elif no not in self._repeated:
                     self._trace.called(no)
         elif task.activity_type.name == _EARLIER:
             self._trace.read_earlier(self._earlier)
         elif task.activity_type.name.endswith(_PROBE):
-            given = await _decode(self._converter, task.input, StepInput)
+            given = await decode(self._converter, task.input, StepInput)
             self._activities[event.event_id] = ("probe", given.call.step_no - 1)
 
     async def _close(self, event: HistoryEvent) -> None:
-        what, no = self._activities.get(_scheduled_event(event), ("", 0))
+        what, no = self._activities.get(scheduled_event_id(event), ("", 0))
         done = event.activity_task_completed_event_attributes
         failure = event.activity_task_failed_event_attributes.failure
         success = event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED
@@ -191,7 +183,7 @@ class _Reader:
                 if success:
                     await self._undo_next(event)
             case "probe" if success:
-                answer = (await _decode(self._converter, done.result, ProbeOutput)).answer
+                answer = (await decode(self._converter, done.result, ProbeOutput)).answer
                 if answer is not ProbeAnswer.UNKNOWN:
                     self._trace.probed(no, landed=answer is ProbeAnswer.LANDED)
             case _:
@@ -199,8 +191,8 @@ class _Reader:
 
     async def _undo_next(self, event: HistoryEvent) -> None:
         """Read the undos of further steps that the same activity made."""
-        output = await _decode(self._converter, event.activity_task_completed_event_attributes.result, UndoOutput)
-        for no, _ in zip(self._undone_next[_scheduled_event(event)], output.followed_by, strict=False):
+        output = await decode(self._converter, event.activity_task_completed_event_attributes.result, UndoOutput)
+        for no, _ in zip(self._undone_next[scheduled_event_id(event)], output.followed_by, strict=False):
             self._trace.undoes(no)
             self._trace.undone(no, success=True)
 
@@ -242,13 +234,7 @@ async def _steps_of_earlier_runs(events: Iterable[HistoryEvent], converter: Data
         for event in events
         if event.activity_task_completed_event_attributes.scheduled_event_id in reads
     ]
-    return await _decode(converter, results[-1], tuple[RecordedStep, ...]) if results else ()
-
-
-def _scheduled_event(event: HistoryEvent) -> int:
-    """The event that scheduled the activity that this event closes."""
-    attributes = getattr(event, event.WhichOneof("attributes") or "")
-    return attributes.scheduled_event_id
+    return await decode(converter, results[-1], tuple[RecordedStep, ...]) if results else ()
 
 
 def _ledger(steps: Iterable[RecordedStep], effects: Mapping[int, Tool], size: int) -> Ledger:
@@ -262,7 +248,3 @@ def _kind(tool: AnyTool) -> Tool:
     if tool.on_failure == "continue":
         return "optional"
     return "fenced" if tool.fenced else "unfenced"
-
-
-async def _decode(converter: DataConverter, payloads: Payloads, hint: type[T]) -> T:
-    return (await converter.decode(payloads.payloads, [hint]))[0]

@@ -3,7 +3,6 @@
 import asyncio
 import json
 from collections import defaultdict
-from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import takewhile
 
@@ -21,7 +20,7 @@ from countermand.agents.models.normalize import Thought
 from countermand.agents.turn.think import THINK, ThinkRequest
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.local_markers import LocalMarker, local_marker
-from countermand.saga.history.steps import failure_message, recorded_steps
+from countermand.saga.history.steps import decode, failure_message, recorded_steps, scheduled_event_id
 from countermand.saga.model.activity_inputs import REFUSED, StepInput, UndoInput
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Frozen
@@ -77,7 +76,7 @@ async def read_recording(history: WorkflowHistory, tools: Toolset) -> Recording:
         elif event.event_type == EventType.EVENT_TYPE_WORKFLOW_EXECUTION_CANCEL_REQUESTED:
             recording.cancel_in = recording.cancel_in or last
             recording.reason = event.workflow_execution_cancel_requested_event_attributes.cause
-        elif (start := _scheduled_event(event, scheduled)) is not None:
+        elif (start := scheduled.get(scheduled_event_id(event))) is not None:
             await _add(recording, start, event)
         elif (marker := local_marker(event)) is not None:
             await _add_local(recording, marker)
@@ -89,10 +88,8 @@ async def _add(recording: Recording, start: HistoryEvent, end: HistoryEvent) -> 
     done = end.activity_task_completed_event_attributes.result.payloads
     call = await _tool_call(start)
     if call is None and task.activity_type.name == THINK and done:
-        request, thought = (
-            (await pydantic_data_converter.decode(task.input.payloads, [ThinkRequest]))[0],
-            (await pydantic_data_converter.decode(done, [Thought]))[0],
-        )
+        request = await decode(pydantic_data_converter, task.input, ThinkRequest)
+        thought = await decode(pydantic_data_converter, end.activity_task_completed_event_attributes.result, Thought)
         recording.thoughts[_request_key(request)] = (request, thought)
     elif call is not None:
         if done and _LANDED in done[0].data:
@@ -218,14 +215,3 @@ async def _tool_call(event: HistoryEvent) -> tuple[str, str] | None:
     call = given[0].get("call") if given and isinstance(given[0], dict) else None
     key = call.get("key") if isinstance(call, dict) else None
     return (task.activity_type.name, key) if isinstance(key, str) else None
-
-
-def _scheduled_event(event: HistoryEvent, scheduled: dict[int, HistoryEvent]) -> HistoryEvent | None:
-    return next((scheduled[no] for no in _scheduled_ids(event) if no in scheduled), None)
-
-
-def _scheduled_ids(event: HistoryEvent) -> Iterator[int]:
-    yield event.activity_task_completed_event_attributes.scheduled_event_id
-    yield event.activity_task_failed_event_attributes.scheduled_event_id
-    yield event.activity_task_timed_out_event_attributes.scheduled_event_id
-    yield event.activity_task_canceled_event_attributes.scheduled_event_id

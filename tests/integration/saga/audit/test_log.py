@@ -13,10 +13,11 @@ from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.heads import read_heads
 from countermand.saga.audit.keys import create_development_key, load_signer
 from countermand.saga.audit.log import HEADS_FILE, SALTS_FILE, AuditLog
-from countermand.saga.audit.merkle import verify_consistency
+from countermand.saga.audit.merkle import range_hash
 from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.salts import Salts
 from tests.support.audit_trails import Trail, done_by_hand, order
+from tests.support.merkle_proofs import consistency_ranges, verify_consistency
 from tests.support.redis_servers import free_port
 
 
@@ -67,7 +68,8 @@ def test_every_published_head_is_a_proven_prefix_of_the_latest(trail: Trail) -> 
         assert reader.head() == last
         for head in heads:
             roots = bytes.fromhex(head.root), bytes.fromhex(last.root)
-            proof = reader.consistency(head.size, last.size)
+            ranges = consistency_ranges(head.size, last.size)
+            proof = [range_hash(leaves, lambda node: reader.node(node) or b"") for leaves in ranges]
             assert verify_consistency(head.size, roots[0], last.size, roots[1], proof)
 
 

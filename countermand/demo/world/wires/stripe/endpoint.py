@@ -12,7 +12,7 @@ from fastapi import Request, Response
 from pydantic import BaseModel, JsonValue, ValidationError
 
 from countermand.demo.world.errors import ApiError
-from countermand.demo.world.fault_injection import answer
+from countermand.demo.world.fault_injection import answer, as_http
 from countermand.demo.world.faults import Fault
 from countermand.demo.world.idempotency import RawResponse
 from countermand.demo.world.simulation import Simulation
@@ -81,9 +81,9 @@ async def handle(simulation: Simulation, request: Request, path: str) -> Respons
             fault = simulation.next_fault(operation.name, key)
             return await answer(simulation, request, handler, fault)
     except ApiError:
-        return _sent(_error(keys.in_use(request.headers["Idempotency-Key"])))
+        return as_http(_error(keys.in_use(request.headers["Idempotency-Key"])))
     except StripeFailure as failure:
-        return _sent(_error(failure))
+        return as_http(_error(failure))
 
 
 @dataclass(frozen=True)
@@ -179,7 +179,3 @@ def _success(body: JsonValue) -> RawResponse:
 
 def _error(failure: StripeFailure) -> RawResponse:
     return RawResponse(status=failure.status, content=json.dumps(failure.body))
-
-
-def _sent(raw: RawResponse) -> Response:
-    return Response(raw.content, raw.status, raw.headers, media_type="application/json")
