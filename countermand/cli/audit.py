@@ -2,6 +2,7 @@
 
 import sys
 from collections.abc import Iterable
+from contextlib import closing
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -145,12 +146,9 @@ def forget(
 
     Example: countermand audit forget chat-1a2b3c4d/t1
     """
-    store = Salts(salts or salts_place(Settings()), create=False)
-    try:
+    with closing(Salts(salts or salts_place(Settings()), create=False)) as store:
         if not store.forget(saga):
             raise AuditError(f"saga {saga!r} has no salt: it was already forgotten, or never logged")
-    finally:
-        store.close()
     if as_json:
         print_json({"forgotten": saga})
     else:

@@ -146,6 +146,11 @@ async def execute(
         raise ToolUnavailable(f"{operation}: refused ({refused}), but it may have landed") from None
 
 
+async def forward(operation: str, call: StepContext, model: type[ResponseT], body: BaseModel) -> ResponseT:
+    """``execute`` a step's forward call, with its key and for its account."""
+    return await execute(operation, model, body, key=call.key, account=account_of(call))
+
+
 async def undo(operation: str, call: StepContext, model: type[ResponseT], *, key: str | None = None) -> ResponseT:
     """Undo a step's forward call, identified by its key. If it never landed, this is a no-op and blocks a late arrival.
 

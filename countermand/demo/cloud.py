@@ -87,13 +87,7 @@ async def provision_cluster(call: StepContext, args: ProvisionCluster) -> Cluste
         quantity=quote.order.quantity,
         reference=quote.quote_id,
     )
-    return await _when_ready(
-        _cluster(
-            await client.execute(
-                "cloud.create_cluster", wire.Cluster, request, key=call.key, account=client.account_of(call)
-            )
-        )
-    )
+    return await _when_ready(_cluster(await client.forward("cloud.create_cluster", call, wire.Cluster, request)))
 
 
 async def delete_load_balancer(call: StepContext, _args: CreateLoadBalancer, _result: LoadBalancer | None) -> Undone:
@@ -125,11 +119,7 @@ async def _list_load_balancers() -> list[ListedEffect]:
 async def create_load_balancer(call: StepContext, args: CreateLoadBalancer) -> LoadBalancer:
     """Create one load balancer in front of a cluster. Call it once for each load balancer ordered."""
     request = wire.CreateLoadBalancer(cluster_id=args.cluster_id, within_quote=True)
-    return _load_balancer(
-        await client.execute(
-            "cloud.create_load_balancer", wire.LoadBalancer, request, key=call.key, account=client.account_of(call)
-        )
-    )
+    return _load_balancer(await client.forward("cloud.create_load_balancer", call, wire.LoadBalancer, request))
 
 
 async def find_load_balancer(load_balancer_id: str, call: StepContext) -> LoadBalancer:

@@ -102,9 +102,7 @@ async def register_domain_route(call: StepContext, args: RegisterDomainRoute) ->
     request = wire.Register(
         name=args.hostname, values=[balancer.address for balancer in balancers], expected_version="any"
     )
-    return _route(
-        await client.execute("dns.register", wire.Registered, request, key=call.key, account=client.account_of(call))
-    )
+    return _route(await client.forward("dns.register", call, wire.Registered, request))
 
 
 def _route(written: wire.Registered) -> DomainRoute:

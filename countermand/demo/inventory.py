@@ -127,11 +127,7 @@ async def reserve_stock(call: StepContext, args: ReserveStock) -> Reservation:
     """Reserve the machines of a quote."""
     quote = await find_quote(args.quote_id)
     request = wire.Reserve(plan=quote.order.plan, quantity=quote.order.quantity, reference=quote.quote_id)
-    return _reservation(
-        await client.execute(
-            "inventory.reserve", wire.Reservation, request, key=call.key, account=client.account_of(call)
-        )
-    )
+    return _reservation(await client.forward("inventory.reserve", call, wire.Reservation, request))
 
 
 def _quote(quote: wire.Quote) -> Quote:

@@ -90,9 +90,7 @@ async def authorize_payment(call: StepContext, args: AuthorizePayment) -> Paymen
         # The provider refuses a second payment for the same quote and order, whatever the team's limits allow.
         order=call.saga_id,
     )
-    return _payment(
-        await client.execute("payments.authorize", wire.Payment, request, key=call.key, account=client.account_of(call))
-    )
+    return _payment(await client.forward("payments.authorize", call, wire.Payment, request))
 
 
 async def refund_payment(call: StepContext, _args: CapturePayment, _result: Payment | None) -> Undone:
@@ -133,9 +131,7 @@ async def _list_captures() -> list[ListedEffect]:
 async def capture_payment(call: StepContext, args: CapturePayment) -> Payment:
     """Capture a payment that authorize_payment authorized. This charges the card."""
     request = wire.Capture(payment_id=args.payment_id)
-    return _payment(
-        await client.execute("payments.capture", wire.Payment, request, key=call.key, account=client.account_of(call))
-    )
+    return _payment(await client.forward("payments.capture", call, wire.Payment, request))
 
 
 def _payment(made: wire.Payment) -> Payment:

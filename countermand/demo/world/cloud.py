@@ -194,7 +194,6 @@ PROVIDER = Provider(
         *get_and_list("cloud", "load balancer", LoadBalancerRow, LoadBalancer, own_only=True),
         read("cloud.probe", ProbeRequest, probe),
     ),
-    tables=tables,
     active_effects=active_effects,
     settle=settle,
 )

@@ -205,6 +205,5 @@ PROVIDER = Provider(
         read("dns.resolve", RecordName, resolve),
         read("dns.probe", ProbeRequest, probe),
     ),
-    tables=tables,
     active_effects=active_effects,
 )

@@ -53,16 +53,13 @@ class _Handler:
     body: BaseModel
     account: str
 
-    def execute(self, *, stale_s: float = 0) -> RawResponse:
+    def execute(self, *, stale_s: float = 0, faulty: RawResponse | None = None) -> RawResponse:
         if stale_s:
             raise ValueError(f"{self.operation.name} has no stale reads")
-        return self._execute()
+        return self.simulation.execute(self.operation, self.key, self.body, account=self.account, faulty=faulty)
 
     def fail(self, fault: Fault) -> RawResponse:
         response = fault.response()
         if fault.effect == "after":
-            response = self._execute(faulty=response)
+            response = self.execute(faulty=response)
         return response
-
-    def _execute(self, faulty: RawResponse | None = None) -> RawResponse:
-        return self.simulation.execute(self.operation, self.key, self.body, account=self.account, faulty=faulty)

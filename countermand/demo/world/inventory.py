@@ -164,6 +164,5 @@ PROVIDER = Provider(
         *get_and_list("inventory", "reservation", ReservationRow, Reservation),
         read("inventory.probe", ProbeRequest, probe),
     ),
-    tables=tables,
     active_effects=active_effects,
 )

@@ -81,6 +81,5 @@ PROVIDER = Provider(
         read("mail.list_received", FromSender, list_received),
         read("mail.probe", ProbeRequest, probe),
     ),
-    tables=tables,
     active_effects=active_effects,
 )

@@ -94,11 +94,10 @@ class Operation:
 
 @dataclass(frozen=True, kw_only=True)
 class Provider:
-    """A provider: operations, tables, active effects, and ``settle``, which applies changes that are due."""
+    """A provider: operations, active effects, and ``settle``, which applies changes that are due."""
 
     name: str
     operations: tuple[Operation, ...]
-    tables: Callable[[Session], BaseModel]
     active_effects: Callable[[Session], list[ActiveEffect]]
     settle: Callable[[Call], None] = lambda _call: None
 

@@ -275,7 +275,6 @@ PROVIDER = Provider(
         *get_and_list("payments", "refund", RefundRow, RefundAnswer),
         read("payments.probe", ProbeRequest, probe),
     ),
-    tables=tables,
     active_effects=active_effects,
     settle=settle,
 )

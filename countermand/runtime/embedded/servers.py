@@ -41,6 +41,8 @@ _UI_FETCHES_NEWS = (1, 32)
 LOW_PRIORITY = ("nice", "-n", "10")
 """Runs the swarms' worker at low priority. docs/performance.md shows how this speeds up chats."""
 
+_COUNTERMAND = (sys.executable, "-m", "countermand")
+
 READY_PREFIX = "ready: "
 """The start of the line that ``countermand worker`` prints once it serves."""
 
@@ -170,7 +172,7 @@ def valkey(settings: Settings, ports: Ports, folder: Path, secret: str = "") -> 
 
 def world(ports: Ports, folder: Path, secret: str = "") -> Server:
     """The world simulator on a database file."""
-    command = [*_countermand(), "world", "serve", "--port", str(ports.world), "--db", str(folder / "world.db")]
+    command = [*_COUNTERMAND, "world", "serve", "--port", str(ports.world), "--db", str(folder / "world.db")]
 
     async def healthy() -> bool:
         async with httpx2.AsyncClient() as client:
@@ -186,12 +188,7 @@ def worker(settings: Settings, endpoints: Endpoints, folder: Path, queues: Queue
         return READY_PREFIX in server.output()
 
     name = "swarm-worker" if queues == "swarms" else "worker"
-    command = [*LOW_PRIORITY, *_countermand()] if queues == "swarms" else _countermand()
-    command += ["worker", "--queues", queues]
+    command = [*(LOW_PRIORITY if queues == "swarms" else ()), *_COUNTERMAND, "worker", "--queues", queues]
     passed_on = settings.model_copy(update=endpoints.model_dump(exclude={"temporal_ui", "embedded"}))
     server = Server(name, command, healthy, folder / "logs" / f"{name}.log", passed_on.environment)
     return server
-
-
-def _countermand() -> list[str]:
-    return [sys.executable, "-m", "countermand"]

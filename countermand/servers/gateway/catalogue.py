@@ -8,7 +8,7 @@ from pydantic import BaseModel
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.types import JSON_OBJECT, JsonObject
 from countermand.saga.policy.ownership import field_names, kind_of
-from countermand.servers.gateway.config import GatewayConfig, ServerConfig
+from countermand.servers.gateway.config import GatewayConfig
 from countermand.servers.gateway.expressions import Path, references
 from countermand.servers.gateway.link import Catalogue, ServedTool
 from countermand.servers.gateway.rules import Template, ToolRule
@@ -43,7 +43,8 @@ def join(config: GatewayConfig, listed: Mapping[str, Iterable[mcp_types.Tool]]) 
             problems += [f"{name}: it has no tool {tool!r}; it has {', '.join(tools)}" for tool in missing]
         for tool in tools.values():
             shown = f"{server.prefix}{tool.name}"
-            rule = _rule(name, server, tool)
+            read_only = tool.annotations is not None and tool.annotations.read_only_hint is True
+            rule = server.rule(name, tool.name, read_only=read_only)
             ids = {field: kind_of(field) for field in field_names(tool.input_schema) if kind_of(field) in returned}
             rule = rule.model_copy(update={"argument_ids": ids | rule.argument_ids})
             rule_problems = list(check(rule, tools))
@@ -131,11 +132,6 @@ def _possible(path: Path, schema: JsonObject) -> bool:
     # A $ref in a subschema refers to the definitions of the whole schema.
     definitions = {name: schema[name] for name in ("$defs", "definitions") if name in schema}
     return not below or any(_possible(path[1:], branch | definitions) for branch in below if isinstance(branch, dict))
-
-
-def _rule(name: str, server: ServerConfig, tool: mcp_types.Tool) -> ToolRule:
-    read_only = tool.annotations is not None and tool.annotations.read_only_hint is True
-    return server.rule(name, tool.name, read_only=read_only)
 
 
 def _shown(tool: mcp_types.Tool, rule: ToolRule, name: str) -> JsonObject:

@@ -101,14 +101,11 @@ class ForeignServer:
         try:
             async with asyncio.timeout(seconds):
                 result = await client.call_tool_mcp(tool, args, progress_handler=progress, timeout=seconds)
-        except MCPError as error:
-            if error.code in _NOT_RUN:
-                raise ToolRefused(f"{self.name} rejected the call: {error}") from error
-            self._look_again.set()
-            raise ToolUnavailable(f"{self.name} returned no result: {as_one_line(error)}") from error
         except TimeoutError as error:
             raise ToolUnavailable(f"{self.name} returned no result within {seconds:g} s") from error
         except Exception as error:
+            if isinstance(error, MCPError) and error.code in _NOT_RUN:
+                raise ToolRefused(f"{self.name} rejected the call: {error}") from error
             # Transports raise their own errors, in any case there is no result.
             self._look_again.set()
             raise ToolUnavailable(f"{self.name} returned no result: {as_one_line(error)}") from error
@@ -174,9 +171,7 @@ class ForeignServer:
             self._connected.set()
             self.tried.set()
             with suppress(TimeoutError):
-                while True:
-                    await asyncio.wait_for(self._look_again.wait(), _PING_INTERVAL)
-                    break
+                await asyncio.wait_for(self._look_again.wait(), _PING_INTERVAL)
             if not self._look_again.is_set() and not self._running:
                 await asyncio.wait_for(client.ping(), _PING_TIMEOUT)
 

@@ -45,6 +45,7 @@ class Keeper:
         self.progress: dict[str, Callable[[CallProgress], None]] = {}
         self._config, self._path, self._settings, self._changed = config, path.resolve(), settings, changed
         self._folder = folder_of(settings, config.name)
+        self._log = self._folder / "logs" / "worker.log"
         self._ready = asyncio.Event()
         self._other_config = False
         self._process: subprocess.Popen[bytes] | None = None
@@ -92,10 +93,6 @@ class Keeper:
     def options(self) -> SagaOptions:
         """How the gateway's sagas run."""
         return options_of(self._settings)
-
-    @property
-    def _log(self) -> Path:
-        return self._folder / "logs" / "worker.log"
 
     async def _keep(self) -> None:
         while True:

@@ -9,7 +9,7 @@ gateway is gone, even if it was killed.
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -162,12 +162,10 @@ async def follow(folder: Path, gateway: str, receive: Callable[[Catalogue | Call
         OSError: No worker runs.
     """
     reader, writer = await asyncio.open_unix_connection(socket_path(folder), limit=_MAX_LINE)
-    try:
+    with closing(writer):
         _write(writer, Hello(gateway=gateway))
         while line := await reader.readline():
             receive(_MESSAGE.validate_json(line))
-    finally:
-        writer.close()
 
 
 async def pass_through(folder: Path, passed: Passed) -> Reply:
@@ -176,12 +174,10 @@ async def pass_through(folder: Path, passed: Passed) -> Reply:
         reader, writer = await asyncio.open_unix_connection(socket_path(folder), limit=_MAX_LINE)
     except OSError:
         return Reply(error="the gateway's worker is starting: try again")
-    try:
+    with closing(writer):
         _write(writer, passed)
         line = await reader.readline()
         return Reply.model_validate_json(line) if line else Reply(error="the gateway's worker has stopped: try again")
-    finally:
-        writer.close()
 
 
 def _write(writer: asyncio.StreamWriter, message: Frozen) -> None:

@@ -157,9 +157,7 @@ class _Calls:
         answer = await self._send(call, rule.do, given)
         if not answer.is_error or rule.effect is Effect.READ:
             return answer
-        if rule.errors == "refused":
-            raise ToolRefused(answer.text)
-        if (await self.probe(call, args)).answer is ProbeAnswer.NOT_LANDED:
+        if rule.errors == "refused" or (await self.probe(call, args)).answer is ProbeAnswer.NOT_LANDED:
             raise ToolRefused(answer.text)
         raise ToolUnavailable(f"{answer.text} (it is unknown whether the call had an effect)")
 

@@ -61,7 +61,8 @@ class Proposal:
 
 def propose(listed: Iterable[mcp_types.Tool]) -> Proposal:
     """Propose a rule for every tool that changes something and has no ``readOnlyHint``."""
-    tools = {tool.name: _Described(tool) for tool in listed}
+    listing = {tool.name: tool for tool in listed}
+    tools = {name: _Described(tool) for name, tool in listing.items()}
     proposal = Proposal()
     undone_by = set[str]()
     for tool in tools.values():
@@ -71,9 +72,7 @@ def propose(listed: Iterable[mcp_types.Tool]) -> Proposal:
         if rule is None:
             proposal.unpaired[tool.name] = reason
             continue
-        problems = list(
-            check(ServerConfig(url="-", tools=(rule,)).rule("-", tool.name, read_only=False), _plain(tools))
-        )
+        problems = list(check(ServerConfig(url="-", tools=(rule,)).rule("-", tool.name, read_only=False), listing))
         if problems:
             proposal.unpaired[tool.name] = problems[0]
             continue
@@ -141,10 +140,6 @@ def _properties(schema: JsonObject) -> JsonObject:
     return properties if isinstance(properties, dict) else {}
 
 
-def _plain(tools: dict[str, _Described]) -> dict[str, mcp_types.Tool]:
-    return {name: described.tool for name, described in tools.items()}
-
-
 def _rule_for(tool: _Described, tools: dict[str, _Described]) -> tuple[Rule | None, str]:
     """A rule and its reason; without a rule, why there is none."""
     if tool.verb(_MOVES) and (swapped := _swapped(tool)):
@@ -178,7 +173,7 @@ def _opposites(tool: _Described, verb: str, tools: dict[str, _Described]) -> Ite
 
 
 def _same_thing(words: set[str], other: set[str]) -> bool:
-    return words == other or (bool(words & other) or not words or not other)
+    return bool(words & other) or not words or not other
 
 
 def _undo_args(tool: _Described, undo: _Described) -> tuple[JsonObject, list[str]]:

@@ -4,6 +4,7 @@ import json
 import mimetypes
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from pydantic import JsonValue
@@ -25,7 +26,7 @@ from countermand.servers.web import inbox, swarms
 from countermand.servers.web.access import COOKIE, Account, Guard, user_of
 from countermand.servers.web.actions import Actions, failure
 from countermand.servers.web.audit import read_receipts
-from countermand.servers.web.live import Reader, Topics
+from countermand.servers.web.live import Reader, Topics, repeated
 from countermand.servers.web.protocols.routes import protocol_routes
 from countermand.servers.web.protocols.turns import Turns
 from countermand.servers.web.sagas import follow_page
@@ -117,16 +118,17 @@ class Site:
                 return lambda table: follow_page(client, given, table)
             case "sagas":
                 state, _, prefix = given.partition(":")
-                return inbox.sagas(client, SagaState(state) if state else None, prefix)
+                return repeated(partial(inbox.sagas, client, SagaState(state) if state else None, prefix))
             case "swarm":
-                return swarms.one(client, given)
+                return partial(swarms.follow_batch, client, given)
             case _:
-                return {
+                lists = {
                     "approvals": inbox.approvals,
                     "residuals": inbox.residuals,
                     "conversations": inbox.conversations,
                     "swarms": swarms.listed,
-                }[name](client)
+                }
+                return repeated(partial(lists[name], client))
 
     async def _me(self, request: Request) -> Response:
         user = user_of(request)

@@ -12,7 +12,7 @@ from countermand.saga.model.workflow_ids import saga_id_of
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.recovery.janitor_schedule import janitor_health
 from countermand.saga.recovery.sagas import list_sagas, read_residuals
-from countermand.servers.web.live import Reader, Table, repeated
+from countermand.servers.web.live import Table
 from countermand.servers.web.views import as_json
 
 MAX_LISTED = 100
@@ -20,17 +20,13 @@ MAX_LISTED = 100
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
 
-def sagas(client: Client, state: SagaState | None, prefix: str) -> Reader:
+async def sagas(client: Client, state: SagaState | None, prefix: str, table: Table) -> None:
     """The newest sagas of one state, or of any, whose id begins with a prefix; and the number of sagas by state."""
-
-    async def read(table: Table) -> None:
-        lines = await list_sagas(client, state=state, prefix=prefix, limit=MAX_LISTED)
-        table.put("sagas", [as_json(line) for line in lines])
-        table.put("counts", await _counts(client))
-        health = await janitor_health(client)
-        table.put("janitor", health.problem or "")
-
-    return repeated(read)
+    lines = await list_sagas(client, state=state, prefix=prefix, limit=MAX_LISTED)
+    table.put("sagas", [as_json(line) for line in lines])
+    table.put("counts", await _counts(client))
+    health = await janitor_health(client)
+    table.put("janitor", health.problem or "")
 
 
 async def _counts(client: Client) -> dict[str, JsonValue]:
@@ -43,45 +39,31 @@ async def _counts(client: Client) -> dict[str, JsonValue]:
     return dict(zip(SagaState, await bounded_gather(count, SagaState), strict=True))
 
 
-def approvals(client: Client) -> Reader:
+async def approvals(client: Client, table: Table) -> None:
     """The calls that wait for a person."""
-
-    async def read(table: Table) -> None:
-        table.put("approvals", [as_json(request) for request in await pending_approvals(client)])
-
-    return repeated(read)
+    table.put("approvals", [as_json(request) for request in await pending_approvals(client)])
 
 
-def residuals(client: Client) -> Reader:
+async def residuals(client: Client, table: Table) -> None:
     """The sagas with effects that could not be undone, and the decisions on them so far."""
-
-    async def read(table: Table) -> None:
-        held = "WorkflowType = 'ResidualsWorkflow' AND ExecutionStatus = 'Running'"
-        names = [execution.id async for execution in client.list_workflows(held, limit=MAX_LISTED)]
-        # All at once: those without a worker would delay the others.
-        reports = await bounded_gather(
-            lambda name: read_residuals(client, name, within=_QUERY_TIMEOUT), names, limit=MAX_LISTED
-        )
-        table.put("residuals", [as_json(report) for report in reports if report])
-        table.put(
-            "unresponsive", [saga_id_of(name) for name, report in zip(names, reports, strict=True) if report is None]
-        )
-
-    return repeated(read)
+    held = "WorkflowType = 'ResidualsWorkflow' AND ExecutionStatus = 'Running'"
+    names = [execution.id async for execution in client.list_workflows(held, limit=MAX_LISTED)]
+    # All at once: those without a worker would delay the others.
+    reports = await bounded_gather(
+        lambda name: read_residuals(client, name, within=_QUERY_TIMEOUT), names, limit=MAX_LISTED
+    )
+    table.put("residuals", [as_json(report) for report in reports if report])
+    table.put("unresponsive", [saga_id_of(name) for name, report in zip(names, reports, strict=True) if report is None])
 
 
-def conversations(client: Client) -> Reader:
+async def conversations(client: Client, table: Table) -> None:
     """The newest conversations."""
-
-    async def read(table: Table) -> None:
-        rows: list[JsonValue] = [
-            {
-                "id": execution.id,
-                "open": execution.status is WorkflowExecutionStatus.RUNNING,
-                "started": execution.start_time.isoformat(),
-            }
-            async for execution in client.list_workflows("WorkflowType = 'ChatSession'", limit=20)
-        ]
-        table.put("conversations", rows)
-
-    return repeated(read)
+    rows: list[JsonValue] = [
+        {
+            "id": execution.id,
+            "open": execution.status is WorkflowExecutionStatus.RUNNING,
+            "started": execution.start_time.isoformat(),
+        }
+        async for execution in client.list_workflows("WorkflowType = 'ChatSession'", limit=20)
+    ]
+    table.put("conversations", rows)

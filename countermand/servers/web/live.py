@@ -4,7 +4,6 @@ import asyncio
 import json
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -106,7 +105,6 @@ async def _keep_reading(read: Reader, table: Table) -> None:
 class _Topic:
     table: Table
     reading: asyncio.Task[None]
-    pages: int = 0
     ending: asyncio.TimerHandle | None = None
 
 
@@ -124,30 +122,22 @@ class Topics:
     async def follow(self, names: list[str]) -> AsyncGenerator[Change]:
         """Yield every value of some topics, then each value that changes."""
         woken = asyncio.Event()
-        async with self._tables(names, woken) as tables:
+        topics = {name: self._open(name, woken) for name in names}
+        try:
             seen = dict.fromkeys(names, 0)
             while True:
                 woken.clear()
-                for table in tables:
+                for table in (topic.table for topic in topics.values()):
                     changes, seen[table.topic] = table.since(seen[table.topic]), table.version
                     for change in changes:
                         yield change
                 await woken.wait()
                 await asyncio.sleep(PACE)
-
-    @asynccontextmanager
-    async def _tables(self, names: list[str], page: asyncio.Event) -> AsyncGenerator[list[Table]]:
-        topics = {name: self._open(name) for name in names}
-        for topic in topics.values():
-            topic.table.pages.add(page)
-        try:
-            yield [topic.table for topic in topics.values()]
         finally:
             for name, topic in topics.items():
-                topic.table.pages.discard(page)
-                self._leave(name, topic)
+                self._leave(name, topic, woken)
 
-    def _open(self, name: str) -> _Topic:
+    def _open(self, name: str, page: asyncio.Event) -> _Topic:
         topic = self._topics.get(name)
         if topic is None:
             table = Table(name)
@@ -155,12 +145,12 @@ class Topics:
         if topic.ending is not None:
             topic.ending.cancel()
             topic.ending = None
-        topic.pages += 1
+        topic.table.pages.add(page)
         return topic
 
-    def _leave(self, name: str, topic: _Topic) -> None:
-        topic.pages -= 1
-        if topic.pages == 0:
+    def _leave(self, name: str, topic: _Topic, page: asyncio.Event) -> None:
+        topic.table.pages.discard(page)
+        if not topic.table.pages:
             topic.ending = asyncio.get_running_loop().call_later(LINGER, self._close, name)
 
     def _close(self, name: str) -> None:

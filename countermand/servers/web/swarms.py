@@ -16,7 +16,7 @@ from countermand.agents.swarm.state import SwarmStatus
 from countermand.agents.swarm.status import SWARM, NoSuchSwarm, SwarmUnresponsive
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.types import JsonObject, in_major_units
-from countermand.servers.web.live import Reader, Table, repeated
+from countermand.servers.web.live import Table
 from countermand.servers.web.views import as_json
 
 MAX_LISTED = 30
@@ -25,38 +25,30 @@ RATE_WINDOW = 30.0
 """Seconds over which the number of lines per minute is measured."""
 
 
-def listed(client: Client) -> Reader:
+async def listed(client: Client, table: Table) -> None:
     """The newest swarms with their status."""
+    newest = [execution async for execution in client.list_workflows("WorkflowType = 'Swarm'", limit=MAX_LISTED)]
+    running = {
+        execution.id.removeprefix(SWARM): execution.status is WorkflowExecutionStatus.RUNNING
+        for execution in reversed(newest)
+    }
 
-    async def read(table: Table) -> None:
-        newest = [execution async for execution in client.list_workflows("WorkflowType = 'Swarm'", limit=MAX_LISTED)]
-        running = {
-            execution.id.removeprefix(SWARM): execution.status is WorkflowExecutionStatus.RUNNING
-            for execution in reversed(newest)
-        }
+    async def describe(batch: str) -> JsonObject | None:
+        try:
+            return {**_status(await swarms.status(client, batch)), "live": running[batch]}
+        except (NoSuchSwarm, SwarmUnresponsive):
+            return None
 
-        async def describe(batch: str) -> JsonObject | None:
-            try:
-                return {**_status(await swarms.status(client, batch)), "live": running[batch]}
-            except (NoSuchSwarm, SwarmUnresponsive):
-                return None
-
-        described = await bounded_gather(describe, reversed(running))
-        table.put("swarms", [row for row in described if row])
-
-    return repeated(read)
+    described = await bounded_gather(describe, reversed(running))
+    table.put("swarms", [row for row in described if row])
 
 
-def one(client: Client, batch: str) -> Reader:
+async def follow_batch(client: Client, batch: str, table: Table) -> None:
     """One swarm: ``status``, ``line/<place>`` for every line that has ended, and ``failures`` at the end."""
-
-    async def read(table: Table) -> None:
-        while True:
-            await _follow(client, batch, table)
-            # It has ended or paused; an operator may resume it.
-            await asyncio.sleep(2)
-
-    return read
+    while True:
+        await _follow(client, batch, table)
+        # It has ended or paused; an operator may resume it.
+        await asyncio.sleep(2)
 
 
 async def _follow(client: Client, batch: str, table: Table) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from functools import reduce
 
 from pydantic import BaseModel, JsonValue, ValidationError
 
@@ -153,10 +154,7 @@ def is_final(state: SagaState | None) -> bool:
 
 def total(usage: Mapping[str, Usage]) -> Usage | None:
     """The usage of all models together."""
-    whole = Usage()
-    for value in usage.values():
-        whole = whole.plus(value)
-    return whole if usage else None
+    return reduce(Usage.plus, usage.values(), Usage()) if usage else None
 
 
 def as_json(view: BaseModel) -> JsonObject:

@@ -121,11 +121,8 @@ def run_instances(store: Store, params: RunInstances) -> Reservation:
     now = store.call.now
     known = [
         instance
-        for instance in store.all(InstanceRow)
+        for instance in _instances(store, kept_s=TOKEN_KEPT_S)
         if params.client_token and instance.request.client_token == params.client_token
-    ]
-    known = [
-        instance for instance in known if instance.terminated_at is None or instance.terminated_at + TOKEN_KEPT_S > now
     ]
     if known and known[0].request != params:
         raise AwsFailure(
@@ -152,12 +149,7 @@ def run_instances(store: Store, params: RunInstances) -> Reservation:
 
 def describe_instances(store: Store, params: DescribeInstances) -> Reservations:
     """The instances that are visible now."""
-    now = store.call.now
-    rows = [
-        instance
-        for instance in store.all(InstanceRow)
-        if instance.terminated_at is None or instance.terminated_at + LISTED_S > now
-    ]
+    rows = _instances(store, kept_s=LISTED_S)
     if missing := sorted(set(params.instance_ids) - {row.id for row in rows}):
         raise _not_found(missing)
     rows = [row for row in rows if not params.instance_ids or row.id in params.instance_ids]
@@ -180,6 +172,12 @@ def terminate_instances(store: Store, params: TerminateInstances) -> StateChange
             store.call.record("undo", "instance", row.id)
         changes.append(StateChange(instance_id=row.id, previous_state=before, current_state=_state(store, row)))
     return StateChanges(terminating_instances=tuple(changes))
+
+
+def _instances(store: Store, *, kept_s: float) -> list[InstanceRow]:
+    """All instances but those that were terminated more than ``kept_s`` seconds ago."""
+    now = store.call.now
+    return [row for row in store.all(InstanceRow) if row.terminated_at is None or row.terminated_at + kept_s > now]
 
 
 def _not_found(ids: list[str]) -> AwsFailure:

@@ -224,11 +224,7 @@ def create_listener(store: Store, params: CreateListener) -> Listeners:
         raise AwsFailure("LoadBalancerNotFound", "One or more load balancers not found")
     for action in params.default_actions:
         _existing_group(store, action.target_group_arn)
-    same_port = [
-        listener
-        for listener in store.all(ListenerRow)
-        if (listener.request.load_balancer_arn, listener.request.port) == (params.load_balancer_arn, params.port)
-    ]
+    same_port = [row for row in _listeners(store, params.load_balancer_arn) if row.request.port == params.port]
     if same_port and same_port[0].request != params:
         raise AwsFailure("DuplicateListener", "A listener already exists on this port for this load balancer")
     arn = f"{params.load_balancer_arn.replace(':loadbalancer/', ':listener/')}/{params.port}"
@@ -259,11 +255,7 @@ def describe_listeners(store: Store, params: DescribeListeners) -> Listeners:
     """The listeners of a load balancer."""
     if store.find(BalancerRow, params.load_balancer_arn) is None:
         raise AwsFailure("LoadBalancerNotFound", "One or more load balancers not found")
-    rows = [
-        listener
-        for listener in store.all(ListenerRow)
-        if listener.request.load_balancer_arn == params.load_balancer_arn
-    ]
+    rows = _listeners(store, params.load_balancer_arn)
     return Listeners(
         listeners=tuple(Listener(listener_arn=row.id, load_balancer_arn=params.load_balancer_arn) for row in rows)
     )
@@ -283,9 +275,8 @@ def delete_load_balancer(store: Store, params: DeleteLoadBalancer) -> Empty:
     if row := store.find(BalancerRow, params.load_balancer_arn):
         store.delete(row)
         store.call.record("undo", "load_balancer", row.id)
-        for listener in store.all(ListenerRow):
-            if listener.request.load_balancer_arn == row.id:
-                store.delete(listener)
+        for listener in _listeners(store, row.id):
+            store.delete(listener)
     return Empty()
 
 
@@ -310,6 +301,10 @@ def _existing_group(store: Store, arn: str) -> GroupRow:
     if row is None:
         raise AwsFailure("TargetGroupNotFound", f"Target group '{arn}' not found")
     return row
+
+
+def _listeners(store: Store, arn: str) -> list[ListenerRow]:
+    return [row for row in store.all(ListenerRow) if row.request.load_balancer_arn == arn]
 
 
 def _suffix(store: Store, name: str) -> str:

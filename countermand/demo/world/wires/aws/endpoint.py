@@ -4,13 +4,13 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import TypeVar, cast
+from typing import Any, Generic, TypeVar
 
 from botocore.model import OperationModel
 from fastapi import Request, Response
 from pydantic import ValidationError
 
-from countermand.demo.world.fault_injection import answer
+from countermand.demo.world.fault_injection import answer, as_http
 from countermand.demo.world.faults import Fault
 from countermand.demo.world.idempotency import RATE_LIMITED, RawResponse
 from countermand.demo.world.simulation import Simulation
@@ -29,13 +29,13 @@ _XML = {"Content-Type": "text/xml"}
 
 
 @dataclass(frozen=True)
-class Operation:
+class Operation(Generic[ParamsT]):
     """One operation, and the key of the step that calls it."""
 
     name: str
-    params: type[Aws]
-    run: Callable[[Store, Aws], Aws]
-    key: Callable[[Aws], str]
+    params: type[ParamsT]
+    run: Callable[[Store, ParamsT], Aws]
+    key: Callable[[ParamsT], str] = lambda _: ""
 
     @property
     def reads(self) -> bool:
@@ -43,42 +43,33 @@ class Operation:
         return self.name.partition(".")[2].startswith(("Describe", "List", "Get"))
 
 
-def _operation(
-    name: str, params: type[ParamsT], run: Callable[[Store, ParamsT], Aws], key: Callable[[ParamsT], str] = lambda _: ""
-) -> Operation:
-    # One table holds operations of several parameter types; each is called only with its own.
-    return Operation(name, params, cast("Callable[[Store, Aws], Aws]", run), cast("Callable[[Aws], str]", key))
-
-
-OPERATIONS = {
+OPERATIONS: dict[str, Operation[Any]] = {
     operation.name: operation
     for operation in (
-        _operation("ec2.RunInstances", ec2.RunInstances, ec2.run_instances, ec2.key_of_launch),
-        _operation("ec2.DescribeInstances", ec2.DescribeInstances, ec2.describe_instances),
-        _operation("ec2.TerminateInstances", ec2.TerminateInstances, ec2.terminate_instances),
-        _operation(
-            "elbv2.CreateTargetGroup", elbv2.CreateTargetGroup, elbv2.create_target_group, elbv2.key_of_creation
-        ),
-        _operation("elbv2.RegisterTargets", elbv2.RegisterTargets, elbv2.register_targets),
-        _operation(
+        Operation("ec2.RunInstances", ec2.RunInstances, ec2.run_instances, ec2.key_of_launch),
+        Operation("ec2.DescribeInstances", ec2.DescribeInstances, ec2.describe_instances),
+        Operation("ec2.TerminateInstances", ec2.TerminateInstances, ec2.terminate_instances),
+        Operation("elbv2.CreateTargetGroup", elbv2.CreateTargetGroup, elbv2.create_target_group, elbv2.key_of_creation),
+        Operation("elbv2.RegisterTargets", elbv2.RegisterTargets, elbv2.register_targets),
+        Operation(
             "elbv2.CreateLoadBalancer", elbv2.CreateLoadBalancer, elbv2.create_load_balancer, elbv2.key_of_creation
         ),
-        _operation("elbv2.CreateListener", elbv2.CreateListener, elbv2.create_listener),
-        _operation("elbv2.DescribeLoadBalancers", elbv2.Describe, elbv2.describe_load_balancers),
-        _operation("elbv2.DescribeTargetGroups", elbv2.Describe, elbv2.describe_target_groups),
-        _operation("elbv2.DescribeListeners", elbv2.DescribeListeners, elbv2.describe_listeners),
-        _operation("elbv2.DescribeTags", elbv2.DescribeTags, elbv2.describe_tags),
-        _operation("elbv2.DeleteLoadBalancer", elbv2.DeleteLoadBalancer, elbv2.delete_load_balancer),
-        _operation("elbv2.DeleteTargetGroup", elbv2.DeleteTargetGroup, elbv2.delete_target_group),
-        _operation(
+        Operation("elbv2.CreateListener", elbv2.CreateListener, elbv2.create_listener),
+        Operation("elbv2.DescribeLoadBalancers", elbv2.Describe, elbv2.describe_load_balancers),
+        Operation("elbv2.DescribeTargetGroups", elbv2.Describe, elbv2.describe_target_groups),
+        Operation("elbv2.DescribeListeners", elbv2.DescribeListeners, elbv2.describe_listeners),
+        Operation("elbv2.DescribeTags", elbv2.DescribeTags, elbv2.describe_tags),
+        Operation("elbv2.DeleteLoadBalancer", elbv2.DeleteLoadBalancer, elbv2.delete_load_balancer),
+        Operation("elbv2.DeleteTargetGroup", elbv2.DeleteTargetGroup, elbv2.delete_target_group),
+        Operation(
             "route53.ChangeResourceRecordSets",
             route53.ChangeResourceRecordSets,
             route53.change_record_sets,
             route53.key_of_change,
         ),
-        _operation("route53.ListResourceRecordSets", route53.ListRecords, route53.list_record_sets),
-        _operation("route53.GetChange", route53.GetChange, route53.get_change),
-        _operation("route53.ListHostedZones", route53.ListZones, route53.list_zones),
+        Operation("route53.ListResourceRecordSets", route53.ListRecords, route53.list_record_sets),
+        Operation("route53.GetChange", route53.GetChange, route53.get_change),
+        Operation("route53.ListHostedZones", route53.ListZones, route53.list_zones),
     )
 }
 
@@ -94,14 +85,14 @@ async def handle(simulation: Simulation, request: Request, path: str) -> Respons
         model, fields = decode(service, request.method, path, request.url.query, body)
         operation = OPERATIONS.get(f"{service}.{model.name}")
         if operation is None:
-            return _sent(_error(service, AwsFailure("UnsupportedOperation", f"{model.name} is not simulated.")))
+            return as_http(_error(service, AwsFailure("UnsupportedOperation", f"{model.name} is not simulated.")))
         params = operation.params.model_validate(fields)
     except AwsFailure as failure:
-        return _sent(_error(service, failure))
+        return as_http(_error(service, failure))
     except ValidationError as error:
         first = error.errors()[0]
         message = f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
-        return _sent(_error(service, AwsFailure("ValidationError", message)))
+        return as_http(_error(service, AwsFailure("ValidationError", message)))
     key = operation.key(params)
     handler = _Handler(simulation, service, model, operation, params, key)
     return await answer(simulation, request, handler, simulation.next_fault(operation.name, key))
@@ -114,7 +105,7 @@ class _Handler:
     simulation: Simulation
     service: str
     model: OperationModel
-    operation: Operation
+    operation: Operation[Any]
     params: Aws
     key: str
 
@@ -139,7 +130,3 @@ class _Handler:
 
 def _error(service: str, failure: AwsFailure) -> RawResponse:
     return RawResponse(status=failure.status, content=encode_error(service, failure), headers=_XML)
-
-
-def _sent(raw: RawResponse) -> Response:
-    return Response(raw.content, raw.status, raw.headers)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import TypeVar, cast
+from typing import Any, TypeVar
 
 from fastapi import Request, Response
 from pydantic import BaseModel, JsonValue, ValidationError
@@ -40,17 +40,13 @@ class Operation:
     method: str
     path: re.Pattern[str]
     params: type[Params]
-    run: Callable[[Store, str, Params], Found]
+    # One table holds operations of several parameter types; each is called only with its own.
+    run: Callable[[Store, str, Any], Found]
 
 
 def _operation(name: str, route: str, params: type[ParamsT], run: Callable[[Store, str, ParamsT], Found]) -> Operation:
     method, path = route.split()
-
-    def untyped(store: Store, identity: str, given: Params) -> Found:
-        # One table holds operations of several parameter types; each is called only with its own.
-        return run(store, identity, cast("ParamsT", given))
-
-    return Operation(f"stripe.{name}", method, re.compile(path.replace(":id", r"(\w+)")), params, untyped)
+    return Operation(f"stripe.{name}", method, re.compile(path.replace(":id", r"(\w+)")), params, run)
 
 
 OPERATIONS = (
@@ -97,18 +93,15 @@ class _Handler:
     key: str
     fingerprint: str
 
-    def execute(self, *, stale_s: float = 0) -> RawResponse:
-        return self._execute(stale_s=stale_s)
-
     def fail(self, fault: Fault) -> RawResponse:
         response = fault.response()
         if response.status in _GATEWAY:
             if fault.effect == "after":
-                self._execute()
+                self.execute()
             return response
-        return self._execute(faulty=response, lands=fault.effect == "after")
+        return self.execute(faulty=response, lands=fault.effect == "after")
 
-    def _execute(self, *, stale_s: float = 0, faulty: RawResponse | None = None, lands: bool = True) -> RawResponse:
+    def execute(self, *, stale_s: float = 0, faulty: RawResponse | None = None, lands: bool = True) -> RawResponse:
         """Execute the request, or replay the key's response. A faulty response replaces the true one, and is stored."""
         with self.simulation.transaction(self.operation.name, self.key) as call:
             try:
