@@ -29,12 +29,13 @@ from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server, http_config
-from countermand.cache.values import Context, Facts, JsonObject, PutFact
+from countermand.cache.values import Context, Facts, PutFact
 from countermand.demo.teams import ORDER_TEAM
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import run_servers
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.runtime.worker import build_worker
+from countermand.saga.model.types import JsonObject
 from countermand.settings import Settings
 from countermand.testing.servers import temporal_local
 

@@ -13,7 +13,7 @@ from redis.exceptions import RedisError, ResponseError
 
 from countermand.cache.encoding import Cipher
 from countermand.cache.redis_urls import make_client
-from countermand.cache.values import Frozen
+from countermand.saga.model.types import Frozen
 
 ResultT = TypeVar("ResultT")
 

@@ -9,7 +9,8 @@ from pydantic import TypeAdapter, ValidationError
 
 from countermand.cache.connection import Connection, RedisUnavailable
 from countermand.cache.encoding import Encoding, Undecodable
-from countermand.cache.values import FeedEvent, FeedLost, Frozen, JsonObject, Name
+from countermand.cache.values import FeedEvent, FeedLost, Name
+from countermand.saga.model.types import Frozen, JsonObject
 
 BEGINNING = "0"
 """The event id to read from the oldest event on."""

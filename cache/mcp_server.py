@@ -28,12 +28,11 @@ from countermand.cache.values import (
     Facts,
     FeedEvent,
     FeedLost,
-    Frozen,
-    JsonObject,
     Name,
     PutFact,
     Version,
 )
+from countermand.saga.model.types import Frozen, JsonObject
 
 LOOPBACK = "127.0.0.1"
 EventId = Annotated[str, Field(pattern=r"^\d{1,20}(-\d{1,20})?$")]

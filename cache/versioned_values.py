@@ -2,6 +2,7 @@
 
 import hashlib
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Generic, Literal, TypeVar
 
@@ -51,6 +52,7 @@ class Stored(Generic[ValueT]):
     canonical: bytes
 
 
+@dataclass(frozen=True)
 class VersionedStore(Generic[ValueT]):
     """Values of one kind and one tenant. A Redis failure is a counted miss, never an exception.
 
@@ -65,62 +67,50 @@ class VersionedStore(Generic[ValueT]):
         counts: The counters to update.
     """
 
-    def __init__(
-        self,
-        connection: Connection,
-        model: type[ValueT],
-        kind: str,
-        *,
-        tenant: str,
-        ttl: float,
-        refresh_ttl: bool,
-        encoding: Encoding,
-        counts: Counter[CounterName],
-    ) -> None:
-        self._connection = connection
-        self._model = model
-        self._kind = kind
-        self._tenant = tenant
-        self._ttl_ms = int(ttl * 1000)
-        self._refresh_ms = self._ttl_ms if refresh_ttl else 0
-        self._encoding = encoding
-        self._counts = counts
+    connection: Connection
+    model: type[ValueT]
+    kind: str
+    tenant: str
+    ttl: float
+    refresh_ttl: bool
+    encoding: Encoding
+    counts: Counter[CounterName]
 
     def fits(self, value: ValueT) -> bool:
         """Whether a value is within the size limit. Counts it if not."""
-        small_enough = _DIGEST_BYTES + len(value.canonical) <= self._encoding.max_bytes
-        self._counts["too_large"] += not small_enough
+        small_enough = _DIGEST_BYTES + len(value.canonical) <= self.encoding.max_bytes
+        self.counts["too_large"] += not small_enough
         return small_enough
 
     async def write(self, value: ValueT) -> bool:
         """Store a value unless Redis has a newer version. Returns whether it was stored."""
         plain = bytes.fromhex(value.digest) + value.canonical
-        arguments = [value.version, self._encoding.encode(plain), self._ttl_ms]
+        arguments = [value.version, self.encoding.encode(plain), int(self.ttl * 1000)]
         try:
-            stored = await self._connection.script(_WRITE, self._key(value.session), arguments)
+            stored = await self.connection.script(_WRITE, self._key(value.session), arguments)
         except RedisUnavailable as error:
-            self._counts["circuit_open"] += error.circuit_open
-            self._counts["puts_unavailable"] += 1
+            self.counts["circuit_open"] += error.circuit_open
+            self.counts["puts_unavailable"] += 1
             return False
-        self._counts["puts" if stored else "conflicts"] += 1
+        self.counts["puts" if stored else "conflicts"] += 1
         return bool(stored)
 
     async def read(self, session: str) -> Stored[ValueT] | None:
         """The value in Redis, or None, which counts as a miss. The caller counts the hit."""
-        arguments = [self._encoding.max_stored_bytes, self._refresh_ms]
+        arguments = [self.encoding.max_stored_bytes, int(self.ttl * 1000) if self.refresh_ttl else 0]
         try:
-            reply = await self._connection.script(_READ, self._key(session), arguments)
+            reply = await self.connection.script(_READ, self._key(session), arguments)
         except RedisUnavailable as error:
-            self._counts["circuit_open"] += error.circuit_open
-            self._counts["misses_unavailable"] += 1
+            self.counts["circuit_open"] += error.circuit_open
+            self.counts["misses_unavailable"] += 1
             return None
         if reply is None:
-            self._counts["misses_absent"] += 1
+            self.counts["misses_absent"] += 1
             return None
         try:
             return self._decode(session, reply)
         except (Undecodable, ValidationError):
-            self._counts["poisoned"] += 1
+            self.counts["poisoned"] += 1
             await self._remove(session)
             return None
 
@@ -130,21 +120,19 @@ class VersionedStore(Generic[ValueT]):
         version, newline, body = value.partition(b"\n")
         if not newline or len(version) >= _HEADER_BYTES or not version.isdigit():
             raise Undecodable("no version")
-        plain = self._encoding.decode(body)
+        plain = self.encoding.decode(body)
         digest, canonical = plain[:_DIGEST_BYTES], plain[_DIGEST_BYTES:]
         if hashlib.sha256(canonical).digest() != digest:
             raise Undecodable("wrong digest")
-        read = self._model.model_validate_json(canonical)
-        if (read.tenant, read.session, read.version) != (self._tenant, session, int(version)):
+        read = self.model.model_validate_json(canonical)
+        if (read.tenant, read.session, read.version) != (self.tenant, session, int(version)):
             raise Undecodable("another session's value")
         return Stored(read, digest.hex(), canonical)
 
     async def _remove(self, session: str) -> None:
         """Remove an unreadable value: its version number could block valid ones."""
-        try:
-            await self._connection.run(lambda: self._connection.redis.unlink(self._key(session)))
-        except RedisUnavailable:
-            return
+        with suppress(RedisUnavailable):
+            await self.connection.run(lambda: self.connection.redis.unlink(self._key(session)))
 
     def _key(self, session: str) -> str:
-        return f"cm:{{{self._tenant}/{session}}}:{self._kind}:2"
+        return f"cm:{{{self.tenant}/{session}}}:{self.kind}:2"

@@ -5,12 +5,14 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from enum import StrEnum
+from functools import partial
 from itertools import takewhile
 from typing import Annotated, TypeVar
 
 from langchain_core.messages import AIMessage, AnyMessage, BaseMessage, HumanMessage, ToolCall, ToolMessage
-from pydantic import BaseModel, JsonValue, PlainSerializer, TypeAdapter
+from pydantic import BaseModel, PlainSerializer, TypeAdapter
 
+from countermand.saga.model.ijson import map_texts
 from countermand.saga.model.types import JsonObject
 
 MessageT = TypeVar("MessageT", bound=BaseMessage)
@@ -137,17 +139,9 @@ def _truncated_json(result: BaseModel) -> str:
     longest = MAX_RESULT
     while len(text) > MAX_RESULT and longest > 1:
         longest //= 2
-        text = json.dumps(_truncate_texts(result.model_dump(mode="json"), longest), ensure_ascii=False)
+        text = json.dumps(map_texts(result.model_dump(mode="json"), partial(_cut, longest=longest)), ensure_ascii=False)
     return text[:MAX_RESULT]
 
 
-def _truncate_texts(value: JsonValue, longest: int) -> JsonValue:
-    match value:
-        case str() if len(value) > longest:
-            return f"{value[:longest]} ... (cut: it had {len(value):,} characters)"
-        case list():
-            return [_truncate_texts(item, longest) for item in value]
-        case dict():
-            return {name: _truncate_texts(item, longest) for name, item in value.items()}
-        case _:
-            return value
+def _cut(text: str, longest: int) -> str:
+    return f"{text[:longest]} ... (cut: it had {len(text):,} characters)" if len(text) > longest else text

@@ -22,11 +22,11 @@ from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
 from countermand.agents.context.messages import as_json
+from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.finish_reasons import FINISH_REASONS, finish_of, refusal_of
 from countermand.agents.models.generated_ids import find_generated_ids, replace_ids
 from countermand.agents.models.offline import OfflineModel
 from countermand.saga.audit.entries import digest
-from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ijson import well_formed_texts
 from countermand.saga.model.types import JSON_OBJECT, Frozen, JsonObject
 
@@ -34,10 +34,6 @@ _REQUEST_FIELDS = ("type", "content", "name", "tool_calls", "invalid_tool_calls"
 """The fields of a message that a model reads. The others (ids, usage, metadata) change with every run."""
 
 _ANSWER_FIELDS = ("type", "content", "tool_calls", "invalid_tool_calls", "usage_metadata")
-
-
-class CassetteInvalid(CountermandError):
-    """The cassette is invalid; the message names the file, the field and the reason."""
 
 
 class CassetteMiss(ApplicationError):
@@ -67,18 +63,18 @@ class CassetteName(Frozen):
         """Parse a name.
 
         Raises:
-            CassetteInvalid: A field is invalid, the model to record is missing, or there is no cassette to replay.
+            ModelUnavailable: A field is invalid, the model to record is missing, or there is no cassette to replay.
         """
         path, _, query = text.partition("?")
         try:
             name = cls.model_validate({"path": path, **dict(parse_qsl(query))})
         except ValidationError as error:
             first = error.errors()[0]
-            raise CassetteInvalid(f"cassette {path}: {'.'.join(map(str, first['loc']))}: {first['msg']}") from error
+            raise ModelUnavailable(f"cassette {path}: {'.'.join(map(str, first['loc']))}: {first['msg']}") from error
         if name.mode is not Mode.NONE and name.model is None:
-            raise CassetteInvalid(f"cassette {path}: model: mode={name.mode} records a model: add model=provider:name")
+            raise ModelUnavailable(f"cassette {path}: model: mode={name.mode} records a model: add model=provider:name")
         if name.mode is Mode.NONE and not name.path.is_file():
-            raise CassetteInvalid(f"cassette {path!r} does not exist: record it with ?mode=once&model=provider:name")
+            raise ModelUnavailable(f"cassette {path!r} does not exist: record it with ?mode=once&model=provider:name")
         return name
 
 
@@ -98,7 +94,7 @@ class Cassette:
         path: The file; it may not exist yet.
 
     Raises:
-        CassetteInvalid: A line is not an exchange, or its request was edited.
+        ModelUnavailable: A line is not an exchange, or its request was edited.
     """
 
     def __init__(self, path: Path) -> None:
@@ -108,14 +104,14 @@ class Cassette:
         try:
             lines = path.read_text("utf-8").splitlines() if path.is_file() else []
         except UnicodeDecodeError as error:
-            raise CassetteInvalid(f"cassette {path}: not UTF-8: record it again") from error
+            raise ModelUnavailable(f"cassette {path}: not UTF-8: record it again") from error
         for number, line in enumerate(lines, start=1):
             try:
                 exchange = Exchange.model_validate_json(line)
             except ValidationError as error:
-                raise CassetteInvalid(f"cassette {path}, line {number}: {error.errors()[0]['msg']}") from error
+                raise ModelUnavailable(f"cassette {path}, line {number}: {error.errors()[0]['msg']}") from error
             if exchange.digest != _digest(exchange.messages, exchange.tools):
-                raise CassetteInvalid(f"cassette {path}, line {number}: its request was edited: record it again")
+                raise ModelUnavailable(f"cassette {path}, line {number}: its request was edited: record it again")
             self._exchanges[exchange.digest] = exchange
 
     def record(self, messages: tuple[JsonObject, ...], tools: dict[str, str], answer: AIMessage) -> None:

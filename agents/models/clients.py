@@ -9,9 +9,9 @@ from langchain.chat_models import init_chat_model
 from langchain_core.language_models import BaseChatModel
 from pydantic import Field, TypeAdapter, ValidationError
 
-from countermand.agents.models.cassette import Cassette, CassetteInvalid, CassetteName
+from countermand.agents.models.cassette import Cassette, CassetteName
 from countermand.agents.models.failures import ModelUnavailable
-from countermand.agents.models.scripted import ScriptedModel, ScriptInvalid, load_script
+from countermand.agents.models.scripted import ScriptedModel, load_script
 from countermand.saga.model.wording import as_one_line
 
 TIMEOUT = "COUNTERMAND_MODEL_TIMEOUT"
@@ -49,7 +49,7 @@ def check_file(name: str) -> None:
     if kind == "script":
         scripted_model(name, Path(rest))
     else:
-        _check_cassette(parse_cassette_name(rest))
+        Cassette(CassetteName.parse(rest).path)
 
 
 def create_client(name: str) -> BaseChatModel:
@@ -82,22 +82,4 @@ def scripted_model(name: str, path: Path) -> ScriptedModel:
     """The model that follows a script."""
     if not path.is_file():
         raise ModelUnavailable(f"script {str(path)!r} does not exist")
-    try:
-        return ScriptedModel(steps=load_script(path), source=name)
-    except ScriptInvalid as error:
-        raise ModelUnavailable(str(error)) from error
-
-
-def parse_cassette_name(name: str) -> CassetteName:
-    """The parts of a model's name after ``cassette:``."""
-    try:
-        return CassetteName.parse(name)
-    except CassetteInvalid as error:
-        raise ModelUnavailable(str(error)) from error
-
-
-def _check_cassette(name: CassetteName) -> None:
-    try:
-        Cassette(name.path)
-    except CassetteInvalid as error:
-        raise ModelUnavailable(str(error)) from error
+    return ScriptedModel(steps=load_script(path), source=name)

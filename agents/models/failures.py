@@ -13,7 +13,7 @@ MAX_WAIT = timedelta(minutes=1)
 
 
 class ModelUnavailable(CountermandError):
-    """The model is unknown, or its package or key is missing; the message says how to fix it."""
+    """The model is unknown, its file is invalid, or its package or key is missing; the message says how to fix it."""
 
 
 _TEMPORARY = {408, 409, 425, 429}

@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 
 from pydantic import JsonValue
 
+from countermand.saga.model.ijson import map_texts
 from countermand.saga.model.types import JsonObject
 
 _TOKEN = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_:/.+-]*[A-Za-z0-9])?")
@@ -29,15 +30,7 @@ def find_generated_ids(messages: Sequence[JsonObject]) -> dict[str, str]:
 
 def replace_ids(value: JsonValue, names: Mapping[str, str]) -> JsonValue:
     """Replace ids by their names, anywhere in a value."""
-    match value:
-        case str():
-            return _TOKEN.sub(lambda token: names.get(token[0], token[0]), value)
-        case list():
-            return [replace_ids(item, names) for item in value]
-        case dict():
-            return {name: replace_ids(item, names) for name, item in value.items()}
-        case _:
-            return value
+    return map_texts(value, lambda text: _TOKEN.sub(lambda token: names.get(token[0], token[0]), text))
 
 
 def _tokens(message: JsonObject) -> list[str]:

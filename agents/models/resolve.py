@@ -4,9 +4,8 @@ from pathlib import Path
 
 from langchain_core.language_models import BaseChatModel
 
-from countermand.agents.models.cassette import CassetteInvalid, CassetteModel, CassetteName, Mode, cassette_at
-from countermand.agents.models.clients import create_client, parse_cassette_name, scripted_model
-from countermand.agents.models.failures import ModelUnavailable
+from countermand.agents.models.cassette import CassetteModel, CassetteName, Mode, cassette_at
+from countermand.agents.models.clients import create_client, scripted_model
 from countermand.agents.models.names import check_model_name, check_provider
 from countermand.agents.team.packs import Models
 
@@ -25,15 +24,12 @@ def resolve_model(name: str, models: Models) -> BaseChatModel:
     if kind == "script":
         return scripted_model(name, Path(rest))
     if kind == "cassette":
-        return _cassette_model(parse_cassette_name(rest), models)
+        return _cassette_model(CassetteName.parse(rest), models)
     return create_client(name)
 
 
 def _cassette_model(name: CassetteName, models: Models) -> CassetteModel:
-    try:
-        cassette = cassette_at(name.path.absolute())
-    except CassetteInvalid as error:
-        raise ModelUnavailable(str(error)) from error
+    cassette = cassette_at(name.path.absolute())
     if name.mode is Mode.ALL:
         cassette.erase()
     records = name.mode is Mode.ALL or (name.mode is Mode.ONCE and not name.path.is_file())

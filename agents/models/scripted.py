@@ -29,15 +29,12 @@ from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
 from countermand.agents.context.messages import Notice, is_notice
+from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.offline import OfflineModel
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ijson import map_texts
 from countermand.saga.model.types import Frozen, JsonObject
 
 _REFERENCE = re.compile(r"\{\{\s*(\w+)(?:\[(\d+)\])?((?:\.\w+)+)\s*\}\}")
-
-
-class ScriptInvalid(CountermandError):
-    """The script is invalid; the message names the step, the field and the reason."""
 
 
 class ScriptMismatch(ApplicationError):
@@ -108,24 +105,24 @@ def load_script(path: Path) -> tuple[ScriptStep, ...]:
     """Read the steps of a script.
 
     Raises:
-        ScriptInvalid: It is not YAML, or not a list of steps.
+        ModelUnavailable: It is not YAML, or not a list of steps.
     """
     try:
         return _parse(path.read_text("utf-8"))
     except UnicodeDecodeError as error:
-        raise ScriptInvalid(f"script {path}: not UTF-8: convert it to UTF-8") from error
+        raise ModelUnavailable(f"script {path}: not UTF-8: convert it to UTF-8") from error
     except OSError as error:
-        raise ScriptInvalid(f"script {path}: {error.strerror}") from error
+        raise ModelUnavailable(f"script {path}: {error.strerror}") from error
     except yaml.YAMLError as error:
         # Without the library's message, which quotes the file.
         mark = error.problem_mark if isinstance(error, yaml.MarkedYAMLError) else None
         where = f", in line {mark.line + 1}, column {mark.column + 1}" if mark else ""
-        raise ScriptInvalid(f"script {path}: not valid YAML{where}") from None
+        raise ModelUnavailable(f"script {path}: not valid YAML{where}") from None
     except ValidationError as error:
         first = error.errors()[0]
         no, *field = first["loc"] or (None,)
         where = f"step {no + 1}" + "".join(f".{part}" for part in field) if isinstance(no, int) else "the file"
-        raise ScriptInvalid(f"script {path}: {where}: {first['msg']}") from error
+        raise ModelUnavailable(f"script {path}: {where}: {first['msg']}") from error
 
 
 class ScriptedModel(OfflineModel):
@@ -206,22 +203,14 @@ def _describe_last(messages: Sequence[BaseMessage]) -> str:
 
 
 def _fill_object(where: str, args: JsonObject, messages: Sequence[BaseMessage]) -> JsonObject:
-    return {name: _fill(where, value, messages) for name, value in args.items()}
+    return {name: map_texts(value, lambda text: _fill(where, text, messages)) for name, value in args.items()}
 
 
-def _fill(where: str, value: JsonValue, messages: Sequence[BaseMessage]) -> JsonValue:
-    """Replace the references in a value. A text that is only a reference becomes the value itself, with its type."""
-    match value:
-        case dict():
-            return _fill_object(where, value, messages)
-        case list():
-            return [_fill(where, item, messages) for item in value]
-        case str():
-            if (whole := _REFERENCE.fullmatch(value)) is not None:
-                return _resolve_reference(where, whole, messages)
-            return _REFERENCE.sub(lambda match: str(_resolve_reference(where, match, messages)), value)
-        case _:
-            return value
+def _fill(where: str, text: str, messages: Sequence[BaseMessage]) -> JsonValue:
+    """Replace the references in a text. A text that is only a reference becomes the value itself, with its type."""
+    if (whole := _REFERENCE.fullmatch(text)) is not None:
+        return _resolve_reference(where, whole, messages)
+    return _REFERENCE.sub(lambda match: str(_resolve_reference(where, match, messages)), text)
 
 
 def _resolve_reference(where: str, reference: re.Match[str], messages: Sequence[BaseMessage]) -> JsonValue:

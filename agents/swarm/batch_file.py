@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import lru_cache, partial
 from pathlib import PurePath
-from typing import Annotated, BinaryIO, Literal, cast
+from typing import Annotated, BinaryIO, cast
 
 from pydantic import Field, StringConstraints, ValidationError, create_model
 from pydantic_core import ErrorDetails
@@ -34,8 +34,6 @@ MAX_QUOTED = 60
 
 _LINE_END = re.compile(r"\r\n|\r|\n")
 _CSV_ERRORS = {"unexpected end of data": "a quote is not closed on its line"}
-
-Format = Literal["jsonl", "csv"]
 
 
 class BatchInvalid(CountermandError):
@@ -95,21 +93,18 @@ def read_batch(source: BinaryIO, pack: Pack, *, name: str) -> Batch:
     text = raw.decode("utf-8-sig", "surrogateescape")
     parser = _Parser(pack)
     lines = ((number, line) for number, line in enumerate(_LINE_END.split(text), start=1) if line.strip())
-    if _detect_format(name, text) == "csv":
+    if _is_csv(name, text):
         parser.parse_csv(lines, name)
     else:
         parser.parse_jsonl(lines, name)
     return parser.batch(name)
 
 
-def _detect_format(name: str, text: str) -> Format:
-    match PurePath(name).suffix.lower():
-        case ".csv":
-            return "csv"
-        case ".jsonl" | ".ndjson" | ".json":
-            return "jsonl"
-        case _:
-            return "jsonl" if text.lstrip().startswith(("{", "[")) else "csv"
+def _is_csv(name: str, text: str) -> bool:
+    suffix = PurePath(name).suffix.lower()
+    if suffix in {".jsonl", ".ndjson", ".json"}:
+        return False
+    return suffix == ".csv" or not text.lstrip().startswith(("{", "["))
 
 
 class _Parser:

@@ -18,7 +18,7 @@ from countermand.agents.swarm.batch_store import load_lines, split_into_pages
 from countermand.agents.swarm.duplicates import STANDARD_INPUT, Duplicates, default_batch_id, find_duplicates
 from countermand.agents.swarm.ended_attempts import EndedAttempt
 from countermand.agents.swarm.line import Line
-from countermand.agents.swarm.report import LineReport, read_line, read_report
+from countermand.agents.swarm.report import read_line, read_report
 from countermand.agents.swarm.state import MAX_CONCURRENCY, StopAfter, SwarmState, SwarmStatus
 from countermand.agents.team.loading import load_tools
 from countermand.agents.team.packs import Pack
@@ -242,10 +242,7 @@ async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
 
 
 async def _print_lines(client: Client, batch: str, lines: Sequence[Line], ended: Sequence[EndedAttempt]) -> None:
-    async def read(attempt: EndedAttempt) -> LineReport:
-        return await read_line(client, batch, lines[attempt.place], attempt)
-
-    for line in await bounded_gather(read, ended):
+    for line in await bounded_gather(lambda attempt: read_line(client, batch, lines[attempt.place], attempt), ended):
         print_json(line.model_dump(mode="json"))
 
 

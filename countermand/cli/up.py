@@ -4,6 +4,7 @@ import os
 import signal
 import tempfile
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 from urllib.parse import urlsplit
@@ -51,10 +52,7 @@ async def up(
 
 async def _run(settings: Settings, ports: Ports, *, as_json: bool, while_used: bool, note: str) -> int:
     """Run the servers, or show where they already run."""
-
-    def announce(reply: SupervisorReply) -> None:
-        _show(reply, as_json=as_json, note=note)
-
+    announce = partial(_show, as_json=as_json, note=note)
     while (lease := await find_servers(settings.state_folder)) is None:
         if await Supervisor(settings, ports, while_used=while_used, announce=announce).run():
             return 0

@@ -8,8 +8,9 @@ from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.agents.conversation.state import SessionStatus
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, JsonObject, PutFact, Versioned
+from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, PutFact, Versioned
 from countermand.saga.model.masking import masked
+from countermand.saga.model.types import JsonObject
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 
 VersionedT = TypeVar("VersionedT", bound=Versioned)

@@ -3,7 +3,7 @@
 import asyncio
 import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from enum import StrEnum
 from typing import NamedTuple
@@ -172,8 +172,7 @@ async def _replaceable_worker(client: Client, queue: str, injector: "_FaultInjec
         )
 
     async def serve() -> None:
-        async with AsyncExitStack() as first:
-            await first.enter_async_context(worker())
+        async with worker():
             serving.set()
             await injector.killed.wait()
         async with worker():

@@ -7,12 +7,9 @@ from datetime import UTC, datetime, timedelta
 from pydantic import Field
 from temporalio.client import (
     Client,
-    Schedule,
     ScheduleActionStartWorkflow,
-    ScheduleIntervalSpec,
     ScheduleOverlapPolicy,
     SchedulePolicy,
-    ScheduleSpec,
 )
 
 from countermand.saga.drills.plan import drill_of
@@ -58,12 +55,9 @@ async def schedule_drills(
 ) -> None:
     """Drill these tools regularly, instead of those that were scheduled before."""
     plans = tuple(drill_of(tool, options) for tool in tools)
-    schedule = Schedule(
-        action=ScheduleActionStartWorkflow(UndoDrills.run, plans, id=DRILLS, task_queue=task_queue),
-        spec=ScheduleSpec(intervals=[ScheduleIntervalSpec(every=every)]),
-        policy=SchedulePolicy(overlap=ScheduleOverlapPolicy.SKIP),
-    )
-    await put_schedule(client, DRILLS, schedule)
+    action = ScheduleActionStartWorkflow(UndoDrills.run, plans, id=DRILLS, task_queue=task_queue)
+    policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.SKIP)
+    await put_schedule(client, action, every, policy)
 
 
 async def last_proofs(client: Client, tools: Iterable[AnyTool], drilled: Iterable[Drilled] = ()) -> list[UndoProof]:

@@ -6,7 +6,7 @@ A model's arguments must be I-JSON; ``violation`` names the field that is not. T
 
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from json.encoder import encode_basestring
 from operator import methodcaller
 
@@ -79,6 +79,19 @@ def well_formed(text: str) -> str:
 def well_formed_texts(value: JsonValue) -> JsonValue:
     """The JSON value with ``well_formed`` strings. Raises ``ValueError`` if it is nested deeper than ``MAX_DEPTH``."""
     return _well_formed(value, MAX_DEPTH)
+
+
+def map_texts(value: JsonValue, change: Callable[[str], JsonValue]) -> JsonValue:
+    """The JSON value with each of its strings changed; names stay as they are."""
+    match value:
+        case str():
+            return change(value)
+        case list():
+            return [map_texts(item, change) for item in value]
+        case dict():
+            return {name: map_texts(item, change) for name, item in value.items()}
+        case _:
+            return value
 
 
 def _violation(value: JsonValue, path: Sequence[str | int]) -> str | None:

@@ -4,12 +4,9 @@ from datetime import UTC, datetime, timedelta
 
 from temporalio.client import (
     Client,
-    Schedule,
     ScheduleActionStartWorkflow,
-    ScheduleIntervalSpec,
     ScheduleOverlapPolicy,
     SchedulePolicy,
-    ScheduleSpec,
 )
 
 from countermand.saga.history.requests import if_found
@@ -37,12 +34,9 @@ async def schedule_janitor(
     client: Client, options: SagaOptions, *, task_queue: str, every: timedelta = SWEEP_EVERY
 ) -> None:
     """Create the janitor's schedule, or update the existing one. A paused janitor stays paused."""
-    schedule = Schedule(
-        action=ScheduleActionStartWorkflow(Janitor.run, options, id=JANITOR, task_queue=task_queue),
-        spec=ScheduleSpec(intervals=[ScheduleIntervalSpec(every=every)]),
-        policy=SchedulePolicy(overlap=ScheduleOverlapPolicy.SKIP, catchup_window=timedelta(minutes=1)),
-    )
-    await put_schedule(client, JANITOR, schedule)
+    action = ScheduleActionStartWorkflow(Janitor.run, options, id=JANITOR, task_queue=task_queue)
+    policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.SKIP, catchup_window=timedelta(minutes=1))
+    await put_schedule(client, action, every, policy)
 
 
 async def janitor_health(client: Client) -> JanitorHealth:

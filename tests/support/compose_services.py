@@ -15,7 +15,7 @@ import yaml
 from pydantic import BaseModel, Field
 
 from countermand.testing.waiting import until
-from tests.support.commands import Commands
+from tests.support.commands import Commands, Process
 from tests.support.redis_servers import free_port
 
 ROOT = Path(__file__).parents[2]
@@ -89,7 +89,7 @@ class Machine:
         return Commands(self.folder / "state", environment)
 
     @asynccontextmanager
-    async def run(self, service: Service) -> AsyncGenerator[asyncio.subprocess.Process]:
+    async def run(self, service: Service) -> AsyncGenerator[Process]:
         """Run a service of our image while the body runs, which starts when its health check succeeds."""
         process = await self.commands(service).start(*map(self.here, service.command))
         try:

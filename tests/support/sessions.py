@@ -1,6 +1,7 @@
 """A substitute for the session workflows behind the MCP server."""
 
-from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, JsonObject, PutFact
+from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, PutFact
+from countermand.saga.model.types import JsonObject
 from tests.support.contexts import context
 
 SAGA: JsonObject = {"id": "s1/t1", "state": "committed", "steps": []}

@@ -12,7 +12,6 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, Any, cast
@@ -44,33 +43,21 @@ class Output(threading.Thread):
         return self.kept.decode("utf-8", "replace") + cut
 
 
-def run(
-    job: dict[str, Any],
-    folder: Path,
-    start: Callable[[dict[str, Any]], subprocess.Popen[bytes]],
-    end: Callable[[subprocess.Popen[bytes]], None],
-) -> dict[str, Any]:
-    """Run a job in an empty folder.
-
-    Args:
-        job: As in ``job.py``.
-        folder: Gets the job's files.
-        start: Starts the job's program, with pipes for its output.
-        end: Ends everything that the program started, itself included.
-    """
+def run(job: dict[str, Any]) -> dict[str, Any]:
+    """Run a job, as in ``job.py``, in the empty ``FOLDER``."""
     limits = job["limits"]
     given = {name: base64.urlsafe_b64decode(content) for name, content in job["files"].items()}
     for name, content in given.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(content)
-    process = start(job)
+        (FOLDER / name).parent.mkdir(parents=True, exist_ok=True)
+        (FOLDER / name).write_bytes(content)
+    process = start_program(job)
     stdout, stderr = Output(process.stdout, limits["output"]), Output(process.stderr, limits["output"])
     try:
         exit_code, timed_out = process.wait(limits["seconds"]), False
     except subprocess.TimeoutExpired:
         exit_code, timed_out = -signal.SIGKILL, True
-    end(process)
-    files, omitted = changed_files(folder, given, limits["output"])
+    end_all_processes()
+    files, omitted = changed_files(FOLDER, given, limits["output"])
     return {
         "exit_code": exit_code if exit_code >= 0 else 128 - exit_code,
         "stdout": stdout.text(),
@@ -107,7 +94,7 @@ def start_program(job: dict[str, Any]) -> subprocess.Popen[bytes]:
     )
 
 
-def end_all_processes(_program: subprocess.Popen[bytes]) -> None:
+def end_all_processes() -> None:
     """End every process of the sandbox but this one, also those that left the program's process group."""
     with suppress(ProcessLookupError):
         os.kill(-1, signal.SIGKILL)
@@ -140,5 +127,5 @@ def changed_files(root: Path, given: dict[str, bytes], limit: int) -> tuple[dict
 
 if __name__ == "__main__":
     FOLDER.mkdir()
-    outcome = run(json.load(sys.stdin), FOLDER, start_program, end_all_processes)
+    outcome = run(json.load(sys.stdin))
     sys.stdout.buffer.write(json.dumps(outcome, ensure_ascii=False).encode())

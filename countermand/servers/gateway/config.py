@@ -17,8 +17,7 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Principal
 from countermand.servers.gateway.rules import DEFAULT_TIMEOUT, ErrorMeaning, Rule, ToolRule
 
-ServerName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,32}$")]
-GatewayName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,32}$")]
+Name = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,32}$")]
 _VARIABLE = re.compile(r"\$\{(\w+)\}")
 
 
@@ -83,7 +82,7 @@ class ServerConfig(Frozen):
 class GatewayConfig(Frozen):
     """The whole file."""
 
-    name: GatewayName = Field(default="gateway", description="Default: the file's name.")
+    name: Name = Field(default="gateway", description="Default: the file's name.")
     idle: float = Field(
         default=900, gt=0, description="Seconds without a call after which an open transaction is rolled back."
     )
@@ -99,7 +98,7 @@ class GatewayConfig(Frozen):
     )
     policy: Policy = Field(default_factory=Policy, description="As that of a team; it names tools as SERVER/TOOL.")
     principal: Principal = Field(default=Principal(), description="On whose behalf the gateway's clients act.")
-    servers: dict[ServerName, ServerConfig] = Field(min_length=1)
+    servers: dict[Name, ServerConfig] = Field(min_length=1)
 
     @model_validator(mode="after")
     def _check(self) -> Self:

@@ -4,10 +4,11 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from functools import reduce
 
-from pydantic import BaseModel, JsonValue, ValidationError
+from pydantic import BaseModel, ValidationError
 
 from countermand.agents.models.usage import Usage
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.ijson import map_texts
 from countermand.saga.model.masking import masked
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
@@ -164,16 +165,4 @@ def as_json(view: BaseModel) -> JsonObject:
 
 def _masked(value: JsonObject) -> JsonObject:
     """Mask secrets in a step's arguments or result: a provider may have returned one."""
-    return {name: _mask(item) for name, item in value.items()}
-
-
-def _mask(value: JsonValue) -> JsonValue:
-    match value:
-        case str():
-            return masked(value)
-        case list():
-            return [_mask(item) for item in value]
-        case dict():
-            return _masked(value)
-        case _:
-            return value
+    return {name: map_texts(item, masked) for name, item in value.items()}

@@ -1,7 +1,6 @@
 """The commands of a workflow with their arguments: as recorded in a history, and as the current code issues them."""
 
 from collections.abc import Sequence
-from functools import cache
 from typing import Any, Literal, NoReturn
 
 from pydantic import JsonValue
@@ -10,7 +9,6 @@ from temporalio.api.common.v1 import Payloads
 from temporalio.api.enums.v1 import EventType
 from temporalio.client import WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
-from temporalio.runtime import Runtime, TelemetryConfig
 from temporalio.worker import (
     ContinueAsNewInput,
     ExecuteWorkflowInput,
@@ -28,6 +26,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.servers.gateway.transaction import GatewaySaga
+from countermand.telemetry.runtimes import silent_runtime
 
 Kind = Literal["activity", "child workflow", "result"]
 
@@ -90,16 +89,10 @@ async def rerun_commands(
         workflows=[GatewaySaga, *workflows],
         plugins=[CountermandPlugin(tools)],
         interceptors=[capture],
-        runtime=_quiet_runtime(),
+        runtime=silent_runtime(),
     )
     replayed = await replayer.replay_workflow(history, raise_on_replay_failure=False)
     return capture.commands, replayed.replay_failure
-
-
-@cache
-def _quiet_runtime() -> Runtime:
-    """Without logging: the SDK's core would also print a replay error to standard output, which is for results."""
-    return Runtime(telemetry=TelemetryConfig(logging=None))
 
 
 class _Capture(Interceptor):

@@ -10,7 +10,8 @@ from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.cache.values import CacheCounters, Fact, Facts, JsonObject, PutFact
+from countermand.cache.values import CacheCounters, Fact, Facts, PutFact
+from countermand.saga.model.types import JsonObject
 from tests.support.redis_servers import RedisServer
 from tests.support.sessions import Sessions
 

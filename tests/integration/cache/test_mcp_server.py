@@ -11,7 +11,8 @@ from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.cache.values import CacheCounters, JsonObject
+from countermand.cache.values import CacheCounters
+from countermand.saga.model.types import JsonObject
 from tests.support.contexts import context
 from tests.support.redis_servers import PATIENT, RedisServer
 from tests.support.sessions import SAGA, Sessions

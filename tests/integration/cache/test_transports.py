@@ -13,8 +13,8 @@ from fastmcp.client.auth import BearerAuth
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server, http_config
-from countermand.cache.values import JsonObject
 from countermand.runtime.http_server import listen, serve_app, url_of
+from countermand.saga.model.types import JsonObject
 from tests.support.contexts import context
 from tests.support.redis_servers import RedisServer
 from tests.support.sessions import Sessions

@@ -11,8 +11,9 @@ from fastmcp.client.auth import BearerAuth
 from fastmcp.client.transports import ClientTransport, StdioTransport
 
 from countermand.cache.mcp_server import FeedPage
-from countermand.cache.values import FeedEvent, JsonObject
+from countermand.cache.values import FeedEvent
 from countermand.demo.testing import WorldUnderTest
+from countermand.saga.model.types import JsonObject
 from countermand.testing.waiting import until
 from tests.support.commands import Commands
 

@@ -121,7 +121,7 @@ async def test_a_line_without_an_order_is_no_success_and_the_corrected_file_char
     driver = await commands.start("swarm", "run", str(file), "--batch", placed)
 
     async def is_running() -> bool:
-        return any(entry.key.startswith(f"{placed}/c:") for entry in await embedded_world.ledger())
+        return any((entry.key or "").startswith(f"{placed}/c:") for entry in await embedded_world.ledger())
 
     await until(is_running)
     driver.kill()

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
 from importlib.util import find_spec
 
 from pydantic import ValidationError
@@ -25,13 +26,9 @@ Endpoint = Callable[[Request], Awaitable[Response]]
 
 def protocol_routes(turns: Turns) -> list[Route]:
     """The routes of all protocols that can be served; for operators, since every message may have effects."""
-    routes = [
-        Route("/v1/responses", _for_operators(lambda request, user: _responses(turns, request, user)), methods=["POST"])
-    ]
+    routes = [Route("/v1/responses", _for_operators(partial(_responses, turns)), methods=["POST"])]
     if find_spec("ag_ui"):
-        routes.append(
-            Route("/agui", _for_operators(lambda request, user: _agui(turns, request, user)), methods=["POST"])
-        )
+        routes.append(Route("/agui", _for_operators(partial(_agui, turns)), methods=["POST"]))
     if find_spec("a2a"):
         routes += _a2a(turns)
     return routes

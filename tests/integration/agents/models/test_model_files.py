@@ -8,7 +8,7 @@ import pytest
 from countermand import CauseKind
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import MODEL_FOLDER, check_model_files, grant_model, model_grants_in
-from countermand.agents.models.scripted import ScriptInvalid, load_script
+from countermand.agents.models.scripted import load_script
 from countermand.agents.swarm.batch_file import read_batch
 from countermand.demo.pack import DEMO
 from countermand.demo.testing import DemoEnv
@@ -73,7 +73,7 @@ def test_a_command_allows_exactly_the_model_that_it_names(private: Path, tmp_pat
 
 
 def test_an_invalid_script_is_reported_without_its_content(private: Path) -> None:
-    with pytest.raises(ScriptInvalid, match=r"not valid YAML, in line \d, column \d$") as invalid:
+    with pytest.raises(ModelUnavailable, match=r"not valid YAML, in line \d, column \d$") as invalid:
         load_script(private)
     assert "hunter2" not in str(invalid.value)
 

@@ -192,11 +192,9 @@ async def test_a_swarm_is_watched(page: Page, served: Served) -> None:
     lines = [Line(number=no, id=f"l{no}", text=served.order() + ", card tok_decline" * (no == 2)) for no in (1, 2, 3)]
     lines[2] = lines[2].model_copy(update={"text": lines[2].text + " please" * 100})
     ref, _ = split_into_pages(batch, lines)
-    desk = served.site.desk
-    state = SwarmState(batch=ref, model="stub", team=desk.team)
-    await swarms.start(
-        served.client, batch, lines, state, task_queue=swarms.queue_of_swarms(served.site.desk.task_queue)
-    )
+    template = served.site.template
+    state = SwarmState(batch=ref, model="stub", team=template.team)
+    await swarms.start(served.client, batch, lines, state, task_queue=swarms.queue_of_swarms(template.task_queue))
     await page.goto("/swarms")
     await page.get_by_role("link", name=batch).click()
     await expect(page.locator(".legend")).to_contain_text("3 of 3 lines ended")
