@@ -198,7 +198,7 @@ class Customer:
         assert refused == [tool for (tool, _, _), foreign in chosen if foreign][: len(refused)]
 
 
-@settings(max_examples=settings().max_examples // 60)
+@settings(max_examples=settings().max_examples // 30)
 @given(st.tuples(moves, endings), st.tuples(moves, endings))
 async def test_two_conversations_that_swap_ids_never_touch_each_others_things(
     saga_env: DemoEnv, script: Script, first: Plan, second: Plan
