@@ -28,6 +28,7 @@ CI_EXAMPLES, FULL_EXAMPLES = 60, 5_000
 _REAL_SERVERS = settings(
     deadline=None,
     print_blob=True,
+    derandomize=False,  # With CI=true, the default would ignore the seed.
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture, HealthCheck.data_too_large],
 )
 settings.register_profile("ci", _REAL_SERVERS, max_examples=CI_EXAMPLES, database=None)
