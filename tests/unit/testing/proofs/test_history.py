@@ -38,24 +38,24 @@ async def test_a_recorded_saga_is_a_path_of_the_model(path: Path) -> None:
 
 def undoes_in_forward_order(events: Events) -> None:
     name = "activityTaskScheduledEventAttributes"
-    events[30][name], events[36][name] = events[36][name], events[30][name]
+    events[29][name], events[35][name] = events[35][name], events[29][name]
 
 
 def forgets_an_undo(events: Events) -> None:
-    del events[36], events[38]
+    del events[35], events[37]
 
 
 def ignores_the_cancel(events: Events) -> None:
-    events[9] = events.pop(19)
+    events[8] = events.pop(18)
 
 
 def commits_after_the_cancel(events: Events) -> None:
     fields = {"SagaState": {"data": base64.b64encode(json.dumps("committed").encode()).decode()}}
-    events[29]["upsertWorkflowSearchAttributesEventAttributes"]["searchAttributes"] = {"indexedFields": fields}
+    events[28]["upsertWorkflowSearchAttributesEventAttributes"]["searchAttributes"] = {"indexedFields": fields}
 
 
 def ends_before_its_undos(events: Events) -> None:
-    events[31] = events.pop(43)
+    events[30] = events.pop(42)
 
 
 @pytest.mark.parametrize(
@@ -63,15 +63,15 @@ def ends_before_its_undos(events: Events) -> None:
     [
         (
             undoes_in_forward_order,
-            30,
+            29,
             "step 2 is undone; in the model, the saga is compensating and undoes step 3 next",
         ),
-        (forgets_an_undo, 42, "the saga is compensated; in the model, the saga is compensating and undoes step 2 next"),
-        (ignores_the_cancel, 12, "step 2 is called; in the model, the saga is cancelled"),
-        (commits_after_the_cancel, 29, "the saga is committed; in the model, the saga is cancelled or failed"),
+        (forgets_an_undo, 41, "the saga is compensated; in the model, the saga is compensating and undoes step 2 next"),
+        (ignores_the_cancel, 11, "step 2 is called; in the model, the saga is cancelled"),
+        (commits_after_the_cancel, 28, "the saga is committed; in the model, the saga is cancelled or failed"),
         (
             ends_before_its_undos,
-            31,
+            30,
             "the workflow ends; in the model, the saga is compensating, and step 3 is being undone",
         ),
     ],
