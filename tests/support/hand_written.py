@@ -153,6 +153,23 @@ class UndoesDuringAFailure:
 
 
 @workflow.defn(sandboxed=False)
+class WaitsAfterAnUndo:
+    """Undoes back to its first step, and then waits until it is cancelled."""
+
+    @workflow.run
+    async def run(self) -> SagaReport:
+        try:
+            async with transaction() as saga:
+                await saga.run(hold_money, CallFaults())
+                await saga.run(hold_stock, CallFaults())
+                await saga.undo_to(1)
+                await workflow.wait_condition(lambda: False)
+        except SagaRolledBack as error:
+            return error.report
+        return saga.report()
+
+
+@workflow.defn(sandboxed=False)
 class ChangesItsMind:
     """Goes back to its beginning if it is reset, instead of sending an email."""
 
@@ -180,5 +197,6 @@ WORKFLOWS = [
     LaunchesOneOfTwo,
     TimesOut,
     UndoesDuringAFailure,
+    WaitsAfterAnUndo,
     ChangesItsMind,
 ]

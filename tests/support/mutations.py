@@ -6,6 +6,7 @@ from tests.support.changed_tree import Change
 
 _EXECUTION = "tests/integration/saga/execution"
 _SIMULATION = "tests/integration/simulation/test_simulation.py::test_every_simulated_saga_ends_whole"
+_LATE = "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_after_its_error_remains"
 _MATRIX = "tests/system/crash/test_matrix.py::test_a_disrupted_order_is_complete_or_undone"
 
 IMPATIENT = Change("countermand/testing/waiting.py", "DEADLINE = 90.0", "DEADLINE = 30.0")
@@ -99,6 +100,21 @@ ALL = {
             "if tool.effect is Effect.READ:\n            raise\n",
             "if True:\n            raise\n",
         )
+    ),
+    "simulation that takes an empty probe for a refusal": Mutation(
+        _LATE,
+        (
+            Change(
+                "saga/execution/outcomes.py", "ProbeAnswer.NOT_LANDED and step.irreversible:", "ProbeAnswer.NOT_LANDED:"
+            ),
+        ),
+    ),
+    "simulation that forgets an attempt which a retry overtook": Mutation(
+        _LATE,
+        (Change("saga/execution/step_runner.py", "output.attempt > 1", "False"),),
+    ),
+    "simulation that undoes without evidence": _simulated(
+        Change("saga/execution/activities.py", "if given[1] is None and not tool.undoes_by_key:", "if False:")
     ),
     "crash matrix without the shield": Mutation(
         f"{_MATRIX}[cancel]",

@@ -100,9 +100,9 @@ class SagaRunner:
             PlannedSaga, local_plan(*actions), judged_as=self.script(*actions), cancel_at=cancel_at, acts=acts
         )
 
-    async def run_workflow(self, hand_written: type, *args: object) -> FinishedSaga:
+    async def run_workflow(self, hand_written: type, *args: object, cancel_at: tuple[str, ...] = ()) -> FinishedSaga:
         """Run a hand-written workflow that returns its saga's report."""
-        return await self._run(hand_written, *args, judged_as=Script(actions=(), careless=True))
+        return await self._run(hand_written, *args, judged_as=Script(actions=(), careless=True), cancel_at=cancel_at)
 
     async def start(self, hand_written: type) -> WorkflowHandle[object, object]:
         """Start a hand-written workflow that returns something else."""

@@ -24,16 +24,25 @@ class Faults:
         draw: Determines them.
         requests: The share of requests that something happens to.
         workers: The share of tasks whose worker is lost.
+        kinds: What may happen to a request.
     """
 
-    def __init__(self, draw: random.Random, *, requests: float = 0, workers: float = 0) -> None:
+    def __init__(
+        self,
+        draw: random.Random,
+        *,
+        requests: float = 0,
+        workers: float = 0,
+        kinds: tuple[RequestFault, ...] = _REQUEST_FAULTS,
+    ) -> None:
         self._draw = draw
         self._requests = requests
         self._workers = workers
+        self._kinds = kinds
 
     def of_a_request(self) -> RequestFault:
         """What happens to the next request."""
-        return self._draw.choice(_REQUEST_FAULTS) if self._draw.random() < self._requests else "none"
+        return self._draw.choice(self._kinds) if self._draw.random() < self._requests else "none"
 
     def worker_lost(self) -> bool:
         """Whether the server loses contact with a worker while it runs the next task."""

@@ -30,3 +30,11 @@ def test_no_irreversible_step_is_called_after_a_cancel() -> None:
     plan = Plan(steps=((PlannedStep(tool=REVERSIBLE[1].name), PlannedStep(tool=NOTIFY.name)),))
     for milliseconds in range(0, 500, 2):
         run(plan, Faults(Random(0)), cancelled_after=milliseconds / 1000)  # noqa: S311 - not a secret
+
+
+def test_no_request_that_lands_after_its_error_remains() -> None:
+    """With every kind of provider; among all faults, the sample rarely has enough late requests in a row."""
+    for tool in (tool for tool in REVERSIBLE if tool.undo):
+        plan = Plan(steps=(PlannedStep(tool=tool.name), *[PlannedStep(tool="sim_look_up")] * 3))
+        for seed in range(12):
+            run(plan, Faults(Random(seed), requests=0.6, kinds=("late",)), cancelled_after=None if seed % 2 else 5)  # noqa: S311 - not a secret

@@ -3,7 +3,7 @@
 import pytest
 
 from countermand import SagaState
-from tests.support.hand_written import UndoesDuringAFailure
+from tests.support.hand_written import UndoesDuringAFailure, WaitsAfterAnUndo
 from tests.support.saga_runner import SagaRunner, call
 from tests.support.scripted_saga import UndoTo
 
@@ -62,3 +62,9 @@ async def test_a_failed_undo_to_a_savepoint_is_retried_before_earlier_steps_are_
     assert [residual.step_no for residual in finished.report.residuals] == [2]
     undos = [moment for moment in finished.reached if moment.endswith("undo begins")]
     assert undos == ["2 undo begins"] * 6 + ["1 undo begins"]
+
+
+async def test_a_cancel_during_an_undo_to_a_savepoint_is_not_lost(runner: SagaRunner) -> None:
+    finished = await runner.run_workflow(WaitsAfterAnUndo, cancel_at=("2 undo begins",))
+
+    assert (finished.report.cancelled, finished.undone) == (True, [2, 1])

@@ -42,6 +42,8 @@ async def test_an_order_committed_by_its_recovery_can_be_revoked(saga_env: DemoE
     with pytest.raises(NotRevocable, match="is still running"):
         await revoke(saga_env.client, terminated.id, by="ada", actor="operator:ada", reason="too early")
     assert (await recovered(saga_env, terminated.id)).state is SagaState.COMMITTED
+    with pytest.raises(ValueError, match="actor"):
+        await revoke(saga_env.client, terminated.id, by="ada", actor="ada", reason="not a name of the audit log")
 
     report = await revoke(saga_env.client, terminated.id, by="ada", actor="operator:ada", reason="changed my mind")
 

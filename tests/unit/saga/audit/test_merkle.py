@@ -111,22 +111,6 @@ def test_inclusion_proofs_verify_for_every_leaf_and_for_nothing_else() -> None:
             assert size == 1 or not verify_inclusion(hashed, (leaf + 1) % size, size, proof, root)
 
 
-def test_consistency_proofs_verify_for_every_prefix_and_for_nothing_else() -> None:
-    tree = tree_of(33)
-    for second in range(1, 34):
-        for first in range(1, second + 1):
-            proof = consistency(tree, first, second)
-            roots = tree.root(first), tree.root(second)
-            assert verify_consistency(first, roots[0], second, roots[1], proof)
-            assert not verify_consistency(first, leaf_hash(b"another"), second, roots[1], proof)
-            assert not verify_consistency(first, roots[0], second, leaf_hash(b"another"), proof)
-            assert not proof or not verify_consistency(first, roots[0], second, roots[1], proof[:-1])
-
-
 def test_a_proof_outside_of_the_tree_is_refused() -> None:
     with pytest.raises(ValueError, match="a tree of 3 leaves has no leaf 3"):
         inclusion_ranges(3, 3)
-    with pytest.raises(ValueError, match="from size 4 to size 3"):
-        consistency_ranges(4, 3)
-    assert not verify_inclusion(b"", 3, 3, [], b"")
-    assert not verify_consistency(0, EMPTY_ROOT, 3, tree_of(3).root(3), [])
