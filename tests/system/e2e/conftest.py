@@ -1,3 +1,4 @@
+import os
 from collections.abc import AsyncGenerator
 
 import pytest
@@ -20,7 +21,11 @@ def commands(provider: Provider, tmp_path_factory: pytest.TempPathFactory) -> Co
     folder = tmp_path_factory.mktemp("e2e")
     prices = folder / "prices.yaml"
     prices.write_text("openai:gpt-local: {input: 1.25, output: 10}\n")
+    # At its low priority, the swarms' worker would starve alongside other tests. runtime/embedded tests the priority.
+    (folder / "nice").write_text('#!/bin/sh\nshift 2\nexec "$@"\n')
+    (folder / "nice").chmod(0o700)
     environment = {
+        "PATH": os.pathsep.join([str(folder), *os.get_exec_path()]),
         ALLOW_REQUESTS: "1",
         "OPENAI_API_KEY": "not-a-real-key",
         "OPENAI_BASE_URL": f"{provider.url}/v1",
