@@ -49,7 +49,7 @@ def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("full" if config.getoption("--full") else "ci")
     if config.getoption("--hypothesis-seed") is None:
         # Chosen here and not by hypothesis, so that all xdist workers share it and the header can show it.
-        config.option.hypothesis_seed = str(random.SystemRandom().getrandbits(32))
+        config.option.hypothesis_seed = os.environ.setdefault("TEST_SEED", str(random.SystemRandom().getrandbits(32)))
 
 
 def pytest_sessionstart() -> None:

@@ -26,9 +26,6 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.settings import Settings
 
-_ONE_PARTITION = [f"--dynamic-config-value=matching.numTaskqueue{use}Partitions=1" for use in ("Read", "Write")]
-"""Each test has its own task queues, and the server keeps working on all their partitions."""
-
 _START_TIMEOUT = timedelta(seconds=START_DEADLINE)
 """The SDK's 5 seconds are too short on a busy machine."""
 
@@ -49,7 +46,7 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
         env = await WorkflowEnvironment.start_local(
             dev_server_existing_path=program,
             # Its banner would be printed to standard output, which is for results.
-            dev_server_extra_args=[*LOW_LATENCY, *_ONE_PARTITION, "--output", "none"],
+            dev_server_extra_args=[*LOW_LATENCY, "--output", "none"],
             dev_server_log_level="error",
             dev_server_startup_timeout=_START_TIMEOUT,
             search_attributes=[SAGA_STATE],

@@ -217,7 +217,7 @@ def test_a_witness_reveals_that_log_and_heads_were_swapped(
     real, forged = new_trail("real"), Trail(tmp_path / "forged")
     shutil.copytree(real.folder, forged.folder)
     witnessed = tmp_path / "witnessed.jsonl"
-    log = AuditLog.in_folder(real.folder, witness=f"sh -c 'cat >> {witnessed}'")
+    log = AuditLog.in_folder(real.folder, witness=f"/bin/sh -c '/bin/cat >> {witnessed}'")
     log.append("kept", order("kept"))
     log.close()
     forged.append("invented", order("invented"))
@@ -229,6 +229,6 @@ def test_a_witness_reveals_that_log_and_heads_were_swapped(
 
 
 def test_a_failing_witness_does_not_stop_the_log(new_trail: Callable[[str], Trail]) -> None:
-    log = AuditLog.in_folder(new_trail("kept").folder, witness="false")
+    log = AuditLog.in_folder(new_trail("kept").folder, witness="/bin/sh -c 'exit 1'")
     assert log.append("kept", order("kept")).n == 1
     log.close()
