@@ -23,7 +23,7 @@ class ExchangeDeliveredOrderItems(Frozen):
     payment_method_id: str
 
 
-@sql_tool(SHOP, cost="free", trust=Trust(argument_ids=CATALOGUE_ITEMS))
+@sql_tool(SHOP, cost="free", trust=Trust(argument_ids={"item_ids": None}))
 def return_delivered_order_items(rows: Rows, args: ReturnDeliveredOrderItems) -> Order:
     """Request the return of items from a delivered order."""
     order = _delivered(rows, args.order_id)
