@@ -11,7 +11,7 @@ class Rule(Enum):
     """A rule, and the function that enforces it, as ``module:name`` in ``countermand``."""
 
     RECORD_FIRST = "A call is in the history before it is sent", "saga.execution.activity_calls:call_forward"
-    STEP_KEY = "All attempts at a step have one idempotency key", "saga.execution.executor:Saga.register"
+    STEP_KEY = "All attempts at a step have one idempotency key", "saga.execution.executor:Executor.register"
     TOMBSTONE = "An undo leaves a tombstone, which rejects a late call", "testing.contract:check_tool"
     UNKNOWN = "A call counts as refused only if the provider says so", "saga.execution.activity_calls:call_probe"
     NOT_LANDED = "'Not landed' is final only if no attempt can still run", "saga.execution.outcomes:ask_probe"
@@ -21,8 +21,8 @@ class Rule(Enum):
     STOP_FIRST = "A rollback first stops the calls that run", "saga.execution.rollback:_stop"
     REVERSE = "Steps are undone in reverse order", "saga.execution.rollback:undo_steps_after"
     UNDO_KEY = "All attempts at an undo have one idempotency key", "saga.execution.step:Step.undo_key"
-    FAILED_UNDO = "Going back to a savepoint stops at a failed undo", "saga.execution.executor:Saga.undo_to"
-    CANCEL = "A saga checks for a swallowed cancel", "saga.execution.executor:Saga._check_open"
+    FAILED_UNDO = "Going back to a savepoint stops at a failed undo", "saga.execution.executor:Executor.undo_to"
+    CANCEL = "A saga checks for a swallowed cancel", "saga.execution.executor:Executor.check_open"
     UNINTERRUPTED = "No cancel interrupts a rollback", "saga.execution.uninterrupted:uninterrupted"
     PIVOT = "After an irreversible step, nothing is undone", "saga.execution.rollback:roll_back"
     SIBLINGS = "An irreversible step waits for concurrent steps", "saga.execution.step_runner:StepRunner._siblings_done"
@@ -36,7 +36,7 @@ class Rule(Enum):
         "saga.execution.step_runner:StepRunner._may_run",
     )
     RESET_UNDONE = "A reset run does not call what an earlier run undoes", "saga.execution.resets:reset_conflict"
-    RESET_BACK = "A reset run looks at earlier runs before it goes back", "saga.execution.executor:Saga.undo_to"
+    RESET_BACK = "A reset run looks at earlier runs before it goes back", "saga.execution.executor:Executor.undo_to"
     SAME_RUN = (
         "A recovery undoes nothing if the saga was reset since",
         "saga.recovery.workflows.recovery:RecoverySaga.run",

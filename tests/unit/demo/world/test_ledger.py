@@ -183,7 +183,6 @@ def test_the_invariants_hold_for_any_sequence_of_calls(url: str, full: bool) -> 
             max_examples=100 if full else 10,
             stateful_step_count=25,
             deadline=None,
-            derandomize=True,
             suppress_health_check=[HealthCheck.too_slow],
         )
         run_state_machine_as_test(Machine, settings=few)
