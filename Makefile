@@ -56,8 +56,9 @@ chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the w
 	@COUNTERMAND_TOOLS=countermand.demo.order_real:PACK,countermand.demo.simulated_accounts:ACCOUNTS \
 	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat --team order-real
 
-# Each test file runs in one process. A test that hangs fails after 5 minutes, with the stacks of its threads.
-TEST = $(BIN)/python -m pytest -n auto --dist loadfile --no-loadscope-reorder --timeout 300 tests/integration tests/unit
+# Each test file runs in one process. Four keep two cores busy, because tests often wait for their servers.
+# A test that hangs fails after 5 minutes, with the stacks of its threads.
+TEST = $(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder --timeout 300 tests/integration tests/unit
 
 test: $(DEV) ## unit and integration tests, on real servers
 	$(TEST)
@@ -72,7 +73,7 @@ system-programs: $(DEV) ## install the system tier's programs from conda-forge, 
 	@CONDA="$(CONDA)" $(BIN)/python -m tests.support.programs
 
 test-system: system-programs ## the system tier: browser, PostgreSQL, TLS, killed processes, sandboxes, wheels, mutations
-	$(BIN)/python -m pytest -n auto --dist loadgroup --no-loadscope-reorder --timeout 600 tests/system
+	$(BIN)/python -m pytest -n 3 --dist loadgroup --no-loadscope-reorder --timeout 600 tests/system
 
 test-all: system-programs test test-system ## the tests of all three tiers
 

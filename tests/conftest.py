@@ -39,11 +39,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--full", action="store_true", help="run the crash and soak matrices in full")
 
 
-def pytest_xdist_auto_num_workers() -> int:
-    """One process more than there are cores, because tests often wait for servers; at most 4, each has its own."""
-    return min(4, (os.cpu_count() or 1) + 1)
-
-
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     settings.load_profile("full" if config.getoption("--full") else "ci")

@@ -3,7 +3,7 @@
 import asyncio
 import hashlib
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Generic, Literal, TypeVar
 
@@ -230,8 +230,9 @@ write_route = faulty_tool("write_route", ROUTE)
 try_stock = faulty_tool("try_stock", STOCK, on_failure="continue")
 send_note = faulty_tool("send_note", MAIL, effect=Effect.IRREVERSIBLE)
 # On a busy machine, a mail can take longer than START_TO_CLOSE, and then no saga can undo it.
-send_note_patiently = faulty_tool(
-    "send_note_patiently", MAIL, effect=Effect.IRREVERSIBLE, start_to_close=timedelta(seconds=30)
+send_note_patiently = replace(
+    faulty_tool("send_note_patiently", MAIL, effect=Effect.IRREVERSIBLE, start_to_close=timedelta(seconds=30)),
+    late_calls_within=START_TO_CLOSE,
 )
 look_up = Tool(
     name="look_up",

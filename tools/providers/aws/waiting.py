@@ -12,9 +12,9 @@ _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
 
 async def poll(read: Callable[[], Awaitable[ValueT]], *, within: timedelta) -> ValueT:
     """Read again, with growing pauses, until the value is truthy or the time is over; returns the last value."""
-    loop = asyncio.get_running_loop()
-    end, pause = loop.time() + within.total_seconds(), _FIRST_PAUSE
-    while not (value := await read()) and loop.time() + pause < end:
-        await asyncio.sleep(pause)
-        pause = min(2 * pause, _LONGEST_PAUSE)
+    # Only the pauses count, so the last read begins after the time is over, however slow the others were.
+    left, pause = within.total_seconds(), _FIRST_PAUSE
+    while not (value := await read()) and left > 0:
+        await asyncio.sleep(min(pause, left))
+        left, pause = left - pause, min(2 * pause, _LONGEST_PAUSE)
     return value

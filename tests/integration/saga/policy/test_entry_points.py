@@ -55,7 +55,6 @@ CASES = {
 }
 
 
-@pytest.mark.sampled(every=3)
 @pytest.mark.parametrize("entry_point", EntryPoints.NAMES)
 @pytest.mark.parametrize("case", CASES.values(), ids=CASES)
 async def test_a_rule_holds_at_an_entry_point(

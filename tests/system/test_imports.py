@@ -1,0 +1,33 @@
+"""What a new process loads: no more than it needs."""
+
+import subprocess
+import sys
+
+import pytest
+
+
+@pytest.mark.parametrize(
+    ("imported", "absent"),
+    [
+        ("countermand", {"temporalio", "langgraph", "langchain_core", "sqlalchemy", "cryptography"}),
+        ("countermand.saga.planned", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
+        ("countermand.tools.decorator", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
+        ("countermand.runtime.plugin", {"fastmcp", "mcp", "mcp_types"}),
+    ],
+)
+def test_an_import_does_not_load_unneeded_packages(imported: str, absent: set[str]) -> None:
+    program = f"import sys, {imported}; print(*{{name.partition('.')[0] for name in sys.modules}})"
+    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+
+    assert not absent & set(loaded)
+
+
+def test_a_worker_with_its_own_tools_does_not_import_the_demo() -> None:
+    program = (
+        "import sys, countermand.cli.main, countermand.cli.worker as worker;"
+        "worker.CountermandPlugin(worker.load_tools('countermand.tools.builtin.toolset:BUILTIN'));"
+        "print(*sorted(name for name in sys.modules if name.startswith('countermand.demo.')))"
+    )
+    loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
+
+    assert loaded == ["countermand.demo.cli"], "only the entry point with the help texts of its commands"
