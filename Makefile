@@ -67,7 +67,7 @@ coverage: $(DEV) ## the same, with the branch coverage of saga, agents, tools an
 	$(TEST) --cov
 
 unit: $(DEV) ## the tests that need no server (seconds)
-	@$(BIN)/python -m pytest -q tests/unit
+	@$(BIN)/python -m pytest -q -n 2 --dist loadfile tests/unit
 
 system-programs: $(DEV) ## install the system tier's programs from conda-forge, and as root from Debian
 	@CONDA="$(CONDA)" $(BIN)/python -m tests.support.programs
