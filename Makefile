@@ -58,13 +58,16 @@ chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the w
 
 # Each test file runs in one process. Four keep two cores busy, because tests often wait for their servers.
 # A test that hangs fails after 5 minutes, with the stacks of its threads.
-TEST = $(BIN)/python -m pytest -n 4 --dist loadfile --no-loadscope-reorder --timeout 300 tests/integration tests/unit
+TEST = -m pytest -n 4 --dist loadfile --no-loadscope-reorder --timeout 300 tests/integration tests/unit
 
 test: $(DEV) ## unit and integration tests, on real servers
-	$(TEST)
+	$(BIN)/python $(TEST)
 
+# Not pytest-cov: it starts after our fixtures have imported most modules.
 coverage: $(DEV) ## the same, with the branch coverage of saga, agents, tools and cache
-	$(TEST) --cov
+	$(BIN)/coverage run $(TEST)
+	$(BIN)/coverage combine --quiet
+	$(BIN)/coverage report
 
 unit: $(DEV) ## the tests that need no server (seconds)
 	@$(BIN)/python -m pytest -q -n 2 --dist loadfile tests/unit

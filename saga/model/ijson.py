@@ -6,6 +6,7 @@ A model's arguments must be I-JSON; ``violation`` names the field that is not. T
 
 import json
 import math
+import re
 from collections.abc import Callable, Sequence
 from json.encoder import encode_basestring
 from operator import methodcaller
@@ -149,7 +150,7 @@ def _shown(number: float) -> str:
 
 
 def _is_well_formed(text: str) -> bool:
-    return not any("\ud800" <= character <= "\udfff" for character in text)
+    return re.search(r"[\ud800-\udfff]", text) is None
 
 
 def _well_formed(value: JsonValue, levels: int) -> JsonValue:
