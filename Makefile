@@ -90,7 +90,7 @@ shapes: $(DEV) ## check the AWS tools against moto's server (downloads it)
 	$(BIN)/python -m pytest -q tests/system/tools/providers/aws/moto_shapes.py
 
 proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and generate its tables
-	$(BIN)/python -m countermand.testing.proofs --full --write docs/protocol.md
+	$(BIN)/python -m countermand.testing.proofs --full --write docs/concepts/protocol.md
 
 bundles: $(DEV) ## record the golden bundles of tests/integration/testing/replay again
 	$(BIN)/python -m tests.integration.testing.replay.make_bundles

@@ -1,4 +1,4 @@
-# Countermand on one machine: Temporal on PostgreSQL, Redis and workers. docs/deploy.md shows how to start it.
+# Countermand on one machine: Temporal on PostgreSQL, Redis and workers. docs/guides/deploy.md shows how to start it.
 name: countermand
 
 x-service: &service
@@ -222,7 +222,7 @@ services:
     volumes:
       - prometheus:/prometheus
       - ./deploy/observe/prometheus.yaml:/etc/prometheus/prometheus.yml:ro
-      - ./docs/alerts.yaml:/etc/prometheus/alerts.yaml:ro
+      - ./deploy/observe/alerts.yaml:/etc/prometheus/alerts.yaml:ro
     ports: ["127.0.0.1:9090:9090"]
 
   grafana:

@@ -21,33 +21,33 @@ markdown_extensions:
 nav:
   - Start: README.md
   - Concepts:
-      - docs/architecture.md
-      - docs/sagas.md
-      - docs/agents.md
-      - docs/swarm.md
-      - docs/context-cache.md
-      - docs/gateway.md
+      - docs/concepts/architecture.md
+      - docs/concepts/sagas.md
+      - docs/guides/agents.md
+      - docs/guides/swarm.md
+      - docs/concepts/context-cache.md
+      - docs/guides/gateway.md
   - Develop:
-      - docs/write-a-tool.md
-      - docs/sql-tools.md
-      - docs/real-providers.md
+      - docs/guides/write-a-tool.md
+      - docs/guides/sql-tools.md
+      - docs/guides/real-providers.md
       - examples/retail_desk/README.md
-      - docs/replay.md
+      - docs/guides/replay.md
       - CONTRIBUTING.md
   - Operate:
-      - docs/deploy.md
-      - docs/configuration.md
-      - docs/web.md
-      - docs/recovery.md
-      - docs/upgrades.md
-      - docs/telemetry.md
-      - docs/audit.md
-      - docs/security.md
-      - docs/threat-model.md
+      - docs/guides/deploy.md
+      - docs/reference/settings.md
+      - docs/guides/web.md
+      - docs/guides/recovery.md
+      - docs/guides/upgrades.md
+      - docs/guides/telemetry.md
+      - docs/concepts/audit.md
+      - docs/concepts/security.md
+      - docs/concepts/security.md
   - Evidence:
-      - docs/report.md
-      - docs/protocol.md
-      - docs/crash-matrix.md
-      - docs/rivals.md
-      - docs/performance.md
+      - docs/concepts/evidence.md
+      - docs/concepts/protocol.md
+      - docs/concepts/evidence.md
+      - docs/concepts/rivals.md
+      - docs/concepts/performance.md
   - Changes: CHANGELOG.md

@@ -56,7 +56,7 @@ class Connection:
     Callers never wait for connecting: a background probe connects, and closes the circuit.
 
     Args:
-        url: One of the forms in docs/context-cache.md.
+        url: One of the forms in docs/concepts/context-cache.md.
         options: Timeouts and circuit breaker.
         cipher: Encrypts everything written through this connection; None stores plain text.
 

@@ -1,4 +1,4 @@
-"""Creates Redis clients from URLs. docs/context-cache.md documents the forms."""
+"""Creates Redis clients from URLs. docs/concepts/context-cache.md documents the forms."""
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

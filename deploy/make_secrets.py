@@ -14,7 +14,7 @@ _ED25519 = bytes.fromhex("302e020100300506032b657004220420")
 _CACHE_PERMISSIONS = (
     "resetkeys ~cm:* -@all +evalsha +script|load +ping +strlen +get +getrange +set +pexpire +unlink +xadd +xread"
 )
-"""As in docs/context-cache.md."""
+"""As in docs/concepts/context-cache.md."""
 
 
 def new_secrets() -> dict[str, str]:

@@ -1,7 +1,7 @@
 """Place the same order with Countermand and with other libraries, under the same faults, and compare what remains.
 
 Each contender in ``contenders/`` follows its library's documentation, in its own environment with pinned versions. The
-judge is the ledger of the simulated providers. Without arguments, this replaces the tables of ``docs/rivals.md``.
+judge is the ledger of the simulated providers. Without arguments, this updates ``docs/concepts/rivals.md``.
 """
 
 import argparse

@@ -1,4 +1,4 @@
-"""What was measured of each contender, and the tables of ``docs/rivals.md``."""
+"""What was measured of each contender, and the tables of ``docs/concepts/rivals.md``."""
 
 import ast
 import re
@@ -9,7 +9,7 @@ from pathlib import Path
 from speed import Speed
 from verdict import Verdict
 
-PAGE = Path(__file__).parents[2] / "docs" / "rivals.md"
+PAGE = Path(__file__).parents[2] / "docs/concepts/rivals.md"
 GENERATED = "<!-- 'python benchmarks/rivals/compare.py' generates everything below. -->\n"
 
 

@@ -110,7 +110,7 @@ def export(
 ) -> int:
     """Export the log as JSON Lines.
 
-    docs/verify_audit.py verifies an export with proofs without Countermand.
+    examples/verify_audit.py verifies an export with proofs without Countermand.
 
     Example: countermand audit export > audit.jsonl
     """

@@ -1,4 +1,4 @@
-"""Exports receipts with inclusion proofs as JSON lines. docs/verify_audit.py verifies them without this code.
+"""Exports receipts with inclusion proofs as JSON lines. examples/verify_audit.py verifies them without this code.
 
 The first line is the signed tree head. Every other line is a leaf: its receipt, entries and proof under that head.
 """

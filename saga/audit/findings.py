@@ -6,7 +6,7 @@ from countermand.saga.model.types import Frozen
 
 
 class FindingKind(StrEnum):
-    """The kinds of damage that verification detects; docs/audit.md explains them."""
+    """The kinds of damage that verification detects; docs/concepts/audit.md explains them."""
 
     ENTRY_EDITED = "entry_edited"
     ENTRY_DELETED = "entry_deleted"

@@ -312,7 +312,7 @@ class SagaOptions(Frozen):
         approver: The public key (Ed25519, base64) that must sign decisions about approvals and residuals. Set it where
             others can send updates to Temporal too, as on a shared machine's development server.
         fast_path: Whether a fixed plan's first attempts run as local activities, and quick undos share an activity,
-            where that is safe: faster, with the same guarantees. docs/performance.md says where.
+            where that is safe: faster, with the same guarantees. docs/concepts/fast-path.md says where.
     """
 
     max_attempts: int = Field(default=3, ge=1, le=100)

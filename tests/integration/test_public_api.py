@@ -34,7 +34,7 @@ PUBLIC = {
 
 DOCUMENTATION = [
     ROOT / "README.md",
-    *sorted((ROOT / "docs").glob("*.md")),
+    *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "examples").rglob("*.py")),
     *sorted((ROOT / "examples").rglob("*.md")),
     *sorted((ROOT / "countermand" / "cli" / "pack_template").rglob("*.py")),

@@ -91,6 +91,6 @@ def _find_kernel() -> Path:
     if not kernels or not os.access(kernels[-1], os.R_OK):
         raise SandboxFailed(
             f"the sandbox can't read a Linux kernel at {configured or '/boot'}: unpack Debian's cloud kernel, "
-            "and set COUNTERMAND_SANDBOX_KERNEL to its vmlinuz file (docs/agents.md)"
+            "and set COUNTERMAND_SANDBOX_KERNEL to its vmlinuz file (docs/guides/agents.md)"
         )
     return kernels[-1]

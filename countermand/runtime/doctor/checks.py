@@ -66,7 +66,7 @@ def _settings(facts: Facts) -> Iterator[Finding]:
     names = [known.removeprefix(PREFIX) for known in VARIABLES]
     for name in facts.unknown_variables:
         similar = get_close_matches(name.removeprefix(PREFIX), names, n=1)
-        fix = f"did you mean {PREFIX}{similar[0]}?" if similar else "docs/configuration.md lists all variables"
+        fix = f"did you mean {PREFIX}{similar[0]}?" if similar else "docs/reference/settings.md lists all variables"
         yield _warning("settings", f"{name} has no effect", fix)
     if not facts.unknown_variables:
         yield _ok("settings", "all are valid")
@@ -92,7 +92,7 @@ def _temporal(facts: Facts) -> Iterator[Finding]:
 def _tls(temporal: TemporalFacts) -> Finding:
     if temporal.tls or re.match(r"localhost:|127\.|\[::1\]", temporal.host):
         return _ok("tls", "the connection to Temporal is encrypted or local")
-    fix = "set TEMPORAL_TLS=true, or use a profile with TLS (docs/configuration.md)"
+    fix = "set TEMPORAL_TLS=true, or use a profile with TLS (docs/reference/settings.md)"
     return _warning("tls", f"the connection to {temporal.host} is not encrypted", fix)
 
 
@@ -183,7 +183,9 @@ def _encryption(facts: Facts) -> Iterator[Finding]:
         yield _ok("encryption", f"payloads are encrypted with key {facts.payload_keys[0]}")
     elif not facts.embedded:
         observed = "Temporal and Redis store messages, arguments and results in plain text"
-        yield _warning("encryption", observed, "set COUNTERMAND_PAYLOAD_KEY for all processes (docs/security.md)")
+        yield _warning(
+            "encryption", observed, "set COUNTERMAND_PAYLOAD_KEY for all processes (docs/concepts/security.md)"
+        )
 
 
 def _audit(facts: Facts) -> Iterator[Finding]:

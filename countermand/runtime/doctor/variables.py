@@ -1,4 +1,4 @@
-"""Every environment variable that Countermand reads. docs/configuration.md is generated from it."""
+"""Every environment variable that Countermand reads. docs/reference/settings.md is generated from it."""
 
 import os
 

@@ -39,7 +39,7 @@ _UI_FETCHES_NEWS = (1, 32)
 """Programs with an older server may not know the option that prevents it."""
 
 LOW_PRIORITY = ("nice", "-n", "10")
-"""Runs the swarms' worker at low priority. docs/performance.md shows how this speeds up chats."""
+"""Runs the swarms' worker at low priority. docs/concepts/performance.md shows how this speeds up chats."""
 
 _COUNTERMAND = (sys.executable, "-m", "countermand")
 

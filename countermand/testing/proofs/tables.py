@@ -1,4 +1,4 @@
-"""The results of the searches as tables: ``docs/protocol.md`` shows them."""
+"""The results of the searches as tables: ``docs/concepts/protocol.md`` shows them."""
 
 from collections.abc import Iterable, Iterator
 

@@ -48,7 +48,7 @@ async def test_a_hung_redis_delays_all_turns_together_by_two_budgets(valkey: Red
     assert counters.circuit_open >= 36
     assert connection.status.opened == 1
     assert took < 10 * SLOW.budget
-    # What docs/context-cache.md promises.
+    # What docs/concepts/context-cache.md promises.
     assert ConnectionOptions().budget * ConnectionOptions().max_failures < 0.05
 
 

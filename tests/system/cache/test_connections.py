@@ -29,7 +29,7 @@ ACL = (
     "on >pass:w@rd resetkeys ~cm:* -@all +evalsha +script|load +ping +strlen +get +getrange +set +pexpire +unlink "
     "+xadd +xread"
 )
-"""The permissions that docs/context-cache.md requires."""
+"""The permissions that docs/concepts/context-cache.md requires."""
 
 
 async def check_cache_and_feed(connection: Connection, session: str = "s1") -> None:

@@ -10,7 +10,7 @@ from tests.system.crash.journal import Journal
 from tests.system.crash.report import write_report
 from tests.system.crash.testbed import CrashTestbed, start_testbed
 
-DOCS = Path(__file__).parents[3] / "docs"
+BUILD = Path(__file__).parents[3] / "build"
 
 
 @pytest.fixture(scope="package")
@@ -27,5 +27,6 @@ def journal(request: pytest.FixtureRequest, full: bool) -> Generator[Journal]:
     journal = Journal(folder / "journal.jsonl" if folder else None)
     yield journal
     if len(journal.verdicts) == len(all_cases()):
-        write_report(journal.verdicts, DOCS)
+        BUILD.mkdir(exist_ok=True)
+        write_report(journal.verdicts, BUILD)
         journal.clear()

@@ -1,4 +1,4 @@
-"""Runs the files shown in docs/write-a-tool.md and docs/sql-tools.md."""
+"""Runs the files shown in docs/guides/write-a-tool.md and docs/guides/sql-tools.md."""
 
 import re
 import subprocess
@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-DOCS = Path(__file__).parents[3] / "docs"
+DOCS = Path(__file__).parents[3] / "docs/guides"
 TEXT = (DOCS / "write-a-tool.md").read_text("utf-8") + (DOCS / "sql-tools.md").read_text("utf-8")
 FILES = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", TEXT, re.DOTALL))
 (CONFIG,) = re.findall(r"```toml\n(.*?)```", TEXT, re.DOTALL)

@@ -1,10 +1,10 @@
-"""The table of docs/configuration.md. After a change of the settings: ``python -m tests.unit.docs.settings_table``."""
+"""The table of docs/reference/settings.md. To update it: ``python -m tests.unit.docs.settings_table``."""
 
 from pathlib import Path
 
 from countermand.runtime.doctor.variables import VARIABLES
 
-PAGE = Path(__file__).parents[3] / "docs" / "configuration.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/settings.md"
 HEADING = "| variable | default | purpose |\n| --- | --- | --- |\n"
 
 

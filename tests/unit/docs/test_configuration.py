@@ -1,4 +1,4 @@
-"""docs/configuration.md lists every variable that the code reads."""
+"""docs/reference/settings.md lists every variable that the code reads."""
 
 import re
 from pathlib import Path

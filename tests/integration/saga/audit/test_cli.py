@@ -101,7 +101,7 @@ def test_a_saga_is_shown_entry_by_entry(read_output: ReadOutput) -> None:
 def test_an_export_and_a_proof_are_json_lines_that_the_independent_verifier_accepts(
     embedded: Trail, read_output: ReadOutput
 ) -> None:
-    verifier = Path(__file__).parents[4] / "docs" / "verify_audit.py"
+    verifier = Path(__file__).parents[4] / "examples/verify_audit.py"
     for command, lines in ((["export"], 12), (["prove", "s3"], 3)):
         assert run(["audit", *command]) == 0
         file = embedded.folder / "out.jsonl"

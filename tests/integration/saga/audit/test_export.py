@@ -1,4 +1,4 @@
-"""Exports and proofs, checked by docs/verify_audit.py, which shares no code with Countermand."""
+"""Exports and proofs, checked by examples/verify_audit.py, which shares no code with Countermand."""
 
 import json
 import subprocess
@@ -15,7 +15,7 @@ from countermand.saga.audit.log import AuditLog
 from countermand.saga.audit.reader import read_log
 from tests.support.audit_trails import Trail
 
-VERIFIER = Path(__file__).parents[4] / "docs" / "verify_audit.py"
+VERIFIER = Path(__file__).parents[4] / "examples/verify_audit.py"
 
 
 def export_log(trail: Trail) -> list[str]:

@@ -69,7 +69,7 @@ def test_a_good_installation_has_no_problem() -> None:
         ({"audit_problem": "no audit key: set it"}, "error", "no audit key", "set it"),
         ({"free_bytes": 2**28}, "warning", "0.2 GiB are free", "free some space"),
         ({"unknown_variables": ("COUNTERMAND_NAMESPAC",)}, "warning", "has no effect", "mean COUNTERMAND_NAMESPACE?"),
-        ({"unknown_variables": ("COUNTERMAND_Q",)}, "warning", "has no effect", "docs/configuration.md"),
+        ({"unknown_variables": ("COUNTERMAND_Q",)}, "warning", "has no effect", "docs/reference/settings.md"),
     ],
 )
 def test_a_broken_installation_has_one_finding_with_the_fix(
