@@ -152,8 +152,8 @@ async def bench_route(call: StepContext, args: Order) -> Made:
     return await route(call.key, args.order)
 
 
-def plan(order: str) -> Plan:
+def plan(order: str, *, fast_path: bool) -> Plan:
     """The article's plan for one order."""
     tools = (bench_pay, bench_provision, bench_route)
     steps = tuple(PlannedStep(tool=step.name, args={"order": order}) for step in tools)
-    return Plan(steps=steps, options=SagaOptions(fast_path=True))
+    return Plan(steps=steps, options=SagaOptions(fast_path=fast_path))

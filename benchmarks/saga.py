@@ -2,7 +2,9 @@
 
 Both make the same provider calls with the same retry policy, worker options and server: three forward steps, of which
 the third is always refused and the other two are undone. They alternate in each of five rounds, so that other load on
-the machine slows both; ratios compare the medians over the rounds. ``make bench`` runs this.
+the machine slows both; ratios compare the medians over the rounds.
+
+``default`` is what users get: regular activities, and the audit log. ``saga`` is the opt-in fast path without a log.
 
 With ``--others``, the same work is also done by the plain code on a default dev server, and by DBOS on SQLite.
 """
@@ -18,6 +20,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from operator import truediv
 from pathlib import Path
 from statistics import median, quantiles
 from time import perf_counter
@@ -32,13 +35,15 @@ from temporalio.plugin import SimplePlugin
 from temporalio.testing import WorkflowEnvironment
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 
-from countermand import PlannedSaga
+from countermand import AuditLog, PlannedSaga
 from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
+from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.process import run_servers
 from countermand.runtime.embedded.servers import Ports
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
+from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
 
@@ -94,50 +99,57 @@ class Contender:
 
     async def figures(self) -> dict[str, float]:
         """The results, with the history size of the last saga."""
-        found = {"p50_ms": median(self.p50), "p95_ms": median(self.p95), "per_s": median(self.throughput)}
+        figures = {"p50_ms": median(self.p50), "p95_ms": median(self.p95), "per_s": median(self.throughput)}
         if self.client is not None:
             described = await self.client.get_workflow_handle(self.last).describe()
             info = described.raw_description.workflow_execution_info
-            found |= {
+            figures |= {
                 "undo_p50_ms": _percentile(self.undo, 50),
                 "undo_p95_ms": _percentile(self.undo, 95),
                 "events": info.history_length,
                 "history_bytes": info.history_size_bytes,
             }
-        return found
+        return figures
 
     async def _crowd(self, sagas: int) -> None:
         free = asyncio.Semaphore(CONCURRENCY)
 
-        async def one() -> None:
+        async def run_one() -> None:
             async with free:
                 await self.run(self._new_id())
 
-        await asyncio.gather(*(one() for _ in range(sagas)))
+        await asyncio.gather(*(run_one() for _ in range(sagas)))
 
     def _new_id(self) -> str:
         return f"{self.name.replace('_', '-')}-{uuid.uuid4().hex[:16]}"
 
 
-async def compare(size: Size, *, others: bool) -> dict[str, dict[str, float]]:
-    """Run all contenders in turn on the embedded servers; returns the figures of each by name."""
+async def compare(size: Size, *, others: bool) -> tuple[dict[str, dict[str, float]], dict[str, list[float]]]:
+    """Run all contenders in turn; returns the figures of each by name, and the ratios of each round."""
     async with contenders(others=others) as running:
-        for one in running:
-            await one.run(f"warm-{one.name}")
+        for contender in running:
+            await contender.run(f"warm-{contender.name}")
         for turn in range(ROUNDS):
             # The order changes each round, since the first run affects the second.
             await _round(running if turn % 2 else running[::-1], size)
             print(f"round {turn + 1} of {ROUNDS}", file=sys.stderr)
-        return {one.name: await one.figures() for one in running}
+        fast, default, plain, *_ = running
+        rounds = {
+            "p50_ratio": list(map(truediv, fast.p50, plain.p50)),
+            "throughput_ratio": list(map(truediv, fast.throughput, plain.throughput)),
+            "default_p50_ratio": list(map(truediv, default.p50, plain.p50)),
+            "default_throughput_ratio": list(map(truediv, default.throughput, plain.throughput)),
+        }
+        return {contender.name: await contender.figures() for contender in running}, rounds
 
 
 async def _round(order: Sequence[Contender], size: Size) -> None:
-    alone = [[await one.once() for one in order] for _ in range(size.serial)]
-    for one, times in zip(order, zip(*alone, strict=True), strict=True):
-        one.p50.append(_percentile(times, 50))
-        one.p95.append(_percentile(times, 95))
-    for one in order:
-        one.throughput.append(await one.crowd(size.crowd))
+    alone = [[await contender.once() for contender in order] for _ in range(size.serial)]
+    for contender, times in zip(order, zip(*alone, strict=True), strict=True):
+        contender.p50.append(_percentile(times, 50))
+        contender.p95.append(_percentile(times, 95))
+    for contender in order:
+        contender.throughput.append(await contender.crowd(size.crowd))
 
 
 @asynccontextmanager
@@ -152,18 +164,10 @@ async def contenders(*, others: bool = False) -> AsyncGenerator[list[Contender]]
         )
         endpoints = servers.endpoints_of(settings, ports)
         await stack.enter_async_context(world_at(endpoints.world_url))
-        client = await Client.connect(
-            endpoints.temporal_host,
-            namespace=endpoints.namespace,
-            plugins=[CountermandPlugin(Toolset(bench_pay, bench_provision, bench_route))],
-        )
-        await stack.enter_async_context(build_worker(client, task_queue="saga"))
-
-        async def run_saga(saga: str) -> object:
-            return await client.execute_workflow(PlannedSaga.run, plan(saga), id=saga, task_queue="saga")
-
+        create_development_key(folder)
         running = [
-            Contender("saga", run_saga, client),
+            await _planned("saga", stack, endpoints, fast_path=True, audit=None),
+            await _planned("default", stack, endpoints, fast_path=False, audit=AuditLog.in_folder(folder)),
             await _plain("plain", stack, endpoints.temporal_host, endpoints.namespace),
         ]
         if others:
@@ -181,6 +185,19 @@ async def contenders(*, others: bool = False) -> AsyncGenerator[list[Contender]]
             stack.push_async_callback(dbos.kill)
             running.append(Contender("dbos", partial(dbos.ask, "place")))
         yield running
+
+
+async def _planned(
+    name: str, stack: AsyncExitStack, endpoints: Endpoints, *, fast_path: bool, audit: AuditLog | None
+) -> Contender:
+    plugin = CountermandPlugin(Toolset(bench_pay, bench_provision, bench_route), audit=audit)
+    client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])
+    await stack.enter_async_context(build_worker(client, task_queue=name))
+
+    async def run(saga: str) -> object:
+        return await client.execute_workflow(PlannedSaga.run, plan(saga, fast_path=fast_path), id=saga, task_queue=name)
+
+    return Contender(name, run, client)
 
 
 async def _plain(name: str, stack: AsyncExitStack, host: str, namespace: str) -> Contender:
@@ -224,12 +241,12 @@ TITLES = {
 }
 
 
-def show(found: Mapping[str, Mapping[str, float]]) -> None:
+def show(figures: Mapping[str, Mapping[str, float]]) -> None:
     """Print the figures as a table."""
-    print(f"{'':34}" + "".join(f"{name:>22}" for name in found) + f"{'saga/plain':>12}")
+    print(f"{'':34}" + "".join(f"{name:>22}" for name in figures) + f"{'saga/plain':>12}")
     for figure, title in TITLES.items():
-        cells = (f"{one[figure]:,.1f}" if figure in one else "" for one in found.values())
-        ratio = found["saga"][figure] / found["plain"][figure]
+        cells = (f"{contender[figure]:,.1f}" if figure in contender else "" for contender in figures.values())
+        ratio = figures["saga"][figure] / figures["plain"][figure]
         print(f"{title:34}" + "".join(f"{cell:>22}" for cell in cells) + f"{ratio:>12.2f}")
 
 
@@ -240,12 +257,12 @@ def main() -> None:
     parser.add_argument("--others", action="store_true", help="also run DBOS, and plain code on a default dev server")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
-    found = asyncio.run(compare(QUICK if options.quick else FULL, others=options.others))
+    figures, rounds = asyncio.run(compare(QUICK if options.quick else FULL, others=options.others))
     if options.json:
-        ratios = {name: found["saga"][figure] / found["plain"][figure] for name, figure in RATIOS.items()}
-        print(json.dumps({**ratios, **found}))
+        ratios = {name: figures["saga"][figure] / figures["plain"][figure] for name, figure in RATIOS.items()}
+        print(json.dumps({**ratios, **figures, "rounds": rounds}))
     else:
-        show(found)
+        show(figures)
     sys.stdout.flush()
     # A process with a Temporal worker sometimes aborts at interpreter shutdown.
     os._exit(0)

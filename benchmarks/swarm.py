@@ -1,7 +1,7 @@
 """A swarm on the embedded servers: agent runs per second, memory, and the effect on chat turns.
 
 Each worker is a process that serves chats, swarms, and the same graph without sagas (``plain_agent``). The plain graph
-runs before and after the swarm, so that other load on the machine slows both. Chat turns are sequential quotes, first
+and the swarm alternate, so that other load on the machine slows both. Chat turns are sequential quotes, first
 alone and then during a swarm.
 """
 
@@ -12,6 +12,7 @@ import os
 import sys
 import tempfile
 import uuid
+from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
@@ -20,9 +21,12 @@ from statistics import median, quantiles
 from time import perf_counter
 
 from plain_agent import PLAIN_GRAPH, PlainAgent, ask, call_tool, plain_graph
+from temporalio import activity
 from temporalio.client import Client
 from temporalio.langgraph import LangGraphPlugin
-from temporalio.worker import Worker
+from temporalio.plugin import SimplePlugin
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor, Worker
+from typing_extensions import override
 
 from countermand import SagaOptions, SagaState
 from countermand.agents.conversation.client import Chat
@@ -31,7 +35,7 @@ from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_store import split_into_pages
 from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.state import SwarmState
-from countermand.agents.turn.think import queue_of_models
+from countermand.agents.turn.think import THINK
 from countermand.demo.client import providers_at
 from countermand.demo.pack import DEMO
 from countermand.demo.teams import ORDER_TEAM
@@ -48,19 +52,40 @@ from countermand.settings import Settings
 
 QUEUE, PLAIN_QUEUE = "bench", "bench-plain"
 ORDER = "a small environment in eu-west for ada@example.com at"
-CONCURRENCY = 32
-# Number of plain runs before the swarm, and again after it.
+ROUNDS = 3
 PLAIN_LINES = 500
 WARM_UP = 10
 CLUSTER_QUOTA = 1_000_000
-AT_QUARTER, AT_END = 0, 3
+AT_END = 3
 
 
-async def serve(address: str, world_url: str, folder: Path, queues: Queues) -> None:
+@dataclass
+class SlowModel(Interceptor):
+    """Delays every model call, in the swarm and in the plain graph alike."""
+
+    milliseconds: int
+
+    @override
+    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
+        seconds = self.milliseconds / 1000
+
+        class Delayed(ActivityInboundInterceptor):
+            @override
+            async def execute_activity(self, input: ExecuteActivityInput) -> object:
+                if activity.info().activity_type in {THINK, ask.__name__}:
+                    await asyncio.sleep(seconds)
+                return await super().execute_activity(input)
+
+        return Delayed(next)
+
+
+async def serve(address: str, world_url: str, folder: Path, model_ms: int, queues: Queues) -> None:
     """Run a worker until it is killed."""
     audit = AuditLog.in_folder(folder)
     client = await Client.connect(
-        address, namespace=Settings().namespace, plugins=[CountermandPlugin(DEMO, audit=audit)]
+        address,
+        namespace=Settings().namespace,
+        plugins=[CountermandPlugin(DEMO, audit=audit), SimplePlugin("slow", interceptors=[SlowModel(model_ms)])],
     )
     plain = Worker(
         client,
@@ -80,6 +105,7 @@ class Bench:
 
     client: Client
     workers: list[Server]
+    concurrency: int = 32
     memory: dict[int, list[float]] = field(default_factory=dict[int, list[float]])
 
     async def swarm(self, count: int) -> float:
@@ -103,18 +129,17 @@ class Bench:
             batch=ref,
             model="stub",
             team=ORDER_TEAM,
-            concurrency=CONCURRENCY,
+            concurrency=self.concurrency,
             options=SagaOptions(),
-            model_queue=queue_of_models(swarms.queue_of_swarms(QUEUE)),
         )
         await swarms.start(self.client, batch, lines, state, task_queue=swarms.queue_of_swarms(QUEUE))
         return batch
 
     async def plain(self, count: int) -> float:
         """Run the same graph without sagas; returns runs per second."""
-        free = asyncio.Semaphore(CONCURRENCY)
+        free = asyncio.Semaphore(self.concurrency)
 
-        async def one(n: int) -> None:
+        async def place(n: int) -> None:
             async with free:
                 name = f"plain-{uuid.uuid4().hex[:16]}"
                 said = await self.client.execute_workflow(PlainAgent.run, _order(n), id=name, task_queue=PLAIN_QUEUE)
@@ -122,7 +147,7 @@ class Bench:
                     raise RuntimeError(f"an order was not placed: {said}")
 
         began = perf_counter()
-        await asyncio.gather(*(one(n) for n in range(count)))
+        await asyncio.gather(*(place(n) for n in range(count)))
         return count / (perf_counter() - began)
 
     async def quotes(self, count: int) -> list[float]:
@@ -133,7 +158,6 @@ class Bench:
             session=f"chat-{uuid.uuid4().hex[:8]}",
             team=ORDER_TEAM,
             model="stub",
-            model_queue=queue_of_models(QUEUE),
         )
         times: list[float] = []
         for _ in range(count):
@@ -162,7 +186,7 @@ def _resident_mb(pid: int) -> float:
 
 
 @asynccontextmanager
-async def bench(workers: int, *, apart: bool = False) -> AsyncGenerator[Bench]:
+async def bench(workers: int, *, apart: bool = False, model_ms: int = 0) -> AsyncGenerator[Bench]:
     """Run the embedded servers and workers; with ``apart``, separate workers for chats and for swarms."""
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
@@ -175,7 +199,15 @@ async def bench(workers: int, *, apart: bool = False) -> AsyncGenerator[Bench]:
         )
         kinds: tuple[Queues, ...] = ("chats", "swarms") if apart else ("all",)
         serving = [
-            _worker(f"{no}-{queues}", folder, endpoints.temporal_host, endpoints.world_url, str(folder), queues)
+            _worker(
+                f"{no}-{queues}",
+                folder,
+                endpoints.temporal_host,
+                endpoints.world_url,
+                str(folder),
+                str(model_ms),
+                queues,
+            )
             for no in range(workers)
             for queues in kinds
         ]
@@ -199,82 +231,69 @@ def _worker(name: str, folder: Path, *where: str) -> Server:
     return server
 
 
-async def rates(lines: int, workers: int) -> dict[str, float]:
-    """Measure a swarm between two runs of the plain graph, and its memory."""
-    async with bench(workers) as there:
-        await there.swarm(WARM_UP)
-        await there.plain(WARM_UP)
-        before = await there.plain(min(lines, PLAIN_LINES))
-        swarm = await there.swarm(lines)
-        driver, *served = zip(*(there.memory[place] for place in (AT_QUARTER, AT_END)), strict=True)
-        after = await there.plain(min(lines, PLAIN_LINES))
-        plain = median([before, after])
-        print(f"{workers} workers: swarm {swarm:.1f}, plain {before:.1f} and {after:.1f} per second", file=sys.stderr)
-        return {
-            "swarm_per_s": swarm,
-            "plain_per_s": plain,
-            "ratio": swarm / plain,
-            "driver_mb_at_quarter": driver[0],
-            "driver_mb_at_end": driver[1],
-            "worker_mb_at_quarter": max(early for early, _ in served),
-            "worker_mb_at_end": max(late for _, late in served),
-        }
+async def rates(lines: int, workers: int, concurrency: int, model_ms: int) -> dict[str, list[float]]:
+    """Measure the swarm and the plain graph in turn; returns each figure for each round."""
+    rounds: defaultdict[str, list[float]] = defaultdict(list)
+    async with bench(workers, model_ms=model_ms) as running:
+        await asyncio.gather(running.swarm(WARM_UP), running.plain(WARM_UP))
+        running.concurrency = concurrency
+        for _ in range(ROUNDS):
+            plain, swarm = await running.plain(min(lines, PLAIN_LINES)), await running.swarm(lines)
+            driver, *served = running.memory[AT_END]
+            rounds["swarm_per_s"].append(swarm)
+            rounds["plain_per_s"].append(plain)
+            rounds["throughput_ratio"].append(swarm / plain)
+            rounds["driver_mb"].append(driver)
+            rounds["worker_mb"].append(max(served))
+    return rounds
 
 
 async def chats(lines: int, turns: int) -> dict[str, float]:
     """Measure chat turns alone and during a swarm, with separate workers, as ``countermand up`` runs them."""
-    async with bench(1, apart=True) as there:
-        await there.quotes(3)
-        alone = await there.quotes(turns)
-        swarm = asyncio.create_task(there.swarm(lines))
+    async with bench(1, apart=True) as running:
+        await running.quotes(3)
+        alone = await running.quotes(turns)
+        swarm = asyncio.create_task(running.swarm(lines))
         beside: list[float] = []
         while not swarm.done() and len(beside) < turns:
-            beside += await there.quotes(1)
+            beside += await running.quotes(1)
         await swarm
-    found: dict[str, float] = {"turns_beside": len(beside)}
+    figures: dict[str, float] = {"turns_beside": len(beside)}
     for name, times in (("alone", alone), ("beside", beside)):
-        found |= {f"chat_{name}_p50_ms": median(times), f"chat_{name}_p95_ms": _p95(times)}
-    return found | {"chat_p95_ratio": found["chat_beside_p95_ms"] / found["chat_alone_p95_ms"]}
+        figures |= {f"chat_{name}_p50_ms": median(times), f"chat_{name}_p95_ms": _p95(times)}
+    return figures | {"chat_p95_ratio": figures["chat_beside_p95_ms"] / figures["chat_alone_p95_ms"]}
 
 
 def _p95(times: list[float]) -> float:
     return quantiles(times, n=100, method="inclusive")[94]
 
 
-async def measure(lines: int, workers: list[int], turns: int) -> dict[str, dict[str, float]]:
-    """Run all measurements."""
-    found = {f"{lines:,} lines, {count} workers": await rates(lines, count) for count in workers}
-    if turns:
-        found["chat"] = await chats(lines, turns)
-    return {name: {key: round(value, 2) for key, value in row.items()} for name, row in found.items()}
-
-
 def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--quick", action="store_true", help="run 100 lines instead of 1,000, with one worker")
-    parser.add_argument("--lines", type=int, help="number of lines")
-    parser.add_argument("--workers", type=int, nargs="*", help="numbers of workers to measure, by default 1 2 4")
-    parser.add_argument(
-        "--turns", type=int, default=60, help="number of chat turns, alone and during a swarm; 0 skips them"
-    )
+    parser.add_argument("--quick", action="store_true", help="run twice as many lines per round as run at a time")
+    parser.add_argument("--lines", type=int, default=300, help="lines per round")
+    parser.add_argument("--workers", type=int, default=1, help="worker processes")
+    parser.add_argument("--concurrency", type=int, default=32, help="lines at a time")
+    parser.add_argument("--model-ms", type=int, default=0, help="how long each model call takes")
+    parser.add_argument("--turns", type=int, default=0, help="also time this many chat turns, alone and during a swarm")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.add_argument("--serve", nargs=4, help=argparse.SUPPRESS)
+    parser.add_argument("--serve", nargs=5, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.serve:
-        address, world, folder, queues = options.serve
-        asyncio.run(serve(address, world, Path(folder), queues))
+        address, world, folder, model_ms, queues = options.serve
+        asyncio.run(serve(address, world, Path(folder), int(model_ms), queues))
         return
-    workers = [1, 2, 4] if options.workers is None else options.workers
-    lines = options.lines or (100 if options.quick else 1_000)
-    found = asyncio.run(measure(lines, [1] if options.quick else workers, options.turns))
+    lines = 2 * options.concurrency if options.quick else options.lines
+    rounds = asyncio.run(rates(lines, options.workers, options.concurrency, options.model_ms))
+    figures = {name: median(values) for name, values in rounds.items()}
+    if options.turns:
+        figures |= asyncio.run(chats(lines, options.turns))
     if options.json:
-        print(json.dumps(found))
+        print(json.dumps({**figures, "rounds": rounds}))
     else:
-        for title, row in found.items():
-            print(title)
-            for name, value in row.items():
-                print(f"  {name:24}{value:>12,.2f}")
+        for name, value in figures.items():
+            print(f"{name:24}{value:>12,.2f}")
     sys.stdout.flush()
     # A process with a Temporal worker sometimes aborts at interpreter shutdown.
     os._exit(0)

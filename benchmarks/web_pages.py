@@ -20,7 +20,6 @@ import httpx2
 from countermand import SagaOptions
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
-from countermand.agents.turn.think import queue_of_models
 from countermand.demo.pack import DEMO
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
@@ -95,7 +94,6 @@ async def measure(pages: int, conversations: int, rounds: int) -> dict[str, floa
                 session=f"bench-{uuid.uuid4().hex[:8]}",
                 model="stub",
                 team=DEMO.default_team(),
-                model_queue=queue_of_models(queue),
                 options=SagaOptions(),
             )
             for _ in range(conversations)

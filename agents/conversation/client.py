@@ -75,7 +75,6 @@ class Chat:
     session: str
     model: str
     team: Team
-    model_queue: str | None = None
     options: SagaOptions = field(default_factory=SagaOptions)
     tenant: str = "default"
     feed: Feed | None = None
@@ -93,7 +92,6 @@ class Chat:
             SessionInput(
                 team=self.team,
                 model=self.model,
-                model_queue=self.model_queue,
                 options=self.options,
                 tenant=self.tenant,
             ),
@@ -130,7 +128,6 @@ class Chat:
             principal=Principal(user=by, tenant=self.tenant),
             confirmed=True,
             dry_run=True,
-            model_queue=self.model_queue,
             # Lists of sagas leave it out, and recovery has nothing to undo.
             options=self.options.model_copy(update={"visibility": False}),
         )

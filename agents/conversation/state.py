@@ -10,7 +10,7 @@ from pydantic import Field
 
 from countermand.agents.context.messages import Message
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.request import BudgetUsed, ModelQueue
+from countermand.agents.turn.request import BudgetUsed
 from countermand.cache.values import Fact
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Sender
@@ -56,7 +56,6 @@ class SessionInput(Frozen):
 
     team: Team
     model: str
-    model_queue: ModelQueue = None
     options: SagaOptions = SagaOptions()
     tenant: str = Field(default="default", pattern=ID_PATTERN)
     turns_per_run: int = Field(default=TURNS_PER_RUN, ge=1)

@@ -188,7 +188,6 @@ class ChatSession:
             session_state=self._session_state,
             budget_used=self._budget_used,
             confirmed=message.confirmed,
-            model_queue=self._start.model_queue,
             options=self._start.options,
         )
         child = asyncio.create_task(self._run_child(saga_id, request))

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import parse_qsl, urlencode
 
+from countermand._extras import install_command
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.team.packs import Models
 
@@ -86,7 +87,7 @@ def check_provider(name: str, models: Models) -> None:
         create_client(name)
         return
     if find_spec(known.package) is None:
-        raise ModelUnavailable(f"{name}: its client is not installed: pip install 'countermand[{kind}]'")
+        raise ModelUnavailable(f"{name}: its client is not installed: {install_command(kind)}")
     if known.key is not None and not os.environ.get(known.key):
         raise ModelUnavailable(f"{name}: set {known.key} where the worker runs, and restart the worker")
 

@@ -14,7 +14,6 @@ from countermand.agents.swarm.ended_attempts import EndedAttempts, EndedField
 from countermand.agents.swarm.line_results import Amounts
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.request import ModelQueue
 from countermand.saga.model.types import Frozen, Principal, SagaOptions
 
 LINES_PER_RUN = 500
@@ -48,7 +47,6 @@ class SwarmState(Frozen):
     file: str = Field(default="", description="The name of the file that the lines came from, if it has one.")
     model: str
     team: Team
-    model_queue: ModelQueue = None
     principal: Principal = Principal()
     options: SagaOptions = SagaOptions()
     concurrency: int = Field(default=32, ge=1, le=MAX_CONCURRENCY)

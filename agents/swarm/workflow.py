@@ -190,7 +190,6 @@ class Swarm:
             # Nobody can answer a question: a line of a batch is confirmed in advance.
             confirmed=True,
             principal=self._start.principal,
-            model_queue=self._start.model_queue,
             options=self._start.options.model_copy(update=limits),
         )
         try:

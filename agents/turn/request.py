@@ -14,11 +14,6 @@ from countermand.saga.model.types import Frozen, Principal, SagaOptions
 from countermand.saga.policy.model_budgets import Used
 from countermand.saga.policy.session import SessionState
 
-ModelQueue = Annotated[
-    str | None, Field(description="The task queue for model calls; the workflow's own task queue if None.")
-]
-"""A separate task queue can have a rate limit, and its slow model calls don't delay tool calls."""
-
 BudgetUsed = Annotated[Used, Field(exclude_if=lambda used: used == Used())]
 """Not serialised without a budget."""
 
@@ -41,7 +36,6 @@ class TurnInput(Frozen):
     dry_run: bool = Field(default=False, description="Simulate effects, and return them as a plan.")
     session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
-    model_queue: ModelQueue = None
     options: SagaOptions = SagaOptions()
 
 

@@ -19,7 +19,7 @@ TOOL_MISSING = "ToolMissing"
 
 
 def queue_of_models(task_queue: str) -> str:
-    """The task queue for the model calls of another one, which ``countermand worker`` serves too."""
+    """The task queue for the model calls of another one, if their rate is limited."""
     return f"{task_queue}-models"
 
 
@@ -31,14 +31,13 @@ class ThinkRequest(Frozen):
     delta: list[Message]
 
 
-async def think(request: ThinkRequest, *, task_queue: str | None) -> Thought:
+async def think(request: ThinkRequest) -> Thought:
     """Call the model from workflow code. Raises ``ActivityError``."""
     # By name, so that clients, which import the workflow, load no model's client.
     return await workflow.execute_activity(
         THINK,
         request,
         result_type=Thought,
-        task_queue=task_queue,
         summary=f"{request.agent} thinks",
         start_to_close_timeout=timedelta(seconds=90),
         heartbeat_timeout=HEARTBEAT_TIMEOUT,

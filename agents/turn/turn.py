@@ -70,7 +70,7 @@ class Turn:
         await self.budgets.admit_call(agent)
         request = ThinkRequest(agent=name, model=agent.model or self.request.model, delta=delta)
         try:
-            thought = await think(request, task_queue=self.request.model_queue)
+            thought = await think(request)
         except ActivityError as error:
             if (cancelled := self.saga.cancel_cause()) is not None:
                 # The cancel arrived while the model was thinking, and ended its call.

@@ -26,7 +26,6 @@ from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
 from countermand.agents.team.definition import Team
 from countermand.agents.team.loading import load_tools
 from countermand.agents.team.packs import pack_of
-from countermand.agents.turn.think import queue_of_models
 from countermand.agents.turn.workflow import TurnResult
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
@@ -135,7 +134,6 @@ async def _connect(
         session=session,
         model=model or choose_model(None, settings),
         team=team or check_team(resolve_team(None, settings), settings),
-        model_queue=queue_of_models(endpoints.task_queue),
         options=options_of(settings),
         feed=Feed(redis),
     )

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, cast
 
 from cyclopts import App, CycloptsError, Parameter, UnknownCommandError
 
+from countermand._extras import install_command
 from countermand.cli import interruption
 from countermand.cli.console import BROKEN_PIPE, ERROR, EXIT_CODES, USAGE, CommandError, stderr
 from countermand.cli.escaping import one_line
@@ -289,7 +290,7 @@ def _describe(error: Exception) -> tuple[int, *tuple[str, ...]]:
     if debugging():
         traceback.print_exception(error)
     if isinstance(error, ModuleNotFoundError) and error.name in _EMBEDDED:
-        message = f"{error.name} is not installed: pip install 'countermand[embedded]'"
+        message = f"{error.name} is not installed: {install_command('embedded')}"
     else:
         message = f"{type(error).__name__}: {as_one_line(error)} (this is a bug; set {DEBUG}=1 to see the traceback)"
     return ERROR, message

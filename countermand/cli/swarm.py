@@ -22,7 +22,6 @@ from countermand.agents.swarm.report import read_line, read_report
 from countermand.agents.swarm.state import MAX_CONCURRENCY, StopAfter, SwarmState, SwarmStatus
 from countermand.agents.team.loading import load_tools
 from countermand.agents.team.packs import Pack
-from countermand.agents.turn.think import queue_of_models
 from countermand.cli.approval_prompt import local_user
 from countermand.cli.console import (
     COMMITTED,
@@ -111,7 +110,6 @@ async def run(
             file=file_name,
             model=chosen,
             team=agents,
-            model_queue=queue_of_models(queue),
             principal=Principal(user=local_user()),
             options=options_of(settings),
             concurrency=concurrency,

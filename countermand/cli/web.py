@@ -12,7 +12,6 @@ from sse_starlette.sse import AppStatus
 
 from countermand.agents.conversation.client import Chat
 from countermand.agents.team.loading import load_tools
-from countermand.agents.turn.think import queue_of_models
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.console import USAGE, CommandError, print_json, print_progress, stderr
@@ -72,7 +71,6 @@ async def web(
             session="",
             model=chosen,
             team=agents,
-            model_queue=queue_of_models(endpoints.task_queue),
             options=options_of(settings),
             feed=feed,
         )

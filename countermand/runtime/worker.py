@@ -17,9 +17,11 @@ from countermand.runtime.queues import Queues
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from countermand.saga.model.serving import tools_of
 
-SWARM_ACTIVITIES, SWARM_WORKFLOW_TASKS = 16, 4
-"""How many activities and workflow tasks a worker runs concurrently for swarms. The rest waits in the swarms' queue,
-where it does not delay chats."""
+ACTIVITIES = 1000
+"""Concurrent activities for a queue. Most only wait for a model, and an undo must not wait behind them."""
+
+SWARM_WORKFLOW_TASKS = 4
+"""Concurrent workflow tasks for swarms. The rest waits in the swarms' queue, where it does not delay chats."""
 
 SWARM_TAKEOVER = timedelta(seconds=5)
 """A swarm keeps its worker busy: after a second, a fifth of the workflow tasks would still wait, and be replayed."""
@@ -37,7 +39,7 @@ async def run_workers(
 ) -> AsyncGenerator[None]:
     """Run the workers for chats, for swarms, for the model calls of each, and for the providers of the loaded tools.
 
-    With separate queues, a swarm can't starve a chat, and no tool call waits behind a model call.
+    With separate queues, a swarm can't starve a chat.
 
     Args:
         client: Connected with ``CountermandPlugin``.
@@ -58,15 +60,16 @@ async def run_workers(
         for provider in providers_of(tools)
     ]
     if queues in {"all", "chats"}:
-        chat_worker = worker_for(task_queue=task_queue, interceptors=[ProviderQueues(task_queue, tools, CHAT)])
+        routes = ProviderQueues(task_queue, tools, CHAT, queue_of_models(task_queue) if model_rate else None)
+        chat_worker = worker_for(task_queue=task_queue, activities=ACTIVITIES, interceptors=[routes])
         workers += [chat_worker, worker_for(task_queue=queue_of_models(task_queue), rate=model_rate)]
     if queues in {"all", "swarms"}:
         swarm_worker = worker_for(
             task_queue=swarms,
-            activities=SWARM_ACTIVITIES,
+            activities=ACTIVITIES,
             workflow_tasks=SWARM_WORKFLOW_TASKS,
             takeover_after=SWARM_TAKEOVER,
-            interceptors=[ProviderQueues(task_queue, tools, SWARM)],
+            interceptors=[ProviderQueues(task_queue, tools, SWARM, queue_of_models(swarms) if model_rate else None)],
         )
         workers += [swarm_worker, worker_for(task_queue=queue_of_models(swarms), rate=model_rate)]
     async with tools_of(client).connected(), AsyncExitStack() as stack:

@@ -5,6 +5,7 @@ from importlib.util import find_spec
 
 from temporalio.client import Plugin
 
+from countermand._extras import install_command
 from countermand.saga.model.errors import CountermandError
 
 _ENDPOINTS = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
@@ -24,7 +25,7 @@ def tracing_plugins() -> list[Plugin]:
     if named is None:
         return []
     if find_spec("opentelemetry.exporter") is None:
-        raise TelemetryMissing(f"{named} is set, but traces need: pip install 'countermand[telemetry]'")
+        raise TelemetryMissing(f"{named} is set, but traces need: {install_command('telemetry')}")
     # Imported only if traces are exported: OpenTelemetry is an optional dependency.
     from countermand.telemetry.export import export_traces  # noqa: PLC0415
     from countermand.telemetry.tracing import TracingPlugin  # noqa: PLC0415

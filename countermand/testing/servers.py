@@ -17,6 +17,7 @@ from pathlib import Path
 from temporalio.client import Client
 from temporalio.testing import WorkflowEnvironment
 
+from countermand._extras import install_command
 from countermand.agents.team.loading import load_tools
 from countermand.runtime.embedded.errors import EmbeddedError
 from countermand.runtime.embedded.process import START_DEADLINE, watched_group
@@ -70,7 +71,7 @@ async def temporal_skipping(plugin: CountermandPlugin | None = None) -> AsyncGen
     """
     installed = Path(sys.executable).parent / "temporal-test-server"
     if not installed.exists():
-        raise EmbeddedError("temporal-test-server is not installed: pip install 'countermand[embedded]'")
+        raise EmbeddedError(f"temporal-test-server is not installed: {install_command('embedded')}")
     with _in_servers_group(installed) as program:
         env = await WorkflowEnvironment.start_time_skipping(
             test_server_existing_path=program,

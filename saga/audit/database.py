@@ -24,6 +24,7 @@ from sqlalchemy.exc import ArgumentError, DBAPIError, SQLAlchemyError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from countermand._extras import install_command
 from countermand.saga.audit.errors import AuditError
 
 _WRITE = "countermand_write"
@@ -113,7 +114,7 @@ def open_database(where: str | Path, tables: type[DeclarativeBase], *, create: b
         else:
             engine.connect().close()
     except ImportError as error:
-        raise AuditError(f"{name}: the database driver is missing: pip install 'countermand[postgres]'") from error
+        raise AuditError(f"{name}: the database driver is missing: {install_command('postgres')}") from error
     except SQLAlchemyError as error:
         raise AuditError(f"{name}: cannot be opened: {str(error.args[0]).splitlines()[0]}") from error
     return engine

@@ -14,7 +14,6 @@ from countermand import SagaOptions
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.think import queue_of_models
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.demo.client import providers_at
@@ -105,7 +104,6 @@ async def site(
             session="",
             model="stub",
             team=DEMO.default_team(),
-            model_queue=queue_of_models(queue),
             options=SagaOptions(),
             feed=feed,
         )

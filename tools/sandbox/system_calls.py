@@ -6,6 +6,7 @@ import socket
 from collections.abc import Generator
 from contextlib import contextmanager
 
+from countermand._extras import install_command
 from countermand.tools.sandbox.job import SandboxFailed
 
 REFUSED = (
@@ -38,7 +39,7 @@ def system_call_filter() -> Generator[int]:
             SyscallFilter,
         )
     except ImportError as error:
-        raise SandboxFailed("pyseccomp is missing: pip install 'countermand[sandbox]'") from error
+        raise SandboxFailed(f"pyseccomp is missing: {install_command('sandbox')}") from error
     except RuntimeError as error:
         raise SandboxFailed(
             "libseccomp is missing: install your distribution's package, such as libseccomp2"

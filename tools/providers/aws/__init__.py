@@ -1,4 +1,4 @@
 """Instances, load balancers and host names on AWS.
 
-``pip install 'countermand[aws]'``, then ``COUNTERMAND_TOOLS=countermand.tools.providers.aws.tools:TOOLS``.
+Install the extra ``aws``, and set ``COUNTERMAND_TOOLS=countermand.tools.providers.aws.tools:TOOLS``.
 """

@@ -1,4 +1,4 @@
 """Mail over SMTP.
 
-``pip install 'countermand[mail]'``, then ``COUNTERMAND_TOOLS=countermand.tools.providers.mail.tools:TOOLS``.
+Install the extra ``mail``, and set ``COUNTERMAND_TOOLS=countermand.tools.providers.mail.tools:TOOLS``.
 """

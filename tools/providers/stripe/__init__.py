@@ -1,4 +1,4 @@
 """Card payments on Stripe.
 
-``pip install 'countermand[stripe]'``, then ``COUNTERMAND_TOOLS=countermand.tools.providers.stripe.tools:TOOLS``.
+Install the extra ``stripe``, and set ``COUNTERMAND_TOOLS=countermand.tools.providers.stripe.tools:TOOLS``.
 """

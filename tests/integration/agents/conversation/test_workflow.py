@@ -6,6 +6,7 @@ import pytest
 from langchain_core.messages import AIMessage
 from temporalio.client import WorkflowHandle
 from temporalio.service import RPCError
+from temporalio.worker import Worker
 
 from countermand import SagaState
 from countermand.agents.context.messages import open_calls
@@ -136,19 +137,20 @@ async def test_a_cancelled_turn_is_undone_or_completed_with_the_reason(
 
 
 async def test_a_turn_that_is_cancelled_while_its_model_thinks_reports_the_reason(saga_env: DemoEnv) -> None:
-    # No worker serves this queue, so the model call lasts until it is cancelled.
-    chat = replace(saga_env.chat().chat, model_queue=f"{saga_env.task_queue}-unserved")
-    turn = await chat.say(Say(turn_id="one", text=ORDER))
-    handle = saga_env.client.get_workflow_handle(turn.saga_id)
+    chat = replace(saga_env.chat().chat, task_queue=saga_env.new_id())
+    # This worker runs no activities, so the model call lasts until it is cancelled.
+    async with Worker(saga_env.client, task_queue=chat.task_queue, no_remote_activities=True):
+        turn = await chat.say(Say(turn_id="one", text=ORDER))
+        handle = saga_env.client.get_workflow_handle(turn.saga_id)
 
-    async def thinking() -> bool:
-        with suppress(RPCError):
-            return bool((await handle.describe()).raw_description.pending_activities)
-        return False
+        async def thinking() -> bool:
+            with suppress(RPCError):
+                return bool((await handle.describe()).raw_description.pending_activities)
+            return False
 
-    await until(thinking)
-    await chat.cancel(turn, "the customer left")
-    result = await chat.result(turn)
+        await until(thinking)
+        await chat.cancel(turn, "the customer left")
+        result = await chat.result(turn)
 
     assert result.saga.cancelled
     assert result.saga.cause is not None

@@ -35,7 +35,7 @@ async def test_model_calls_use_their_task_queue_and_respect_its_rate_limit(
 ) -> None:
     env = DemoEnv(client=temporal_local, task_queue="rated", world=world)
     models = queue_of_models(env.task_queue)
-    greeting = TurnInput(text="hello", model="stub", team=ORDER_TEAM, model_queue=models, options=env.options)
+    greeting = TurnInput(text="hello", model="stub", team=ORDER_TEAM, options=env.options)
     async with providers_at(world.url), run_workers(env.client, task_queue=env.task_queue, model_rate=RATE):
         turns = [
             await env.client.start_workflow(AgentSaga.run, greeting, id=env.new_id(), task_queue=env.task_queue)

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import countermand
+from countermand._extras import install_command
 from countermand.runtime.embedded.connect import wait_until_stopped
 from countermand.runtime.embedded.endpoints import SupervisorReply
 from countermand.runtime.embedded.state_folder import supervisor_pid
@@ -38,7 +39,7 @@ async def test_a_missing_program_is_named_with_the_command_that_installs_it(
     assert ran.code == 1
     assert ran.err.splitlines()[-1] == (
         "error: temporal with server version 1.28 or newer is required (none is installed): "
-        "set COUNTERMAND_TEMPORAL_PROGRAM to such a program, put one on PATH, or pip install 'countermand[embedded]'"
+        f"set COUNTERMAND_TEMPORAL_PROGRAM to such a program, put one on PATH, or run: {install_command('embedded')}"
     )
     await wait_until_stopped(commands.folder)
 
