@@ -128,7 +128,7 @@ COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --gene
 pins: $(DEV) ## generate requirements/*.txt from pyproject.toml; UPGRADE=1 takes the newest versions
 	$(COMPILE) --all-extras --group dev -o requirements/dev.txt pyproject.toml requirements/build.in
 	$(COMPILE) --extra embedded -c requirements/dev.txt -o requirements/embedded.txt pyproject.toml requirements/build.in
-	$(COMPILE) --extra postgres --extra telemetry -c requirements/dev.txt -o requirements/image.txt pyproject.toml requirements/build.in requirements/image.in
+	$(COMPILE) --extra postgres --extra protocols --extra telemetry -c requirements/dev.txt -o requirements/image.txt pyproject.toml requirements/build.in requirements/image.in
 	$(COMPILE) --group docs -c requirements/dev.txt -o requirements/docs.txt
 
 clean: ## remove .venv and caches

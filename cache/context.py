@@ -1,13 +1,14 @@
 """The context cache: near cache first, then Redis. A value that can't be verified is a miss."""
 
 from collections import Counter
-
-from pydantic import TypeAdapter
+from copy import copy
+from dataclasses import replace
+from typing import Self
 
 from countermand.cache.connection import Connection
 from countermand.cache.encoding import Encoding
 from countermand.cache.near_cache import NearCache
-from countermand.cache.values import CacheCounters, Context, ContextRef, Facts, Name
+from countermand.cache.values import NAME, CacheCounters, Context, ContextRef, Facts
 from countermand.cache.versioned_values import CounterName, VersionedStore
 
 FACTS_TTL = 60.0
@@ -34,7 +35,7 @@ class ContextCache:
         near_bytes: int = 64 * 2**20,
         encoding: Encoding | None = None,
     ) -> None:
-        self.tenant = TypeAdapter[str](Name).validate_python(tenant)
+        self.tenant = NAME.validate_python(tenant)
         self._near = NearCache(near_bytes)
         self._counts = Counter[CounterName]()
         encoding = encoding or Encoding(cipher=connection.cipher)
@@ -52,6 +53,19 @@ class ContextCache:
             counts=self._counts,
         )
 
+    def for_tenant(self, tenant: str) -> Self:
+        """The cache of another tenant, with the same connection, memory and counters."""
+        cache = copy(self)
+        cache.tenant = NAME.validate_python(tenant)
+        cache._contexts = replace(self._contexts, tenant=tenant)  # noqa: SLF001 - of this class
+        cache._facts = replace(self._facts, tenant=tenant)  # noqa: SLF001
+        return cache
+
+    async def erase(self, session: str) -> None:
+        """Delete a session's context and facts from Redis. Raises ``RedisUnavailable``."""
+        await self._contexts.remove(session)
+        await self._facts.remove(session)
+
     def counters(self) -> CacheCounters:
         """The counters since the start."""
         return CacheCounters.model_validate(self._counts)
@@ -61,7 +75,7 @@ class ContextCache:
         near = self._near.get(ref.digest)
         if near is not None:
             context = Context.model_validate_json(near)
-            if (context.session, context.version) == (ref.session, ref.version):
+            if (context.tenant, context.session, context.version) == (self.tenant, ref.session, ref.version):
                 self._counts["hits_near"] += 1
                 return context
         stored = await self._contexts.read(ref.session)

@@ -2,14 +2,15 @@
 
 import re
 from collections.abc import AsyncGenerator, Awaitable
+from copy import copy
 from functools import partial
-from typing import cast
+from typing import Self, cast
 
-from pydantic import TypeAdapter, ValidationError
+from pydantic import ValidationError
 
 from countermand.cache.connection import Connection, RedisUnavailable
 from countermand.cache.encoding import Encoding, Undecodable
-from countermand.cache.values import FeedEvent, FeedLost, Name
+from countermand.cache.values import NAME, FeedEvent, FeedLost, Name
 from countermand.saga.model.types import Frozen, JsonObject
 
 BEGINNING = "0"
@@ -60,11 +61,21 @@ class Feed:
         max_events: int = 10_000,
         encoding: Encoding | None = None,
     ) -> None:
-        self.tenant = TypeAdapter[str](Name).validate_python(tenant)
+        self.tenant = NAME.validate_python(tenant)
         self._connection = connection
         self._ttl_ms = int(ttl * 1000)
         self._max_events = max_events
         self._encoding = encoding or Encoding(max_bytes=256 * 2**10, cipher=connection.cipher)
+
+    def for_tenant(self, tenant: str) -> Self:
+        """The feeds of another tenant, with the same connection."""
+        feed = copy(self)
+        feed.tenant = NAME.validate_python(tenant)
+        return feed
+
+    async def erase(self, session: str) -> None:
+        """Delete a session's feed. Raises ``RedisUnavailable``."""
+        await self._connection.run(lambda: self._connection.redis.unlink(self._key(session)))
 
     async def append(self, session: str, kind: str, data: JsonObject) -> str | None:
         """Append an event. Returns its id, or None if Redis did not store it or it is too large."""

@@ -4,13 +4,15 @@ import hashlib
 from functools import cached_property
 from typing import Annotated, Literal
 
-from pydantic import Field, JsonValue
+from pydantic import Field, JsonValue, TypeAdapter
 
 from countermand.saga.model.ijson import canonical
 from countermand.saga.model.types import Frozen, JsonObject
 
 Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}$")]
 """The id of a tenant or session. The pattern keeps braces and slashes out of Redis keys."""
+NAME = TypeAdapter[str](Name)
+
 Version = Annotated[int, Field(ge=0, lt=2**53)]
 """Counts up from 0. The bound is the largest integer that JSON and Lua represent exactly."""
 Digest = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]

@@ -111,7 +111,9 @@ class VersionedStore(Generic[ValueT]):
             return self._decode(session, reply)
         except (Undecodable, ValidationError):
             self.counts["poisoned"] += 1
-            await self._remove(session)
+            # Its version number could block valid values.
+            with suppress(RedisUnavailable):
+                await self.remove(session)
             return None
 
     def _decode(self, session: str, value: object) -> Stored[ValueT]:
@@ -129,10 +131,9 @@ class VersionedStore(Generic[ValueT]):
             raise Undecodable("another session's value")
         return Stored(read, digest.hex(), canonical)
 
-    async def _remove(self, session: str) -> None:
-        """Remove an unreadable value: its version number could block valid ones."""
-        with suppress(RedisUnavailable):
-            await self.connection.run(lambda: self.connection.redis.unlink(self._key(session)))
+    async def remove(self, session: str) -> None:
+        """Delete a value. Raises ``RedisUnavailable``."""
+        await self.connection.run(lambda: self.connection.redis.unlink(self._key(session)))
 
     def _key(self, session: str) -> str:
         return f"cm:{{{self.tenant}/{session}}}:{self.kind}:2"

@@ -20,9 +20,9 @@ class ContextReader:
     def __init__(self, cache: ContextCache | None = None) -> None:
         self._cache = cache
 
-    async def read(self, ref: ContextRef) -> list[AnyMessage]:
+    async def read(self, ref: ContextRef, tenant: str) -> list[AnyMessage]:
         """The messages of exactly this version of a conversation. Call it in an activity."""
-        context = await self._cache.get(ref) if self._cache else None
+        context = await self._cache.for_tenant(tenant).get(ref) if self._cache else None
         reads = activity.metric_meter().create_counter("countermand_context_reads", "Contexts read, by source.")
         reads.add(1, {"source": "workflow" if context is None else "cache"})
         if context is None:
@@ -31,15 +31,15 @@ class ContextReader:
             await self._put(context)
         return from_json(context.messages)
 
-    async def cache_next(self, ref: ContextRef, messages: Sequence[AnyMessage]) -> None:
+    async def cache_next(self, ref: ContextRef, tenant: str, messages: Sequence[AnyMessage]) -> None:
         """Cache the conversation as it will be if the turn ends with these messages.
 
         If the turn ends otherwise, the next turn's reference has another digest, so this entry is never read.
         """
         if self._cache is not None:
-            tenant, version = self._cache.tenant, ref.version + 1
+            version = ref.version + 1
             await self._put(Context(tenant=tenant, session=ref.session, version=version, messages=as_json(messages)))
 
     async def _put(self, context: Context) -> None:
-        if self._cache is not None and context.tenant == self._cache.tenant:
-            await self._cache.put(context.ref, context)
+        if self._cache is not None:
+            await self._cache.for_tenant(context.tenant).put(context.ref, context)

@@ -22,6 +22,6 @@ def step_watcher(feed: Feed) -> Watcher:
                 "phase": phase,
                 "agent": call.agent,
             }
-            await feed.append(call.session, STEP, step)
+            await feed.for_tenant(call.principal.tenant).append(call.session, STEP, step)
 
     return watch

@@ -27,6 +27,7 @@ from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
 from countermand.saga.history.requests import if_found
+from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Principal, SagaOptions, SagaReport
@@ -100,7 +101,7 @@ class Chat:
             id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
             # Turn numbers are part of saga ids, which are never reused: so a closed session stays closed.
             id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
-            memo={"tenant": self.tenant},
+            search_attributes=owned_by(self.options, Principal(user=message.by, tenant=self.tenant)),
             # Everything that the session starts inherits it, so that tenants share busy workers equally.
             priority=Priority(fairness_key=self.tenant),
         )
@@ -132,7 +133,11 @@ class Chat:
             options=self.options.model_copy(update={"visibility": False}),
         )
         return await self.client.execute_workflow(
-            AgentSaga.run, turn, id=f"dry-run-{uuid.uuid4().hex[:12]}", task_queue=self.task_queue
+            AgentSaga.run,
+            turn,
+            id=f"dry-run-{uuid.uuid4().hex[:12]}",
+            task_queue=self.task_queue,
+            search_attributes=owned_by(self.options, turn.principal),
         )
 
     async def watch(self, ticket: TurnTicket) -> AsyncGenerator[SagaReport | str]:
@@ -164,7 +169,7 @@ class Chat:
         """Put the words of the model's answer into a queue as they arrive in the feed."""
         if self.feed is None:
             return
-        async for event in self.feed.tail(self.session, BEGINNING):
+        async for event in self.feed.for_tenant(self.tenant).tail(self.session, BEGINNING):
             if isinstance(event, FeedEvent) and event.kind == TEXT and event.data.get("saga") == ticket.saga_id:
                 await words.put(str(event.data.get("text", "")))
 

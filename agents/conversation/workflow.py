@@ -217,7 +217,7 @@ class ChatSession:
                 id=saga_id,
                 id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
                 parent_close_policy=workflow.ParentClosePolicy.ABANDON,
-                search_attributes=initial_state(options),
+                search_attributes=initial_state(options, request.principal),
             )
             self._child_started = True
             result: TurnResult | None = await handle

@@ -32,6 +32,7 @@ from countermand.agents.swarm.status import (
 )
 from countermand.agents.swarm.workflow import Swarm
 from countermand.saga.history.requests import if_found
+from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.workflow_ids import AUDIT, RECOVER, RESIDUALS, REVOKE
 
@@ -307,6 +308,7 @@ async def _start(client: Client, state: SwarmState, *, task_queue: str) -> bool:
             state,
             id=f"{SWARM}{state.batch.id}",
             task_queue=task_queue,
+            search_attributes=owned_by(state.options, state.principal),
             memo={FILE_MEMO: state.file} if state.file else None,
             # Batches share busy workers equally, however long they are.
             priority=Priority(fairness_key=state.batch.id),

@@ -199,7 +199,7 @@ class Swarm:
                 id=attempt.saga_id,
                 parent_close_policy=ParentClosePolicy.ABANDON,
                 id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
-                search_attributes=initial_state(request.options),
+                search_attributes=initial_state(request.options, request.principal),
             )
         except WorkflowAlreadyStartedError:
             attempt.started = True

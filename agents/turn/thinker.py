@@ -71,8 +71,8 @@ class Thinker:
             # Only before the turn's first effect: a turn that has started continues without the tool.
             if not request.delta and (missing := turn.team.tools.difference(self._served)):
                 raise ApplicationError(str(ToolMissing(*missing)), type=TOOL_MISSING, non_retryable=True)
-            agent, ref = turn.team.agent(request.agent), turn.context
-            base: list[AnyMessage] = await self._contexts.read(ref) if ref else []
+            agent, ref, tenant = turn.team.agent(request.agent), turn.context, turn.principal.tenant
+            base: list[AnyMessage] = await self._contexts.read(ref, tenant) if ref else []
             instructions = find_instructions(agent, base) + (f"\n{CONFIRMED}\n" if turn.confirmed else "")
             earlier = [message for message in base if not isinstance(message, SystemMessage)]
             said: list[AnyMessage] = [HumanMessage(turn.text), *request.delta]
@@ -84,7 +84,7 @@ class Thinker:
                 if isinstance(model, OfflineModel):
                     model = model.model_copy(update={"agent": agent.name})
                 bound = model.bind_tools(tool_schemas(agent, transfers(agent, turn.team), self._served))
-                answer = await self._call_model(bound, prompt, ref)
+                answer = await self._call_model(bound, prompt, ref, tenant)
             except ApplicationError:
                 # Countermand's own models decide themselves whether Temporal retries.
                 raise
@@ -103,14 +103,18 @@ class Thinker:
                     FINISH_DESCRIPTIONS[thought.finish], type="NoAnswer", next_retry_delay=_EMPTY_ANSWER_DELAY
                 )
             if ref is not None and not thought.message.tool_calls:
-                await self._contexts.cache_next(ref, drop_oldest_turns([*base, *said, thought.message]))
+                await self._contexts.cache_next(ref, tenant, drop_oldest_turns([*base, *said, thought.message]))
             return thought
 
     def _create_model(self, name: str, _version: int) -> BaseChatModel:
         return resolve_model(name, self._served.models)
 
     async def _call_model(
-        self, model: Runnable[LanguageModelInput, AIMessage], messages: list[AnyMessage], ref: ContextRef | None
+        self,
+        model: Runnable[LanguageModelInput, AIMessage],
+        messages: list[AnyMessage],
+        ref: ContextRef | None,
+        tenant: str,
     ) -> AIMessage:
         if activity.info().attempt > 1:
             # A client may omit from a stream what it includes in a complete answer, such as the text of a refusal.
@@ -119,7 +123,7 @@ class Thinker:
         async for chunk in model.astream(messages):
             if chunk.text and self._feed is not None and ref is not None:
                 text = well_formed(chunk.text)
-                await self._feed.append(ref.session, TEXT, {"saga": _saga_id(), "text": text})
+                await self._feed.for_tenant(tenant).append(ref.session, TEXT, {"saga": _saga_id(), "text": text})
             if not isinstance(chunk, AIMessageChunk):
                 # A model that can't stream returns its complete answer.
                 return chunk

@@ -8,12 +8,12 @@ from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.recovery.janitor_schedule import SWEEP_EVERY, schedule_janitor
-from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_saga_state, retention
+from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes, retention
 from countermand.settings import Settings
 
 
 class SetupResult(Frozen):
-    """The namespace after setup; ``registered`` is false if the search attribute already existed."""
+    """The namespace after setup; ``registered`` is false if the search attributes already existed."""
 
     namespace: str
     retention_days: float
@@ -36,7 +36,7 @@ async def setup(*, json_output: Json = False) -> int:
         return 0
     attribute = "registered" if ready.registered else "already registered"
     stdout().print(
-        f"Namespace {ready.namespace}: search attribute SagaState {attribute}, histories are kept for "
+        f"Namespace {ready.namespace}: search attributes {attribute}, histories are kept for "
         f"{ready.retention_days:g} days, the janitor sweeps every {ready.sweep_every_s:g} s."
     )
     for warning in ready.warnings:
@@ -47,7 +47,7 @@ async def setup(*, json_output: Json = False) -> int:
 async def _prepare(client: Client, task_queue: str) -> SetupResult:
     try:
         kept = await retention(client)
-        registered = await register_saga_state(client)
+        registered = await register_search_attributes(client)
         await schedule_janitor(client, SagaOptions(), task_queue=task_queue)
     except RPCError as error:
         raise CommandError(f"Temporal rejected the setup ({error.status.name.lower()}): {error.message}") from error

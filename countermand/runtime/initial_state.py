@@ -26,5 +26,5 @@ class _Starts(OutboundInterceptor):
             # Idempotency keys begin with the id, so a second run's rollback would undo the effects of the first.
             input.id_reuse_policy = WorkflowIDReusePolicy.REJECT_DUPLICATE
         if isinstance(plan, Plan) and input.search_attributes is None:
-            input.search_attributes = initial_state(plan.options)
+            input.search_attributes = initial_state(plan.options, plan.principal)
         return await super().start_workflow(input)

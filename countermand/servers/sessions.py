@@ -9,8 +9,9 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.agents.conversation.state import SessionStatus
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, PutFact, Versioned
+from countermand.saga.history.search_attributes import owner_query
 from countermand.saga.model.masking import masked
-from countermand.saga.model.types import JsonObject
+from countermand.saga.model.types import JsonObject, Principal
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 
 VersionedT = TypeVar("VersionedT", bound=Versioned)
@@ -33,10 +34,8 @@ class TemporalSessions:
 
     async def list_sessions(self) -> tuple[str, ...]:
         """The newest sessions, running or closed."""
-        newest = self._client.list_workflows("WorkflowType = 'ChatSession'", limit=MAX_LISTED)
-        return tuple(
-            [execution.id async for execution in newest if await execution.memo_value("tenant", "") == self._tenant]
-        )
+        query = f"WorkflowType = 'ChatSession' AND {owner_query(Principal(tenant=self._tenant))}"
+        return tuple(dict.fromkeys([run.id async for run in self._client.list_workflows(query, limit=MAX_LISTED)]))
 
     async def context(self, session: str) -> Context | None:
         """A session's conversation."""

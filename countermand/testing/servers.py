@@ -24,7 +24,7 @@ from countermand.runtime.embedded.process import START_DEADLINE, watched_group
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
 from countermand.settings import Settings
 
 _START_TIMEOUT = timedelta(seconds=START_DEADLINE)
@@ -50,7 +50,7 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
             dev_server_extra_args=[*LOW_LATENCY, "--output", "none"],
             dev_server_log_level="error",
             dev_server_startup_timeout=_START_TIMEOUT,
-            search_attributes=[SAGA_STATE],
+            search_attributes=SEARCH_ATTRIBUTES,
             plugins=[plugin or CountermandPlugin(load_tools(Settings().tools))],
         )
     async with env:

@@ -27,6 +27,7 @@ class Ledger:
         self.saga_id = saga_id
         self.steps = steps
         self.options = options
+        self.principal = principal
         self.journal = Journal(saga_id, principal)
         self.local_calls = LocalCalls(options)
         self.state = SagaState.OPEN
@@ -51,7 +52,7 @@ class Ledger:
     def enter(self, state: SagaState) -> None:
         """Change the saga's state."""
         self.state = state
-        publish_state(self.options, state)
+        publish_state(self.options, state, self.principal)
         if state is SagaState.COMPENSATING:
             self._rollback_began = workflow.now()
         elif state not in UNFINISHED:

@@ -103,12 +103,12 @@ class ResidualsWorkflow:
     async def _hold(self, start: ResidualsInput) -> None:
         while True:
             self._state = SagaState.NEEDS_ATTENTION
-            publish_state(start.options, self._state)
+            publish_state(start.options, self._state, start.steps[0].call.principal)
             await workflow.wait_condition(lambda: not self._undecided())
             await workflow.wait_condition(workflow.all_handlers_finished)
             if not self._given_up:
                 self._state = start.mended
-                publish_state(start.options, self._state)
+                publish_state(start.options, self._state, start.steps[0].call.principal)
             # ``reopen`` may add residuals while the journal is handed over.
             await self._journal.close(self.report().saga)
             if not self._undecided():

@@ -1,4 +1,4 @@
-"""What a Temporal namespace needs for sagas: the search attribute ``SagaState``, and sufficient retention."""
+"""What a Temporal namespace needs for sagas: search attributes, and sufficient retention."""
 
 from datetime import timedelta
 
@@ -7,23 +7,22 @@ from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest, ListSe
 from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest
 from temporalio.client import Client
 
-from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
 
 RETENTION_AT_LEAST = timedelta(days=7)
 """The history is the ledger that recovery reads: retention bounds how late a terminated saga can be recovered."""
 
 
-async def register_saga_state(client: Client) -> bool:
-    """Register the search attribute ``SagaState`` if it is missing; returns whether it was."""
+async def register_search_attributes(client: Client) -> bool:
+    """Register the search attributes that are missing; returns whether any was."""
     namespace = client.namespace
     known = await client.operator_service.list_search_attributes(ListSearchAttributesRequest(namespace=namespace))
-    if SAGA_STATE.name in known.custom_attributes:
-        return False
     keyword = IndexedValueType.INDEXED_VALUE_TYPE_KEYWORD
-    await client.operator_service.add_search_attributes(
-        AddSearchAttributesRequest(namespace=namespace, search_attributes={SAGA_STATE.name: keyword})
-    )
-    return True
+    missing = {key.name: keyword for key in SEARCH_ATTRIBUTES if key.name not in known.custom_attributes}
+    if missing:
+        request = AddSearchAttributesRequest(namespace=namespace, search_attributes=missing)
+        await client.operator_service.add_search_attributes(request)
+    return bool(missing)
 
 
 async def retention(client: Client) -> timedelta:

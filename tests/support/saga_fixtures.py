@@ -9,7 +9,7 @@ from temporalio.client import Client
 from countermand.demo.client import providers_at
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
-from countermand.saga.recovery.namespace import register_saga_state
+from countermand.saga.recovery.namespace import register_search_attributes
 from tests.support.namespaces import new_namespace
 from tests.support.saga_runner import SagaRunner, saga_runner
 
@@ -18,7 +18,7 @@ from tests.support.saga_runner import SagaRunner, saga_runner
 async def isolated_env(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
     """Like ``saga_env``, but in a new namespace."""
     client = await new_namespace(temporal_local, retention=timedelta(days=1))
-    await register_saga_state(client)
+    await register_search_attributes(client)
     env = DemoEnv(client=client, task_queue=client.namespace, world=world)
     async with providers_at(world.url), build_worker(client, task_queue=env.task_queue):
         yield env

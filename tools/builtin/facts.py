@@ -60,8 +60,8 @@ async def put_fact(call: StepContext, name: str, value: BaseModel) -> None:
             raise ToolRefused(str(error.cause)) from error
         if isinstance(_PutResult.validate_python(stored), Fact):
             break
-    if (cache := _cache.get()) is not None and cache.tenant == facts.tenant:
-        await cache.put_facts(await _facts(call))
+    if (cache := _cache.get()) is not None:
+        await cache.for_tenant(facts.tenant).put_facts(await _facts(call))
 
 
 async def _facts(call: StepContext) -> Facts:

@@ -98,8 +98,12 @@ def _tls(temporal: TemporalFacts) -> Finding:
 
 def _search_attribute(temporal: TemporalFacts) -> Finding:
     if temporal.saga_state:
-        return _ok("search attribute", "SagaState is registered")
-    return _error("search attribute", "SagaState is not registered, so no saga can run", "run 'countermand setup'")
+        return _ok("search attribute", "SagaState, SagaTenant and SagaUser are registered")
+    return _error(
+        "search attribute",
+        "SagaState, SagaTenant or SagaUser is not registered, so no saga can run",
+        "run 'countermand setup'",
+    )
 
 
 def _retention(temporal: TemporalFacts) -> Finding:

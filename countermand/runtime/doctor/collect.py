@@ -32,7 +32,7 @@ from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
 from countermand.saga.audit.keys import load_signer
 from countermand.saga.drills.proofs import last_proofs
 from countermand.saga.history.requests import if_found
-from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
 from countermand.saga.model.serving import tools_of
 from countermand.saga.recovery.janitor_schedule import JANITOR, clock_ahead, janitor_health
 from countermand.saga.recovery.namespace import retention
@@ -76,7 +76,7 @@ async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts |
     attributes = await client.operator_service.list_search_attributes(
         ListSearchAttributesRequest(namespace=client.namespace)
     )
-    registered = SAGA_STATE.name in attributes.custom_attributes
+    registered = all(key.name in attributes.custom_attributes for key in SEARCH_ATTRIBUTES)
     return TemporalFacts(
         host=endpoints.temporal_host,
         namespace=client.namespace,

@@ -17,7 +17,7 @@ class TemporalFacts(Frozen):
         tls: Whether the connection is encrypted.
         version: The server's version.
         retention: How long the histories of closed workflows are kept.
-        saga_state: Whether the search attribute ``SagaState`` is registered.
+        saga_state: Whether the search attributes are registered.
         janitor: The janitor's health.
         janitor_key: The id of the key that encrypted the janitor's schedule; empty if none did.
         clock_ahead: How far this machine's clock is ahead of the server's; negative if it is behind.

@@ -124,6 +124,7 @@ def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
         "--port", str(ports.temporal), "--ui-port", str(ports.ui),
         *(["--ui-disable-news-fetch"] if program.version >= _UI_FETCHES_NEWS else []),
         "--namespace", settings.namespace, "--search-attribute", "SagaState=Keyword",
+        "--search-attribute", "SagaTenant=Keyword", "--search-attribute", "SagaUser=Keyword",
         "--db-filename", str(folder / "temporal.db"),
         "--sqlite-pragma", "journal_mode=wal", "--sqlite-pragma", "synchronous=normal",
         *LOW_LATENCY,

@@ -16,7 +16,7 @@ from countermand.payloads.encryption import AesGcm
 from countermand.payloads.folder import PayloadMissing, storage_in
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.workflow_ids import RECOVER
-from countermand.saga.recovery.namespace import register_saga_state
+from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import read_saga
@@ -34,7 +34,7 @@ PLAN = BulkPlan(groups=((("store_huge", Bulk(result=SIZE)),), (("store_huge", Bu
 async def client(temporal_local: Client, tmp_path: Path) -> AsyncGenerator[Client]:
     """A client whose payloads are encrypted, and large ones kept in a folder; with a worker."""
     own = await new_namespace(temporal_local, retention=timedelta(days=1))
-    await register_saga_state(own)
+    await register_search_attributes(own)
     client = await Client.connect(
         own.service_client.config.target_host,
         namespace=own.namespace,

@@ -20,7 +20,7 @@ from countermand.demo.payments import AuthorizePayment, authorize_payment
 from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.types import Compensation
-from countermand.saga.recovery.namespace import register_saga_state
+from countermand.saga.recovery.namespace import register_search_attributes
 from tests.support.namespaces import new_namespace
 from tests.support.toolset import SHARED
 
@@ -65,7 +65,7 @@ async def greeting(temporal_local: Client, world: WorldUnderTest) -> AsyncGenera
     """A user's setup: a client with a codec and the plugin, and a worker with workflows and activities."""
     # A namespace of its own, because tests that list all sagas can't read what this codec wrote.
     own = await new_namespace(temporal_local, retention=timedelta(days=1))
-    await register_saga_state(own)
+    await register_search_attributes(own)
     client = await Client.connect(
         own.service_client.config.target_host,
         namespace=own.namespace,

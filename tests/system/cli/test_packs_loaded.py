@@ -14,7 +14,7 @@ from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.types import Outcome
-from countermand.saga.recovery.namespace import register_saga_state
+from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.testing.replay import bundle as bundles
 from countermand.testing.waiting import until
 from tests.support import custom_pack
@@ -62,7 +62,7 @@ async def sagas(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -
     custom_pack.paid_keys.clear()
     custom_pack.closed_accounts.clear()
     client = await new_namespace(temporal_local, retention=timedelta(days=7))
-    await register_saga_state(client)
+    await register_search_attributes(client)
     env = DemoEnv(client=client, task_queue=client.namespace, world=world)
     async with providers_at(world.url), build_worker(client, task_queue=env.task_queue):
         committed = await pay(env, "ada")

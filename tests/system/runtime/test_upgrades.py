@@ -18,7 +18,7 @@ from countermand.runtime.deployment import NotActivated, activate, deployment_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.recovery.namespace import register_saga_state
+from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.stranded import stranded_steps
 from countermand.testing.waiting import until
 from tests.support.namespaces import new_namespace
@@ -104,7 +104,7 @@ async def test_a_build_without_a_tool_or_with_other_arguments_would_strand_earli
     temporal_local: Client, world: WorldUnderTest
 ) -> None:
     client = await new_namespace(temporal_local, retention=timedelta(days=1))
-    await register_saga_state(client)
+    await register_search_attributes(client)
     env = DemoEnv(client=client, task_queue="q", world=world)
     async with providers_at(world.url), build_worker(client, task_queue="q"):
         await until(lambda: registered(client))

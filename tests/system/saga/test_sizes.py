@@ -17,7 +17,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.types import CauseKind, Outcome
 from countermand.saga.model.workflow_ids import RECOVER
-from countermand.saga.recovery.namespace import register_saga_state
+from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
@@ -81,7 +81,7 @@ async def worker(request: pytest.FixtureRequest, temporal_local: Client) -> Asyn
     if request.param == "encrypted":
         # A namespace of its own, since other tests read all sagas of the common one, without the key.
         plain = await new_namespace(temporal_local, retention=timedelta(days=1))
-        await register_saga_state(plain)
+        await register_search_attributes(plain)
         client = await Client.connect(
             temporal_local.service_client.config.target_host,
             namespace=plain.namespace,

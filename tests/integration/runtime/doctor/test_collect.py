@@ -13,7 +13,7 @@ from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import KEY_FILE
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor_schedule import schedule_janitor
-from countermand.saga.recovery.namespace import register_saga_state
+from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.settings import Settings
 from tests.support.namespaces import new_namespace
 from tests.support.redis_servers import RedisServer, valkey_program
@@ -40,7 +40,7 @@ async def test_a_new_namespace_lacks_what_setup_and_a_worker_add(temporal_local:
         (tmp_path / KEY_FILE).chmod(0o644)
 
         before = await problems(settings)
-        await register_saga_state(client)
+        await register_search_attributes(client)
         await schedule_janitor(client, SagaOptions(), task_queue=client.namespace)
         await schedule_janitor(client, SagaOptions(), task_queue=client.namespace)
         async with run_workers(client, task_queue=client.namespace):
