@@ -32,13 +32,17 @@ $(PROGRAMS): | .venv/.created
 	@touch $@
 
 $(RUN): requirements/embedded.txt pyproject.toml | .venv/.created $(if $(CONDA),$(PROGRAMS))
-	@echo "Setting up .venv (once, and when the pins change) ..."
+	@echo "Setting up .venv (once, and when the pins change). This takes about a minute."
+	@echo "[1/3] Installing $$(grep -c '^[a-z]' $<) packages ..."
 	@$(INSTALL) --require-hashes -r requirements/embedded.txt
+	@echo "[2/3] Installing Countermand ..."
 	@$(INSTALL) --no-deps --no-build-isolation -e .
+	@echo "[3/3] Compiling ..."
 	@$(BYTECODE)
 	@touch $@
 
 $(DEV): requirements/dev.txt $(RUN)
+	@echo "Installing the extras and the development tools ..."
 	@$(INSTALL) --require-hashes -r requirements/dev.txt
 	@$(BYTECODE)
 	@touch $@
@@ -95,8 +99,8 @@ proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and
 bundles: $(DEV) ## record the golden bundles of tests/integration/testing/replay again
 	$(BIN)/python -m tests.integration.testing.replay.make_bundles
 
-bench: $(DEV) ## compare a saga with the reference implementation
-	$(BIN)/python benchmarks/saga.py
+bench: $(DEV) ## run the benchmarks, and write docs/concepts/performance.md (needs an idle machine)
+	$(BIN)/python benchmarks/report.py
 
 lint: $(DEV) ## check rules and format with ruff
 	$(BIN)/ruff check .
@@ -114,7 +118,8 @@ $(DOCS): requirements/docs.txt $(RUN)
 
 # From a copy of the pages in the same places, so that all links between them work.
 docs: $(DOCS) ## build the documentation site in build/site
-	@rm -rf build/docs && mkdir -p build/docs && cp -R README.md CONTRIBUTING.md CHANGELOG.md docs examples build/docs
+	@rm -rf build/docs && mkdir -p build/docs && cp -R README.md CONTRIBUTING.md CHANGELOG.md SECURITY.md docs examples build/docs
+	@$(BIN)/python docs/reference/generate.py build/docs/docs/reference
 	@$(BIN)/zensical build --clean --strict
 
 fmt: $(DEV) ## format, and fix what ruff can fix

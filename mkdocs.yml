@@ -18,36 +18,19 @@ markdown_extensions:
         - name: mermaid
           class: mermaid
           format: !!python/name:pymdownx.superfences.fence_code_format
-nav:
-  - Start: README.md
-  - Concepts:
-      - docs/concepts/architecture.md
-      - docs/concepts/sagas.md
-      - docs/guides/agents.md
-      - docs/guides/swarm.md
-      - docs/concepts/context-cache.md
-      - docs/guides/gateway.md
-  - Develop:
-      - docs/guides/write-a-tool.md
-      - docs/guides/sql-tools.md
-      - docs/guides/real-providers.md
-      - examples/retail_desk/README.md
-      - docs/guides/replay.md
-      - CONTRIBUTING.md
-  - Operate:
-      - docs/guides/deploy.md
-      - docs/reference/settings.md
-      - docs/guides/web.md
-      - docs/guides/recovery.md
-      - docs/guides/upgrades.md
-      - docs/guides/telemetry.md
-      - docs/concepts/audit.md
-      - docs/concepts/security.md
-      - docs/concepts/security.md
-  - Evidence:
-      - docs/concepts/evidence.md
-      - docs/concepts/protocol.md
-      - docs/concepts/evidence.md
-      - docs/concepts/rivals.md
-      - docs/concepts/performance.md
-  - Changes: CHANGELOG.md
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            docstring_options: {warnings: false}
+            docstring_section_style: list
+            filters: ["!^_"]
+            heading_level: 3
+            merge_init_into_class: true
+            separate_signature: true
+            show_root_heading: true
+            show_root_full_path: false
+            show_signature_annotations: true
+            show_source: false

@@ -272,7 +272,7 @@ def main() -> None:
     """Run the benchmark."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--quick", action="store_true", help="run twice as many lines per round as run at a time")
-    parser.add_argument("--lines", type=int, default=300, help="lines per round")
+    parser.add_argument("--lines", type=int, help="lines per round; by default 10 times the concurrency")
     parser.add_argument("--workers", type=int, default=1, help="worker processes")
     parser.add_argument("--concurrency", type=int, default=32, help="lines at a time")
     parser.add_argument("--model-ms", type=int, default=0, help="how long each model call takes")
@@ -284,7 +284,7 @@ def main() -> None:
         address, world, folder, model_ms, queues = options.serve
         asyncio.run(serve(address, world, Path(folder), int(model_ms), queues))
         return
-    lines = 2 * options.concurrency if options.quick else options.lines
+    lines = options.lines or options.concurrency * (2 if options.quick else 10)
     rounds = asyncio.run(rates(lines, options.workers, options.concurrency, options.model_ms))
     figures = {name: median(values) for name, values in rounds.items()}
     if options.turns:
