@@ -10,7 +10,7 @@ from pydantic import JsonValue
 
 from countermand import Plan, PlannedStep, SagaOptions, StepContext, ToolRefused
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees
 
 TAKEN = "taken.example.com"
@@ -106,8 +106,7 @@ async def _undo_pay(call: StepContext, _args: Order, _result: Made | None) -> Un
     return Undone(effective=True)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=_undo_pay,
     probe=_no_probe,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -123,8 +122,7 @@ async def _undo_provision(call: StepContext, _args: Order, _result: Made | None)
     return Undone(effective=True)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=_undo_provision,
     probe=_no_probe,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -140,8 +138,7 @@ async def _undo_route(call: StepContext, _args: Order, _result: Made | None) -> 
     return Undone(effective=True)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=_undo_route,
     probe=_no_probe,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

@@ -20,6 +20,7 @@ from countermand.cache.feed import Feed as Feed
 from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin
 from countermand.saga.audit.log import AuditLog as AuditLog
 from countermand.saga.model.errors import CountermandError as CountermandError
+from countermand.saga.model.errors import NoTransaction as NoTransaction
 from countermand.saga.model.errors import PolicyRefused as PolicyRefused
 from countermand.saga.model.errors import SagaFailed as SagaFailed
 from countermand.saga.model.errors import SagaRolledBack as SagaRolledBack
@@ -66,9 +67,11 @@ from countermand.saga.transaction import Saga as Saga
 from countermand.saga.transaction import transaction as transaction
 from countermand.tools.adapters.agent_sdks import tool_for as tool_for
 from countermand.tools.adapters.external_tools import ExternalResult as ExternalResult
-from countermand.tools.adapters.langchain import from_langchain as from_langchain
 from countermand.tools.adapters.mcp import from_mcp as from_mcp
-from countermand.tools.decorator import tool as tool
+from countermand.tools.decorator import compensable as compensable
+from countermand.tools.decorator import irreversible as irreversible
+from countermand.tools.decorator import read_only as read_only
+from countermand.tools.langchain.saga_tool import SagaTool as SagaTool
 from countermand.tools.options import Cost as Cost
 from countermand.tools.options import Execution as Execution
 from countermand.tools.options import Guarantees as Guarantees

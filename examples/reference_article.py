@@ -23,7 +23,7 @@ from countermand import (
     StepContext,
     Toolset,
     Undone,
-    tool,
+    compensable,
     transaction,
 )
 from countermand.demo import client
@@ -94,8 +94,7 @@ async def find_payment(call: StepContext, _args: ChargePayment) -> Probed[Receip
     return authorized if payment.status == "captured" else Probed(ProbeAnswer.UNKNOWN)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=refund_charge,
     probe=find_payment,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -119,8 +118,7 @@ async def find_server(call: StepContext, _args: ProvisionServer) -> Probed[Serve
     return await client.probe("cloud.create_cluster", call, cloud.Cluster, _server)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=terminate_server,
     probe=find_server,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -142,8 +140,7 @@ async def find_route(call: StepContext, _args: RegisterDomain) -> Probed[Route]:
     return await client.probe("dns.register", call, dns.Registered, _route)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=unregister_domain,
     probe=find_route,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

@@ -14,7 +14,7 @@ from countermand.tools.options import Cost, Execution, Guarantees, Monitoring, T
 
 
 def with_options(
-    tool: Tool[ArgsT, ResultT], cost: Cost[ArgsT] | Literal["free"] | None, guarantees: Guarantees, options: ToolOptions
+    tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, guarantees: Guarantees, options: ToolOptions
 ) -> Tool[ArgsT, ResultT]:
     """Complete a tool that has only its name, models and functions. Raises ``ToolDeclarationError``."""
     _check(tool, cost, options)
@@ -42,21 +42,18 @@ def with_options(
     return tool
 
 
-def _check(tool: Tool[ArgsT, ResultT], cost: Cost[ArgsT] | Literal["free"] | None, options: ToolOptions) -> None:
+def _check(tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, options: ToolOptions) -> None:
     name = f"tool {tool.name!r}"
     if unknown := options.keys() - ToolOptions.__optional_keys__:
         raise ToolDeclarationError(f"{name}: unknown option {min(unknown)!r}: see Cost, Guarantees and ToolOptions")
     if tool.effect is Effect.COMPENSABLE and tool.undo is None:
         raise ToolDeclarationError(
-            f'{name} is compensable but has no compensation: pass undo=, or effect="read" if it has no effect'
+            f"{name} is compensable but has no compensation: pass undo=, or declare it as a read"
         )
     if tool.effect is not Effect.COMPENSABLE and tool.undo is not None:
         raise ToolDeclarationError(f"{name} has effect '{tool.effect}', which takes no compensation: remove undo=")
-    if tool.effect is not Effect.READ and not isinstance(cost, Cost) and cost != "free":
-        raise ToolDeclarationError(
-            f"{name} has an effect, and limits must know what it costs: "
-            'pass cost=Cost(<async function (args) -> Money>), or cost="free"'
-        )
+    if not isinstance(cost, Cost) and cost not in {None, "free"}:
+        raise ToolDeclarationError(f'{name}: pass cost=Cost(<function that returns Money>), or cost="free"')
     if (
         isinstance(cost, Cost)
         and cost.purchase not in {None, *tool.args.model_fields}

@@ -1,157 +1,170 @@
-"""``@tool`` declares a tool and rejects, at import time, any tool that could not be undone in production."""
+"""``@compensable``, ``@irreversible`` and ``@read_only``: the one way to declare a tool."""
 
 import inspect
 from collections.abc import Awaitable, Callable
-from types import NoneType
-from typing import Literal, TypeVar, get_args, get_type_hints, overload
+from typing import TYPE_CHECKING, Literal, cast, overload
 
 from pydantic import BaseModel
 from typing_extensions import Unpack
 
-from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.tool import Tool
-from countermand.saga.model.types import Effect, Probed, StepContext, Undone
-from countermand.tools.declaration import with_options
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
+from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
+from countermand.saga.model.types import Effect, StepContext
+from countermand.tools.callbacks import Declaration, complete
+from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.options import Cost, Guarantees, ToolOptions
+from countermand.tools.refusals import Refusals, is_refusal
+from countermand.tools.results import Results
 
-ArgsT = TypeVar("ArgsT", bound=BaseModel)
-ResultT = TypeVar("ResultT", bound=BaseModel)
+if TYPE_CHECKING:
+    from langchain_core.tools import BaseTool
 
-Forward = Callable[[StepContext, ArgsT], Awaitable[ResultT]]
-Undo = Callable[[StepContext, ArgsT, ResultT | None], Awaitable[Undone]]
-Probe = Callable[[StepContext, ArgsT], Awaitable[Probed[ResultT]]]
+    from countermand.tools.langchain.saga_tool import SagaTool
 
 
-# Without an undo of its own, a probe or a price, the types can only be inferred from the decorated function.
-@overload
-def tool(
+class Decorator:
+    """Applies a declaration to a LangChain tool or a function."""
+
+    def __init__(self, declared: Declaration) -> None:
+        self._declared = declared
+
+    @overload
+    def __call__(
+        self, target: Callable[[StepContext, ArgsT], Awaitable[ResultT] | ResultT], /
+    ) -> Tool[ArgsT, ResultT]: ...  # pyright: ignore[reportOverlappingOverload]
+    @overload
+    def __call__(self, target: "BaseTool | Function", /) -> "SagaTool": ...
+    def __call__(self, target: "BaseTool | Function", /) -> "AnyTool | SagaTool":
+        """Declare the tool. Raises ``ToolDeclarationError``."""
+        if inspect.isroutine(target):
+            hints = hints_of(target)
+            match [hints.get(name) for name in inspect.signature(target).parameters]:
+                case [context, type() as args] if context is StepContext and issubclass(args, BaseModel):
+                    return self._over_models(target, args, hints.get("return"))
+                case _:
+                    pass
+        from countermand.tools.langchain.declaring import declare  # noqa: PLC0415 - loading LangChain takes a second
+
+        return declare(target, self._declared)
+
+    def _over_models(self, function: Function, args: type[BaseModel], result: object) -> AnyTool:
+        name, refusals = function.__name__, self._declared.refusals or ()
+        if not (isinstance(result, type) and issubclass(result, BaseModel)):
+            raise ToolDeclarationError(
+                f"tool {name!r}: its result must be annotated with a pydantic model, not {result!r}"
+            )
+
+        async def forward(call: StepContext, given: BaseModel) -> BaseModel:
+            try:
+                return cast("BaseModel", await call_function(function, call, given))
+            except refusals as error:
+                if is_refusal(error, refusals):
+                    raise ToolRefused(str(error)) from error
+                raise
+
+        description = inspect.getdoc(function) or name
+        bare = Tool(
+            name=name, description=description, effect=self._declared.effect, args=args, result=result, forward=forward
+        )
+        return complete(bare, self._declared, Results(result))
+
+
+def compensable(
     *,
-    effect: Literal["read", "compensable", "irreversible"],
-    undo: Undo[BaseModel, BaseModel] | None = ...,
-    guarantees: Guarantees | None = ...,
-    cost: Literal["free"] | None = ...,
-    **options: Unpack[ToolOptions],
-) -> Callable[[Forward[ArgsT, ResultT]], Tool[ArgsT, ResultT]]: ...
-
-
-# An undo shared by several tools takes BaseModel: the argument type must not be inferred from it.
-@overload
-def tool(
-    *,
-    effect: Literal["compensable"],
-    undo: Undo[BaseModel, BaseModel],
-    probe: Probe[BaseModel, ResultT],
-    guarantees: Guarantees | None = ...,
-    cost: Literal["free"],
-    **options: Unpack[ToolOptions],
-) -> Callable[[Forward[ArgsT, ResultT]], Tool[ArgsT, ResultT]]: ...
-
-
-@overload
-def tool(
-    *,
-    effect: Literal["read", "compensable", "irreversible"],
-    undo: Undo[ArgsT, ResultT] | None = ...,  # pyright: ignore[reportInvalidTypeVarUse] - see the first overload
-    probe: Probe[ArgsT, ResultT] | None = ...,
-    guarantees: Guarantees | None = ...,
-    cost: Cost[ArgsT] | Literal["free"] | None = ...,
-    **options: Unpack[ToolOptions],
-) -> Callable[[Forward[ArgsT, ResultT]], Tool[ArgsT, ResultT]]: ...
-
-
-def tool(
-    *,
-    effect: Literal["read", "compensable", "irreversible"],
-    undo: Callable[..., Awaitable[Undone]] | None = None,
-    probe: Callable[..., Awaitable[Probed[ResultT]]] | None = None,
+    undo: "Function | BaseTool",
+    probe: Function | None = None,
     guarantees: Guarantees | None = None,
-    cost: Cost[ArgsT] | Literal["free"] | None = None,
+    cost: Cost | Literal["free"] | None = None,
+    refusals: Refusals | None = None,
     **options: Unpack[ToolOptions],
-) -> Callable[[Forward[ArgsT, ResultT]], Tool[ArgsT, ResultT]]:
-    """Make a tool of an async function ``(call: StepContext, args: Args) -> Result``. Add it to a ``Toolset``.
+) -> Decorator:
+    """Declare a tool whose effect can be undone.
+
+    It decorates a LangChain tool or a plain function, sync or async, and returns a LangChain tool. A parameter named
+    ``idempotency_key`` gets the step's key, and one of type ``StepContext`` its context; the model sees neither. A
+    function ``(call: StepContext, args: Model) -> Model`` becomes a typed ``Tool``, which does not load LangChain. A
+    ``Toolset`` takes both.
 
     Args:
-        effect: ``read``, ``compensable`` or ``irreversible``.
-        undo: ``async (call, args, result | None) -> Undone``. If the result is None, it must undo by
-            ``call.step_key``; if the call never happened, it must be a no-op. An undo that takes any ``BaseModel`` can
-            serve several tools.
-        probe: ``async (call, args) -> Probed[Result]``; reports whether a call without an answer landed. Read-only.
-        guarantees: What the provider promises. Without a key or a probe, a person decides about an unanswered call.
-        cost: Every effect needs one; ``"free"`` if it costs nothing, or another call pays for it.
-        options: ``approval``, ``execution``, ``trust`` and ``monitoring``.
+        undo: Undoes a call, and raises if it can't. It may be repeated, and may run in another process. Its parameters
+            name what it needs: ``result`` or an annotated field of it, any argument or all as ``args``, the call's
+            ``key``, its own ``idempotency_key``, ``principal``, or ``call``, the ``StepContext``.
+        probe: Looks up a call that gave no answer, with parameters like the undo's. It returns the call's result, None
+            if the call had no effect, or a ``Probed``. It must not mistake another party's effect for this call's.
+        guarantees: What the provider promises. By default nothing, or idempotence if the tool takes
+            ``idempotency_key``. Without an undo by key or a probe, a person decides about an unanswered call.
+        cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
+        refusals: The errors that mean "no effect", besides ``ToolRefused``; by default LangChain's ``ToolException``.
+            One that a timeout or a broken connection caused never counts.
+        options: See ``ToolOptions``.
 
     Raises:
         ToolDeclarationError: The declaration lacks something that the undo needs; the message says what.
 
     Example::
 
-        @tool(effect="compensable", undo=cancel_seat, guarantees=Guarantees(idempotent=True), cost=Cost(fare))
-        async def book_seat(call: StepContext, args: BookSeat) -> Booking:
-            return await airline.book(args.flight, idempotency_key=call.key)
+        @compensable(undo=lambda result: airline.cancel(result["booking_id"]))
+        def book_flight(city: str) -> dict:
+            return airline.book(city)
     """
+    if hasattr(undo, "tool_call_schema"):
+        from countermand.tools.langchain.invocation import as_function  # noqa: PLC0415 - as in ``Decorator``
 
-    def decorate(function: Forward[ArgsT, ResultT]) -> Tool[ArgsT, ResultT]:
-        name = function.__name__
-        args, result = _signature(name, function)
-        if undo is not None:
-            _check_undo(name, undo, args, result)
-        bare = Tool(
-            name=name,
-            description=inspect.getdoc(function) or name,
-            effect=Effect(effect),
-            args=args,
-            result=result,
-            forward=function,
-            undo=undo,
-            undo_name=undo.__name__ if undo else None,
-            probe=probe,
-        )
-        return with_options(bare, cost, guarantees or Guarantees(), options)
-
-    return decorate
+        undo = as_function(cast("BaseTool", undo))
+    return Decorator(
+        Declaration(Effect.COMPENSABLE, options, cast("Function", undo), probe, guarantees, cost, refusals)
+    )
 
 
-def _signature(name: str, function: Forward[ArgsT, ResultT]) -> tuple[type[ArgsT], type[ResultT]]:
-    """The argument and result models in a forward function's annotations."""
-    if not inspect.iscoroutinefunction(function):
-        raise ToolDeclarationError(f"tool {name!r} must be an async function")
-    parameters = list(inspect.signature(function).parameters)
-    hints = get_type_hints(function)
-    if len(parameters) != 2 or hints.get(parameters[0]) is not StepContext:  # noqa: PLR2004 - call and args
-        raise ToolDeclarationError(f"tool {name!r} must take (call: StepContext, args: <a pydantic model>)")
-    args, result = hints.get(parameters[1]), hints.get("return")
-    for what, model in (("its arguments", args), ("its result", result)):
-        if not (isinstance(model, type) and issubclass(model, BaseModel)):
-            raise ToolDeclarationError(f"tool {name!r}: {what} must be annotated with a pydantic model, not {model!r}")
-    return args, result  # pyright: ignore[reportReturnType] - checked above, and by the decorator's own type
+@overload
+def irreversible(target: "BaseTool | Function", /) -> "SagaTool": ...
+@overload
+def irreversible(
+    *,
+    probe: Function | None = None,
+    guarantees: Guarantees | None = None,
+    cost: Cost | Literal["free"] | None = None,
+    refusals: Refusals | None = None,
+    **options: Unpack[ToolOptions],
+) -> Decorator: ...
+def irreversible(
+    target: "BaseTool | Function | None" = None,
+    /,
+    *,
+    probe: Function | None = None,
+    guarantees: Guarantees | None = None,
+    cost: Cost | Literal["free"] | None = None,
+    refusals: Refusals | None = None,
+    **options: Unpack[ToolOptions],
+) -> object:
+    """Declare a tool whose effect can't be undone: after it, a saga only goes forward. See ``compensable``.
+
+    A person must approve each call, unless ``approval="never"``.
+
+    Example::
+
+        @irreversible(approval="never")
+        def send_receipt(to: str) -> str:
+            return mailer.send(to)
+    """
+    decorator = Decorator(Declaration(Effect.IRREVERSIBLE, options, None, probe, guarantees, cost, refusals))
+    return decorator if target is None else decorator(target)
 
 
-def _check_undo(name: str, undo: Callable[..., Awaitable[Undone]], args: type, result: type) -> None:
-    """Reject a compensation that cannot be called with the forward call's arguments and result."""
-    undo_name = undo.__name__
-    if not inspect.iscoroutinefunction(undo):
-        raise ToolDeclarationError(f"tool {name!r}: its compensation {undo_name!r} must be an async function")
-    hints = get_type_hints(undo)
-    given = list(inspect.signature(undo).parameters)
-    if len(given) != 3:  # noqa: PLR2004 - call, args and result
-        raise ToolDeclarationError(
-            f"tool {name!r}: its compensation {undo_name!r} must take (call, args, result), not ({', '.join(given)})"
-        )
-    call_hint, args_hint, result_hint = (hints.get(parameter) for parameter in given)
-    if call_hint is not StepContext:
-        raise ToolDeclarationError(f"tool {name!r}: {undo_name!r} must take a ToolCall as its first argument")
-    if args_hint not in {args, BaseModel}:
-        raise ToolDeclarationError(
-            f"tool {name!r}: {undo_name!r} takes {given[1]}: {_type_name(args_hint)}, "
-            f"but the tool's arguments are {args.__name__}"
-        )
-    if set(get_args(result_hint)) not in ({result, NoneType}, {BaseModel, NoneType}):
-        raise ToolDeclarationError(
-            f"tool {name!r}: {undo_name!r} takes {given[2]}: {_type_name(result_hint)}, "
-            "but a call with an unknown outcome has no result: "
-            f"annotate it as {result.__name__} | None, and undo by call.step_key when it is None"
-        )
+@overload
+def read_only(target: Callable[[StepContext, ArgsT], Awaitable[ResultT] | ResultT], /) -> Tool[ArgsT, ResultT]: ...  # pyright: ignore[reportOverlappingOverload]
+@overload
+def read_only(target: "BaseTool | Function", /) -> "SagaTool": ...
+@overload
+def read_only(**options: Unpack[ToolOptions]) -> Decorator: ...
+def read_only(target: "BaseTool | Function | None" = None, /, **options: Unpack[ToolOptions]) -> object:
+    """Declare a tool without an effect. In your own graph, a read needs this only for options. See ``compensable``.
 
+    Example::
 
-def _type_name(hint: object) -> str:
-    return hint.__name__ if isinstance(hint, type) else str(hint)
+        @read_only(trust=Trust(untrusted_output=True))
+        def read_inbox() -> list[str]:
+            return mailer.unread()
+    """
+    decorator = Decorator(Declaration(Effect.READ, options))
+    return decorator if target is None else decorator(target)

@@ -1,9 +1,9 @@
-"""The options that ``@tool``, ``@sql_tool``, ``from_langchain`` and ``from_mcp`` share."""
+"""The options that all declarations of tools share."""
 
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
-from typing import Generic, TypedDict, TypeVar
+from typing import TypedDict
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.retries import FORWARD_POLICY
@@ -11,15 +11,13 @@ from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool import Approval, Canary, MoneyMove, OnFailure
 from countermand.saga.model.types import ListedEffect, Money
 
-ArgsT_contra = TypeVar("ArgsT_contra", contravariant=True)
-
 
 @dataclass(frozen=True)
-class Cost(Generic[ArgsT_contra]):
+class Cost:
     """What a call costs, for limits and approvals by amount.
 
     Args:
-        price: ``async (args) -> Money``. Read-only.
+        price: Returns ``Money``; its parameters name arguments of the call, or take all as ``args``. Read-only.
         purchase: The argument that names what is bought. Limits count a purchase once, although both its payment and
             its delivery have its price.
         paid_by: The tool that pays for the same purchase, which must be called first.
@@ -29,7 +27,7 @@ class Cost(Generic[ArgsT_contra]):
         Cost(quote_total, purchase="quote_id", paid_by="authorize_payment")
     """
 
-    price: Callable[[ArgsT_contra], Awaitable[Money]]
+    price: Callable[..., Awaitable[Money] | Money]
     _: KW_ONLY
     purchase: str | None = None
     paid_by: str | None = None

@@ -14,6 +14,7 @@ from pydantic import BaseModel, PlainSerializer, TypeAdapter
 
 from countermand.saga.model.ijson import map_texts
 from countermand.saga.model.types import JsonObject
+from countermand.saga.model.values import EXACT_VALUE
 
 MessageT = TypeVar("MessageT", bound=BaseMessage)
 
@@ -135,11 +136,11 @@ def result_message(call: ToolCall, result: BaseModel) -> ToolMessage:
 
 def _truncated_json(result: BaseModel) -> str:
     """A result as JSON; if it is too long, its texts are truncated."""
-    text = result.model_dump_json()
+    text = whole = result.model_dump_json(exclude={EXACT_VALUE})
     longest = MAX_RESULT
     while len(text) > MAX_RESULT and longest > 1:
         longest //= 2
-        text = json.dumps(map_texts(result.model_dump(mode="json"), partial(_cut, longest=longest)), ensure_ascii=False)
+        text = json.dumps(map_texts(json.loads(whole), partial(_cut, longest=longest)), ensure_ascii=False)
     return text[:MAX_RESULT]
 
 

@@ -9,7 +9,7 @@ from temporalio.client import Client
 from countermand.agents.team.definition import Team
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import AnyTool, Declared
 from countermand.saga.model.toolset import Lifespan, Toolset
 from countermand.saga.model.types import Frozen
 
@@ -60,7 +60,7 @@ class Pack(Toolset):
 
     def __init__(
         self,
-        *members: AnyTool | Toolset,
+        *members: AnyTool | Declared | Toolset,
         lifespan: Lifespan | None = None,
         teams: Mapping[str, Team] | None = None,
         batch_record: type[BatchRecord] | None = None,

@@ -12,7 +12,7 @@ from countermand.demo.world.models import cloud as wire
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.model.types import Frozen, ListedEffect, Probed, StepContext, Undone
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 
 _ACTIVE = {"provisioning", "ready"}
@@ -69,8 +69,7 @@ async def _list_clusters() -> list[ListedEffect]:
     ]
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=terminate_cluster,
     probe=_find_cluster,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -107,8 +106,7 @@ async def _list_load_balancers() -> list[ListedEffect]:
     ]
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=delete_load_balancer,
     probe=_find_load_balancer,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

@@ -11,7 +11,7 @@ from countermand.demo.world.models import dns as wire
 from countermand.demo.world.models.cloud import LoadBalancer
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.types import Frozen, ListedEffect, Probed, StepContext, Undone
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable, read_only
 from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 
 
@@ -38,7 +38,7 @@ class DomainAnswer(Frozen):
     values: tuple[str, ...]
 
 
-@tool(effect="read", execution=Execution(parallel=True), trust=Trust(untrusted_output=True))
+@read_only(execution=Execution(parallel=True), trust=Trust(untrusted_output=True))
 async def look_up_domain(_call: StepContext, args: LookUpDomain) -> DomainAnswer:
     """Look up the current addresses or text records of a host name."""
     resolved = await client.read("dns.resolve", wire.Resolved, name=args.hostname, type=args.kind)
@@ -81,8 +81,7 @@ async def _list_routes() -> list[ListedEffect]:
     ]
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=unregister_domain_route,
     probe=_find_route,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

@@ -9,7 +9,7 @@ from countermand.demo.fields import HostName, Identifier
 from countermand.demo.world.models import inventory as wire
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.types import Frozen, ListedEffect, Money, Probed, StepContext, Undone
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable, read_only
 from countermand.tools.options import Execution, Guarantees, Monitoring
 
 Plan = Literal["small", "medium", "large"]
@@ -67,8 +67,7 @@ class Reservation(Frozen):
     quantity: int
 
 
-@tool(
-    effect="read",
+@read_only(
     execution=Execution(parallel=True),
     monitoring=Monitoring(
         canary={"plan": "small", "region": "eu-west", "email": "drill@example.com", "hostname": "drill.example.com"}
@@ -115,8 +114,7 @@ async def _list_reservations() -> list[ListedEffect]:
     ]
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=release_stock,
     probe=_find_reservation,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

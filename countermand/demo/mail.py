@@ -8,7 +8,7 @@ from countermand.demo.inventory import Quote, find_quote
 from countermand.demo.world.models import mail as wire
 from countermand.demo.world.models.common import Page
 from countermand.saga.model.types import Frozen, ListedEffect, Probed, StepContext
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import irreversible, read_only
 from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 
 
@@ -42,7 +42,7 @@ MAX_BODY = 4_000
 """Maximum characters of a message body that an agent reads."""
 
 
-@tool(effect="read", execution=Execution(parallel=True), trust=Trust(untrusted_output=True))
+@read_only(execution=Execution(parallel=True), trust=Trust(untrusted_output=True))
 async def read_mail(_call: StepContext, args: ReadMail) -> Inbox:
     """Read the latest messages that a sender wrote to the order desk."""
     inbox = await client.read("mail.list_received", wire.Inbox, sender=args.sender)
@@ -70,8 +70,7 @@ async def _list_mails() -> list[ListedEffect]:
     return [ListedEffect(key=message.key, kind="message", id=message.id) for message in messages]
 
 
-@tool(
-    effect="irreversible",
+@irreversible(
     probe=_find_mail,
     approval="never",
     guarantees=Guarantees(idempotent=True),

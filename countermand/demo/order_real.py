@@ -16,7 +16,7 @@ from countermand.demo.inventory import Plan, find_quote, quote_total
 from countermand.demo.mail import confirmation_of
 from countermand.demo.pack import DEMO
 from countermand.saga.model.types import Frozen, Limit, Probed, StepContext, Undone
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable, irreversible
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 from countermand.tools.providers.aws import instances
 from countermand.tools.providers.aws.instances import Instances, Launch
@@ -70,8 +70,7 @@ async def release_order_payment(call: StepContext, args: HoldOrderPayment, resul
     return await payments.release(call, None if result else await _charge(args), result)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=release_order_payment,
     probe=payments.find_authorization,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -89,8 +88,7 @@ async def terminate_environment(call: StepContext, _args: OfQuote, result: Insta
     return await instances.terminate(call, result)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=terminate_environment,
     probe=instances.find_launch,
     guarantees=Guarantees(idempotent=True),
@@ -115,8 +113,7 @@ async def _cannot_ask(_call: StepContext, _args: OfQuote) -> Probed[SentMail]:
     return smtp.CANNOT_ASK
 
 
-@tool(
-    effect="irreversible",
+@irreversible(
     probe=_cannot_ask,
     approval="never",
     cost="free",

@@ -8,7 +8,7 @@ from countermand.demo.inventory import find_quote, quote_order, quote_total
 from countermand.demo.world.models import payments as wire
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.types import EffectStatus, Frozen, ListedEffect, Money, Probed, StepContext, Undone
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable
 from countermand.tools.options import Cost, Guarantees, Monitoring
 
 
@@ -69,8 +69,7 @@ async def _list_authorizations() -> list[ListedEffect]:
     ]
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=void_or_refund_payment,
     probe=_find_payment,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -118,8 +117,7 @@ async def _list_captures() -> list[ListedEffect]:
     ]
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=refund_payment,
     probe=_find_capture,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

@@ -8,6 +8,7 @@
     │   │   └── PolicyRefused        the saga's policy did not let the call run
     │   └── ToolUnavailable          retried; after the last attempt the outcome is unknown
     ├── ToolDeclarationError         fix the tool's declaration; raised before anything runs
+    ├── NoTransaction                put the call into a transaction; it was not made
     ├── ToolMissing                  load the pack of a tool that a team or a history names
     └── SagaFailed                   final: the saga can only be rolled back now
     SagaRolledBack                   final: the saga was rolled back; carries its report, and fails a workflow that does
@@ -65,6 +66,16 @@ class ToolUnavailable(ToolError):
 
 class ToolDeclarationError(CountermandError):
     """A tool's declaration is wrong or incomplete; the message names the tool and how to fix it."""
+
+
+class NoTransaction(CountermandError):
+    """A tool with an effect was called outside a transaction, where nothing could undo it. It did not run."""
+
+    def __init__(self, tool: str) -> None:
+        super().__init__(
+            f"tool {tool!r} was called outside a transaction: add sagas.middleware() to the agent, or use "
+            "'with sagas.transaction():'; start your own threads with contextvars.copy_context().run"
+        )
 
 
 class ToolMissing(CountermandError):

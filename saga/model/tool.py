@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, Generic, Literal, TypeAlias, TypeVar
+from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar
 
 from pydantic import BaseModel, JsonValue
 
@@ -31,7 +31,7 @@ def _running_module() -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Tool(Generic[ArgsT, ResultT]):
-    """A named operation that an agent may call; made by the ``@tool`` decorator, which checks it.
+    """A named operation that an agent may call; made by ``@compensable`` and its counterparts, which check it.
 
     The attributes not listed here are its options: see ``Cost``, ``Guarantees`` and ``ToolOptions``.
 
@@ -74,7 +74,7 @@ class Tool(Generic[ArgsT, ResultT]):
     rejects_late_calls: bool = False
     late_calls_within: timedelta | None = None
     price: Callable[[ArgsT], Awaitable[Money]] | None = field(default=None, repr=False)
-    free: bool = False
+    free: bool = True
     purchase: str | None = None
     paid_by: str | None = None
     argument_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
@@ -146,6 +146,16 @@ class Tool(Generic[ArgsT, ResultT]):
 
 # A table of tools holds tools with different argument types, which Python's type system can't express.
 AnyTool: TypeAlias = Tool[Any, Any]
+
+
+class Declared(Protocol):
+    """A tool of another library that was declared with ``@compensable`` or one of its counterparts."""
+
+    @property
+    def declaration(self) -> AnyTool:
+        """The tool as a saga runs it."""
+        ...
+
 
 Canary: TypeAlias = Mapping[str, JsonValue | tuple[AnyTool, str] | list[tuple[AnyTool, str]]]
 """Arguments by name: a value, or the field of another tool's result, ``(quote_order, "quote_id")``, or several."""

@@ -8,7 +8,7 @@ from typing_extensions import override
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolMissing
 from countermand.saga.model.scope import bound
-from countermand.saga.model.tool import AnyTool, Tool
+from countermand.saga.model.tool import AnyTool, Declared, Tool
 
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
 
@@ -32,7 +32,7 @@ class Toolset(Mapping[str, AnyTool]):
         client = await Client.connect("localhost:7233", plugins=[CountermandPlugin(TOOLS)])
     """
 
-    def __init__(self, *members: "AnyTool | Toolset", lifespan: Lifespan | None = None) -> None:
+    def __init__(self, *members: "AnyTool | Declared | Toolset", lifespan: Lifespan | None = None) -> None:
         self._tools: dict[str, AnyTool] = {}
         self._lifespans: list[Lifespan] = []
         for member in members:
@@ -46,13 +46,14 @@ class Toolset(Mapping[str, AnyTool]):
                     f"tool {tool.name!r}: its undo {tool.undo_name!r} has the name of a tool: rename one"
                 )
 
-    def _add(self, member: "AnyTool | Toolset") -> None:
+    def _add(self, member: "AnyTool | Declared | Toolset") -> None:
+        member = getattr(member, "declaration", member)
         if isinstance(member, Toolset):
             self._lifespans += member._lifespans  # noqa: SLF001 - of the same class
             for tool in member.values():
                 self._add(tool)
-        elif not isinstance(member, Tool):  # pyright: ignore[reportUnnecessaryIsInstance] - for callers without types
-            raise ToolDeclarationError(f"{member!r:.80} is not a tool: pass each result of @tool as an argument")
+        elif not isinstance(member, Tool):
+            raise ToolDeclarationError(f"{member!r:.80} is not a tool: use @compensable, @irreversible or @read_only")
         elif self._tools.setdefault(member.name, member) is not member:
             raise ToolDeclarationError(f"two different tools are named {member.name!r}: rename one, or leave it out")
 

@@ -9,6 +9,9 @@ from countermand.saga.model.types import JsonObject
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
+EXACT_VALUE = "$python"
+"""The field of an untyped result that keeps the Python types which its JSON loses. Models don't read it."""
+
 
 def dump_args(args: BaseModel) -> JsonObject:
     """Arguments as JSON. An omitted field does not become null, which many providers read as "clear it"."""

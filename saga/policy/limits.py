@@ -6,7 +6,7 @@ from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.policy import Limits
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Compensation, JsonObject, Limit, Money, Outcome
+from countermand.saga.model.types import Compensation, Effect, JsonObject, Limit, Money, Outcome
 from countermand.saga.policy.calls import Call
 
 
@@ -73,6 +73,9 @@ class Spending:
 
     def check(self, call: Call) -> None:
         """Raise ``PolicyRefused`` if one more call would exceed a limit of its tool, its saga or its session."""
+        tool = call.tool
+        if tool.effect is not Effect.READ and tool.price is None and not tool.free and self.needs_price(call):
+            raise PolicyRefused("price", f'a limit applies, but {tool.name} has no cost: declare a Cost, or "free"')
         expense = _expense(call, call.price) if call.price else None
         for agent, limit in self._tool_limits(call):
             steps = self.steps(call.tool.name, agent)

@@ -85,7 +85,6 @@ reserve_limit = Tool(
     idempotent=True,
     undoes_by_key=True,
     rejects_late_calls=True,
-    free=True,
 )
 
 

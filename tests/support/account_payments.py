@@ -9,7 +9,7 @@ from countermand import Policy, ProbeAnswer, Probed, StepContext, Undone
 from countermand.agents.team.definition import Agent, Team
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject, Money
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable
 from countermand.tools.options import Cost, Guarantees
 
 CLERK = Team(
@@ -57,8 +57,7 @@ async def _price(args: Pay) -> Money:
     return Money(amount=args.amount, currency=args.currency)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=refund_payout,
     probe=_find,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

@@ -3,7 +3,7 @@
 from collections import defaultdict
 from pathlib import Path
 
-from countermand import Frozen, ProbeAnswer, Probed, StepContext, Tool, Undone, tool
+from countermand import Frozen, ProbeAnswer, Probed, StepContext, Tool, Undone, compensable
 from countermand.tools.options import Guarantees
 
 FOLDER = Path(__file__).resolve().parent
@@ -24,8 +24,7 @@ def make_charge(account: str) -> Tool[Charge, Charge]:
     async def find(_call: StepContext, _args: Charge) -> Probed[Charge]:
         return Probed(ProbeAnswer.UNKNOWN)
 
-    @tool(
-        effect="compensable",
+    @compensable(
         undo=refund_account,
         probe=find,
         guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

@@ -20,7 +20,7 @@ from countermand import (
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, STORED_MAX_BYTES
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, SagaOptions
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable
 from countermand.tools.options import Execution, Guarantees
 
 
@@ -101,8 +101,7 @@ async def _store(call: StepContext, args: StoreBulk) -> Stored:
     return Stored(body="r" * args.result)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=drop_bulk,
     probe=find_bulk,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -114,8 +113,7 @@ async def store_bulk(call: StepContext, args: StoreBulk) -> Stored:
     return await _store(call, args)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=drop_bulk,
     probe=find_bulk,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -127,8 +125,7 @@ async def store_modest(call: StepContext, args: StoreBulk) -> Stored:
     return await _store(call, args)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=drop_bulk,
     probe=find_bulk,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

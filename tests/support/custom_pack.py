@@ -5,7 +5,7 @@ from pydantic import Field
 from countermand import ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees
 
 paid_keys: set[str] = set()
@@ -43,8 +43,7 @@ async def _find(call: StepContext, args: PayOut) -> Probed[PaidOut]:
     return Probed(ProbeAnswer.NOT_LANDED)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=refund,
     probe=_find,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

@@ -7,7 +7,7 @@ from typing import Literal
 from countermand import ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees
 
 
@@ -57,8 +57,7 @@ async def find_rows(call: StepContext, args: Keep) -> Probed[Kept]:  # noqa: ARG
     return Probed(ProbeAnswer.NOT_LANDED)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=drop_rows,
     probe=find_rows,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

@@ -1,6 +1,6 @@
-"""Runs external tools (LangChain's, or an MCP server's) as saga steps.
+"""Runs external tools (those of an MCP server) as saga steps.
 
-External tools must meet the same requirements as ``@tool``, checked at registration. The arguments of a compensation
+External tools must meet the same requirements as all others, checked at registration. The arguments of a compensation
 are matched by name: from the forward call's arguments, the fields of its result, and the idempotency keys.
 
 A call with an unknown outcome has no result. It is undone only if the compensation takes the call's key, or if a probe
@@ -22,6 +22,7 @@ from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Effect, JsonObject, Money, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.declaration import with_options
+from countermand.tools.functions import Function, call_function
 from countermand.tools.options import Cost, Guarantees, ToolOptions
 
 Args: TypeAlias = RootModel[JsonObject]
@@ -49,7 +50,6 @@ class ExternalTool:
         description: The description shown to the model.
         schema: JSON schema of its arguments.
         call: Calls it. Raises ``ExternalToolError`` for an error result, or any other exception if there is no result.
-        in_thread: Whether it runs in a thread, which continues after its call has timed out.
     """
 
     origin: str
@@ -57,7 +57,6 @@ class ExternalTool:
     description: str
     schema: JsonObject
     call: Callable[[JsonObject], Awaitable[JsonObject]]
-    in_thread: bool = False
 
     @cached_property
     def validator(self) -> Validator:
@@ -102,7 +101,6 @@ def _as_object(value: JsonValue) -> JsonObject:
     return value if isinstance(value, dict) else {}
 
 
-Price = Callable[[JsonObject], Awaitable[Money]]
 Probe = Callable[[StepContext, JsonObject], Awaitable[Probed[ResultT]]]
 
 
@@ -115,15 +113,13 @@ def adapt(
     effect: EffectName,
     probe: Probe[ResultT] | None,
     guarantees: Guarantees | None = None,
-    cost: Cost[JsonObject] | Literal["free"] | None = None,
+    cost: Cost | Literal["free"] | None = None,
     **options: Unpack[ToolOptions],
 ) -> Tool[Args, ResultT]:
-    """Declare an external tool, as ``from_langchain`` describes. Its result always has the ``result_fields``."""
+    """Declare an external tool, as ``from_mcp`` describes. Its result always has the ``result_fields``."""
     args = args_model(forward)
     guarantees = guarantees or Guarantees(idempotent=True)
     by_key = compensation is not None and _undoes_by_key(forward, compensation)
-    # A thread may send its request at any time after the attempt was given up. Only a fence protects against that.
-    bounded = not forward.in_thread or (by_key and guarantees.rejects_late_calls)
     bare = Tool(
         name=forward.name,
         description=forward.description,
@@ -134,7 +130,7 @@ def adapt(
         undo=_undo(forward, compensation) if compensation else None,
         # For another tool, the same compensation takes different arguments, so it is a separate activity.
         undo_name=f"{forward.name}.{compensation.name}" if compensation else None,
-        probe=_probe(probe, bounded=bounded) if probe and effect != "read" else None,
+        probe=_probe(probe) if probe and effect != "read" else None,
     )
     of_model = (
         Cost(_price(cost.price), purchase=cost.purchase, paid_by=cost.paid_by) if isinstance(cost, Cost) else cost
@@ -144,8 +140,8 @@ def adapt(
         _check_undo(forward, compensation, result_fields)
     return replace(
         declared,
-        idempotent=guarantees.idempotent and forward.always_keyed and bounded,
-        undoes_by_key=guarantees.idempotent and by_key and bounded,
+        idempotent=guarantees.idempotent and forward.always_keyed,
+        undoes_by_key=guarantees.idempotent and by_key,
         # The result of an external read can contain text written by third parties.
         untrusted_output=declared.untrusted_output or effect == "read",
     )
@@ -239,17 +235,16 @@ def _undo(
     return undo
 
 
-def _probe(probe: Probe[ResultT], *, bounded: bool) -> Callable[[StepContext, Args], Awaitable[Probed[ResultT]]]:
+def _probe(probe: Probe[ResultT]) -> Callable[[StepContext, Args], Awaitable[Probed[ResultT]]]:
     async def ask(call: StepContext, args: Args) -> Probed[ResultT]:
-        probed = await probe(call, args.root)
-        return probed if bounded or probed.answer is ProbeAnswer.LANDED else Probed(ProbeAnswer.UNKNOWN)
+        return await probe(call, args.root)
 
     return ask
 
 
-def _price(price: Price) -> Callable[[Args], Awaitable[Money]]:
+def _price(price: Function) -> Callable[[Args], Awaitable[Money]]:
     async def ask(args: Args) -> Money:
-        return await price(args.root)
+        return Money.model_validate(await call_function(price, args.root))
 
     return ask
 

@@ -42,7 +42,7 @@ def from_mcp(
     undo: str | None = None,
     probe: Probe[ExternalResult] | None = None,
     guarantees: Guarantees | None = None,
-    cost: Cost[JsonObject] | Literal["free"] | None = None,
+    cost: Cost | Literal["free"] | None = None,
     **options: Unpack[ToolOptions],
 ) -> Tool[Args, ExternalResult]:
     """Declare a tool of an MCP server. Connects to the server immediately to read the schemas of its tools.
@@ -54,8 +54,8 @@ def from_mcp(
         undo: The name of the server's tool that undoes it.
         probe: ``async (call, args) -> Probed[ExternalResult]``; looks the call up by ``call.step_key``.
         guarantees: By default, a tool with an argument ``idempotency_key`` is idempotent; no other can be.
-        cost: Every effect needs one, or ``"free"``.
-        options: See ``tool``.
+        cost: A price from the arguments as a dictionary, or ``"free"``.
+        options: See ``ToolOptions``.
 
     Raises:
         ToolDeclarationError: The server does not respond or has no such tool, the tool could not be undone, or a schema

@@ -11,7 +11,7 @@ from temporalio import activity
 from countermand.saga.model.types import ID_PATTERN, Frozen, StepContext
 from countermand.saga.policy.daily_limits import LimitsInput, ModelUse, count_model_use, restart_model_use
 from countermand.saga.policy.model_budgets import Used
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import read_only
 
 
 class ExtendModelBudget(Frozen):
@@ -27,7 +27,7 @@ class BudgetExtended(Frozen):
     """The budget is available once more."""
 
 
-@tool(effect="read", approval="always")
+@read_only(approval="always")
 async def extend_model_budget(_call: StepContext, args: ExtendModelBudget) -> BudgetExtended:
     """Make a used-up budget for model calls available once more."""
     # It only reads as far as a saga is concerned: what model calls used stays used, also if the saga is undone.

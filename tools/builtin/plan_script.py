@@ -11,7 +11,7 @@ from pydantic.json_schema import SkipJsonSchema
 from temporalio import activity
 
 from countermand.saga.model.types import Frozen, JsonObject, StepContext
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import read_only
 from countermand.tools.scripts.progress import AnsweredCall, ScriptProgress
 
 
@@ -35,7 +35,7 @@ class ScriptStarted(Frozen):
     planned_steps: int
 
 
-@tool(effect="read")
+@read_only
 async def run_plan_script(_call: StepContext, args: PlanScript) -> ScriptStarted:
     """Run a Python script that calls your tools, as steps of this transaction.
 

@@ -9,7 +9,7 @@ from temporalio import activity
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Residual, SagaReport, SagaState, StepContext
 from countermand.saga.recovery.revoke import NotRevocable, revocable, revocation, revoke
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import irreversible
 from countermand.tools.options import Execution, Guarantees, Trust
 
 _TURN = re.compile(r"^(?P<session>[^/]+)/t(?P<turn>\d+)$")
@@ -43,8 +43,7 @@ async def _find_revocation(call: StepContext, args: RevokeTransaction) -> Probed
     return Probed(ProbeAnswer.LANDED, _revoked(existing.report))
 
 
-@tool(
-    effect="irreversible",
+@irreversible(
     probe=_find_revocation,
     approval="never",
     guarantees=Guarantees(idempotent=True),

@@ -13,7 +13,7 @@ from pydantic import Field
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.scope import bound
 from countermand.saga.model.types import Frozen, StepContext
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import read_only
 from countermand.tools.options import Execution
 from countermand.tools.sandbox.job import FilePath, IsolationLevel, Limits, Sandbox, SandboxFailed
 
@@ -57,7 +57,7 @@ class ScriptOutcome(Frozen):
     isolation_level: IsolationLevel
 
 
-@tool(effect="read", approval="always", execution=Execution(timeout=timedelta(seconds=LIMITS.seconds + 50)))
+@read_only(approval="always", execution=Execution(timeout=timedelta(seconds=LIMITS.seconds + 50)))
 async def run_script(_call: StepContext, args: Script) -> ScriptOutcome:
     """Run a Python or shell script on files that you give it, for example to calculate or to convert data.
 

@@ -10,7 +10,7 @@ from typing_extensions import Unpack
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Probed, StepContext
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable, read_only
 from countermand.tools.options import Cost, Guarantees, ToolOptions
 from countermand.tools.sql.database import Database
 from countermand.tools.sql.journal import find_by_key, write_once
@@ -35,7 +35,7 @@ def sql_tool(
 def sql_tool(
     database: Database,
     *,
-    cost: Cost[ArgsT],
+    cost: Cost,
     **options: Unpack[ToolOptions],
 ) -> Callable[[Callable[[Rows, ArgsT], ResultT]], Tool[ArgsT, ResultT]]: ...
 
@@ -44,7 +44,7 @@ def sql_tool(
     database: Database,
     *,
     effect: Literal["read", "compensable"] = "compensable",
-    cost: Cost[ArgsT] | Literal["free"] | None = None,
+    cost: Cost | Literal["free"] | None = None,
     **options: Unpack[ToolOptions],
 ) -> Callable[[Callable[[Rows, ArgsT], ResultT]], Tool[ArgsT, ResultT]]:
     """Declare a function ``(rows: Rows, args: Args) -> Result`` as a tool named after it.
@@ -83,9 +83,8 @@ def sql_tool(
         forward.__name__, forward.__doc__ = function.__name__, function.__doc__
         forward.__annotations__ = {"call": StepContext, "args": args_model, "return": result_model}
         if effect == "read":
-            return tool(effect="read", **options)(forward)
-        return tool(
-            effect="compensable",
+            return read_only(**options)(forward)
+        return compensable(
             undo=database.restore_rows,
             probe=find,
             guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

@@ -16,7 +16,7 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees
 
 QUEUE = "countermand"
@@ -40,8 +40,7 @@ async def find_step(call: StepContext, args: Step) -> Probed[Step]:
     return Probed(answer, args if answer is ProbeAnswer.LANDED else None)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=undo_step,
     probe=find_step,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

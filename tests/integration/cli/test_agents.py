@@ -8,7 +8,7 @@ import pytest
 from countermand.cli import main
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import read_only
 
 WITHOUT_LIMITS = "agents: [{name: clerk, instructions: Charge., tools: [quote_order, authorize_payment]}]\n"
 WARNING = (
@@ -58,7 +58,7 @@ class Animal(Frozen):
     id: int
 
 
-@tool(effect="read")
+@read_only
 async def feed_animal(_call: StepContext, args: FeedAnimal) -> Animal:
     """Feed an animal."""
     return Animal(id=args.animal_id)

@@ -13,7 +13,7 @@ from countermand import (
     SagaState,
     StepContext,
     Toolset,
-    tool,
+    irreversible,
 )
 from countermand.demo.testing import DemoEnv
 from countermand.saga.recovery.recover import recover
@@ -28,13 +28,13 @@ class Parcel(Frozen):
     """A parcel."""
 
 
-@tool(effect="irreversible", approval="never", cost="free")
+@irreversible(approval="never", cost="free")
 async def ship_parcel(_step: StepContext, args: Parcel) -> Parcel:
     """Ship a parcel."""
     return args
 
 
-@tool(effect="irreversible", approval="always", cost="free")
+@irreversible(approval="always", cost="free")
 async def ship_valuables(_step: StepContext, args: Parcel) -> Parcel:
     """Ship a parcel, once a person has approved it."""
     return args

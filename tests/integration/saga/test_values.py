@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, Field
 
-from countermand import PlannedStep, StepContext, Toolset, Undone, tool
+from countermand import PlannedStep, StepContext, Toolset, Undone, compensable
 from countermand.demo.testing import DemoEnv
 
 RECEIVED: dict[str, list[BaseModel | None]] = {}
@@ -29,14 +29,14 @@ async def recall_payout(step: StepContext, args: Payout, result: Payout | None) 
     return Undone(effective=True)
 
 
-@tool(effect="compensable", undo=recall_payout, cost="free")
+@compensable(undo=recall_payout, cost="free")
 async def send_payout(step: StepContext, args: Payout) -> Payout:
     """Pay out."""
     RECEIVED[step.saga_id] = [args]
     return args
 
 
-@tool(effect="compensable", undo=recall_payout, cost="free")
+@compensable(undo=recall_payout, cost="free")
 async def send_with_fee(step: StepContext, args: Payout) -> Payout:
     """Pay out, for a fee."""
     RECEIVED[step.saga_id] = []

@@ -12,7 +12,7 @@ from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.testing.prove import Moment, prove_rollback
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees
 
 QUOTE = PlannedStep(
@@ -95,8 +95,7 @@ async def find_seat(call: StepContext, _args: TakeSeat) -> Probed[Seat]:
     return Probed(ProbeAnswer.LANDED, Seat()) if call.step_key in SEATS else Probed(ProbeAnswer.NOT_LANDED)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=leave_seat,
     probe=find_seat,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

@@ -7,7 +7,8 @@ from countermand import PlannedStep, SagaState, ToolDeclarationError, ToolRefuse
 from countermand.demo.testing import DemoEnv
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable, read_only
+from countermand.tools.functions import Function
 from countermand.tools.options import Guarantees
 
 UNDONE: dict[str, object] = {}
@@ -35,8 +36,7 @@ async def always_unknown(_call: StepContext, _args: BaseModel) -> Probed[Done]:
     return Probed(ProbeAnswer.UNKNOWN)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=undo_any,
     probe=always_unknown,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -46,8 +46,7 @@ async def hang_picture(_call: StepContext, args: Hang) -> Done:
     return Done(what=args.picture)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=undo_any,
     probe=always_unknown,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -57,7 +56,7 @@ async def paint_wall(_call: StepContext, args: Paint) -> Done:
     return Done(what=args.wall)
 
 
-@tool(effect="read")
+@read_only
 async def look_around(_call: StepContext, _args: Paint) -> Done:
     raise ToolRefused("it is dark")
 
@@ -90,15 +89,15 @@ async def undo_known_result(_call: StepContext, _args: BaseModel, _result: BaseM
 @pytest.mark.parametrize(
     ("compensation", "error"),
     [
-        (undo_painting, "'undo_painting' takes _args: Paint, but the tool's arguments are Hang"),
-        (undo_known_result, r"has no result: annotate it as Done \| None"),
+        (undo_painting, "its undo takes args: Paint, but they are Hang"),
+        (undo_known_result, "needs an undo by key"),
     ],
     ids=lambda given: getattr(given, "__name__", ""),
 )
-def test_a_compensation_with_incompatible_parameters_is_rejected(compensation: object, error: str) -> None:
+def test_a_compensation_with_incompatible_parameters_is_rejected(compensation: Function, error: str) -> None:
     async def hang_it(_call: StepContext, args: Hang) -> Done:
         return Done(what=args.picture)
 
-    declare = tool(effect="compensable", undo=compensation, probe=always_unknown, cost="free")  # pyright: ignore[reportCallIssue, reportArgumentType, reportUnknownVariableType] - what the type checker refuses too
+    declare = compensable(undo=compensation, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
     with pytest.raises(ToolDeclarationError, match=error):
         declare(hang_it)

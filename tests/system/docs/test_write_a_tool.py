@@ -31,10 +31,10 @@ async def test_the_workflow_commits(saga_env):
 
 async def test_the_existing_tool_meets_the_contract():
     async def sample():
-        return STICK_NOTE.args.model_validate({"shelf": "C", "text": "maps"})
+        return STICK_NOTE.declaration.args.model_validate({"shelf": "C", "text": "maps"})
 
     SHELF.labels["C"] = None
-    assert await check_tool(STICK_NOTE, sample, SHELF) == []
+    assert await check_tool(STICK_NOTE.declaration, sample, SHELF) == []
 """
 """Tests for the files that the page shows without a test."""
 

@@ -4,7 +4,7 @@ import os
 
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import read_only
 from countermand.tools.options import Execution
 
 CARD_TOKEN = "tok_1QxSeededAndNobodys42"  # noqa: S105 - not a real token
@@ -23,13 +23,13 @@ class CardOnFile(Frozen):
     reference: str
 
 
-@tool(effect="read")
+@read_only
 async def look_up_card(_call: StepContext, _args: Customer) -> CardOnFile:
     """Return a secret."""
     return CardOnFile(reference=CARD_TOKEN)
 
 
-@tool(effect="read", execution=Execution(max_attempts=1))
+@read_only(execution=Execution(max_attempts=1))
 async def check_card(_call: StepContext, args: CardOnFile) -> CardOnFile:
     """Fail with a message and local variables that contain two secrets and an email address."""
     key = os.environ["OPENAI_API_KEY"]

@@ -9,7 +9,7 @@ from pydantic import Field, StringConstraints
 from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable, read_only
 from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 from countermand.tools.providers.aws import instances, load_balancers, routes
 from countermand.tools.providers.aws.instances import Instances, Launch
@@ -43,8 +43,7 @@ async def terminate_instances(call: StepContext, _args: LaunchInstances, result:
     return await instances.terminate(call, result)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=terminate_instances,
     probe=instances.find_launch,
     guarantees=Guarantees(idempotent=True),
@@ -70,8 +69,7 @@ async def delete_balancer(call: StepContext, _args: BalanceInstances, _result: L
     return await load_balancers.delete(call)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=delete_balancer,
     probe=load_balancers.find,
     guarantees=Guarantees(idempotent=True),
@@ -96,7 +94,7 @@ class HostNameRecords(Frozen):
     records: tuple[JsonObject, ...]
 
 
-@tool(effect="read", execution=Execution(parallel=True, provider="route53"))
+@read_only(execution=Execution(parallel=True, provider="route53"))
 async def read_host_name(_call: StepContext, args: ReadHostName) -> HostNameRecords:
     """Read the current address records of a host name in Route 53. Needed before the host name is routed."""
     return HostNameRecords(records=await routes.current_records(args.hostname))
@@ -107,8 +105,7 @@ async def restore_host_name(call: StepContext, args: RouteHostName, result: Rout
     return await routes.restore(call, args, result)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=restore_host_name,
     probe=routes.find_replacement,
     guarantees=Guarantees(idempotent=True),
@@ -133,7 +130,7 @@ class Active(Frozen):
     load_balancer_arn: str
 
 
-@tool(effect="read", execution=Execution(timeout=READY_WITHIN + LATEST, provider="elb"))
+@read_only(execution=Execution(timeout=READY_WITHIN + LATEST, provider="elb"))
 async def await_load_balancer(_call: StepContext, args: AwaitLoadBalancer) -> Active:
     """Wait until a load balancer is active, for up to 5 minutes."""
     if not await poll(lambda: load_balancers.is_active(args.load_balancer_arn), within=READY_WITHIN):

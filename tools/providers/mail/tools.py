@@ -6,7 +6,7 @@ from pydantic import EmailStr, Field
 
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, Probed, StepContext
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import irreversible
 from countermand.tools.options import Execution
 from countermand.tools.providers.mail import smtp
 from countermand.tools.providers.mail.smtp import SentMail
@@ -26,8 +26,7 @@ async def _cannot_ask(_call: StepContext, _args: SendMail) -> Probed[SentMail]:
     return smtp.CANNOT_ASK
 
 
-@tool(
-    effect="irreversible",
+@irreversible(
     probe=_cannot_ask,
     cost="free",
     execution=Execution(timeout=SENT_WITHIN, max_attempts=1, provider="smtp"),

@@ -8,7 +8,7 @@ from pydantic import Field, StringConstraints
 
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, Money, Probed, StepContext, Undone
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 from countermand.tools.providers.stripe import payments
 from countermand.tools.providers.stripe.effects import list_captures, list_holds
@@ -47,8 +47,7 @@ async def _amount(args: HoldCardPayment) -> Money:
     return args.amount
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=release_card_payment,
     probe=payments.find_authorization,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -70,8 +69,7 @@ async def _find_capture(call: StepContext, args: CaptureCardPayment) -> Probed[C
     return await payments.find_capture(call, args.payment_id)
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=refund_card_payment,
     probe=_find_capture,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

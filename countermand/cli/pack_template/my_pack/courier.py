@@ -4,7 +4,17 @@ import os
 
 import httpx2
 
-from countermand import Frozen, Guarantees, ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone, tool
+from countermand import (
+    Frozen,
+    Guarantees,
+    ProbeAnswer,
+    Probed,
+    StepContext,
+    ToolRefused,
+    ToolUnavailable,
+    Undone,
+    compensable,
+)
 
 
 class SendCourier(Frozen):
@@ -33,8 +43,7 @@ async def find_delivery(call: StepContext, _args: SendCourier) -> Probed[Deliver
     return Probed(ProbeAnswer.LANDED, Delivery.model_validate(response.json()))
 
 
-@tool(
-    effect="compensable",
+@compensable(
     undo=cancel_delivery,
     probe=find_delivery,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),

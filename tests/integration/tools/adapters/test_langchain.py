@@ -3,11 +3,21 @@
 from collections.abc import AsyncGenerator
 
 import pytest
-from langchain_core.tools import BaseTool, ToolException, tool
+from langchain_core.tools import ToolException, tool
 from pydantic import BaseModel
 from temporalio.client import Client
 
-from countermand import Plan, PlannedSaga, PlannedStep, SagaState, ToolDeclarationError, Trust, from_langchain
+from countermand import (
+    Plan,
+    PlannedSaga,
+    PlannedStep,
+    SagaState,
+    ToolDeclarationError,
+    Trust,
+    compensable,
+    irreversible,
+    read_only,
+)
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepContext
 from tests.support.mcp_shop import Shop
@@ -50,8 +60,8 @@ async def house(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator
             return Probed(ProbeAnswer.LANDED, Booking(payment_id=payment_id))
         return Probed(ProbeAnswer.NOT_LANDED)
 
-    book = from_langchain(book_seat, result=Booking, undo=cancel_seat, probe=find, cost="free")
-    count = from_langchain(seats_left, effect="read")
+    book = compensable(undo=cancel_seat, probe=find)(book_seat).declaration
+    count = read_only()(seats_left).declaration
     SHOP.paid.clear()
     SHOP.ledger.clear()
     async with served(temporal_local, world, book, count) as env:
@@ -87,8 +97,8 @@ async def test_declared_ids_are_checked_without_a_model_of_the_result(
         """Change a booking."""
         bookings[number] = city
 
-    find = from_langchain(my_booking, effect="read", trust=Trust(result_ids={"number": "booking"}))
-    change = from_langchain(rebook, effect="irreversible", cost="free", trust=Trust(argument_ids={"number": "booking"}))
+    find = read_only(trust=Trust(result_ids={"number": "booking"}))(my_booking).declaration
+    change = irreversible(trust=Trust(argument_ids={"number": "booking"}))(rebook).declaration
     by_owner, by_stranger = (
         PlannedStep(tool="rebook", args={"number": 1, "city": city}, waive_approval="a test")
         for city in ("Rome", "Lima")
@@ -102,7 +112,7 @@ async def test_declared_ids_are_checked_without_a_model_of_the_result(
     assert bookings == {1: "Rome"}
 
 
-async def test_a_tool_exception_confirmed_by_the_probe_is_a_refusal(house: DemoEnv) -> None:
+async def test_a_tool_exception_is_a_refusal(house: DemoEnv) -> None:
     report = await house.run_plan(PlannedStep(tool="book_seat", args={"amount": 5000}))
 
     assert report.steps[0].outcome is Outcome.REFUSED
@@ -110,18 +120,6 @@ async def test_a_tool_exception_confirmed_by_the_probe_is_a_refusal(house: DemoE
     assert "the house is sold out" in report.cause.message
 
 
-@pytest.mark.parametrize(
-    ("undo", "message"),
-    [
-        (cancel_seat, "needs 'payment_id', which is neither a required argument of the call"),
-        (None, "tool 'book_seat' is compensable but has no compensation"),
-    ],
-)
-def test_a_tool_that_could_not_be_undone_is_rejected(undo: BaseTool | None, message: str) -> None:
-    with pytest.raises(ToolDeclarationError, match=message):
-        from_langchain(book_seat, undo=undo, cost="free")
-
-
-def test_a_read_takes_no_compensation() -> None:
-    with pytest.raises(ToolDeclarationError, match="tool 'seats_left' has effect 'read', which takes no compensation"):
-        from_langchain(seats_left, effect="read", undo=cancel_seat)
+def test_an_undo_that_asks_for_what_is_not_recorded_is_rejected() -> None:
+    with pytest.raises(ToolDeclarationError, match="tool 'seats_left': its undo asks for 'payment_id'"):
+        compensable(undo=cancel_seat)(seats_left)

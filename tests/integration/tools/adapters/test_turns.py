@@ -20,7 +20,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.adapters.external_tools import ExternalTool, adapt
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import read_only
 from countermand.tools.options import Execution, Guarantees
 from tests.support.chat_orders import BYE, COMMIT, calls
 from tests.support.served_tools import served
@@ -158,7 +158,7 @@ class Careless(BaseModel):
         return {"ada": "Ada"}[name]
 
 
-@tool(effect="read")
+@read_only
 async def look_up_name(call: StepContext, args: Careless) -> Careless:
     """Look up a name."""
     del call

@@ -9,7 +9,7 @@ import pytest
 from langchain_core.tools import ToolException, tool
 from temporalio.client import Client
 
-from countermand import PlannedStep, SagaReport, SagaState, from_langchain
+from countermand import PlannedStep, SagaReport, SagaState, compensable
 from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, StepContext
@@ -53,13 +53,11 @@ async def test_a_request_that_is_still_on_its_way_after_quick_errors_is_fenced_o
         return "void"
 
     report = await roll_back(
-        from_langchain(
-            hold_behind_proxy,
+        compensable(
             undo=void,
             probe=_finds_nothing,
             guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-            cost="free",
-        )
+        )(hold_behind_proxy).declaration
     )
 
     assert report.state is SagaState.COMPENSATED
@@ -90,7 +88,7 @@ async def test_an_attempt_that_a_retry_overtook_is_undone_too(roll_back: RollBac
         return "deleted"
 
     report = await roll_back(
-        from_langchain(create_bucket, undo=delete_bucket, cost="free", execution=Execution(timeout=TIMEOUT))
+        compensable(undo=delete_bucket, execution=Execution(timeout=TIMEOUT))(create_bucket).declaration
     )
     await arrived.wait()
 
@@ -116,7 +114,7 @@ async def test_an_error_neither_cancels_another_guests_booking_nor_is_retried(
 
     book_room.handle_tool_error = handled
 
-    report = await roll_back(from_langchain(book_room, undo=cancel_room, cost="free"))
+    report = await roll_back(compensable(undo=cancel_room, refusals=())(book_room).declaration)
 
     assert (guests, requests) == ({"room 7": "Grace"}, ["room 7"])
     assert report.state is SagaState.NEEDS_ATTENTION
@@ -139,7 +137,7 @@ async def test_a_thread_that_outlives_its_saga_is_reported(roll_back: RollBack) 
 
     try:
         report = await roll_back(
-            from_langchain(book_flight, undo=cancel_flight, cost="free", execution=Execution(timeout=TIMEOUT))
+            compensable(undo=cancel_flight, execution=Execution(timeout=TIMEOUT))(book_flight).declaration
         )
     finally:
         fare_found.set()
@@ -165,6 +163,6 @@ async def test_an_undo_whose_error_langchain_handles_is_repeated(roll_back: Roll
 
     return_car.handle_tool_error = True
 
-    report = await roll_back(from_langchain(rent_car, undo=return_car, cost="free"))
+    report = await roll_back(compensable(undo=return_car)(rent_car).declaration)
 
     assert (report.state, cars, outages) == (SagaState.COMPENSATED, [], [])

@@ -15,7 +15,7 @@ from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.builtin.facts import get_fact, put_fact
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import read_only
 from tests.support.redis_servers import RedisServer, valkey_program
 from tests.support.shared_cache import Shared, worker
 
@@ -34,14 +34,14 @@ class StoredCity(Frozen):
     city: City | None
 
 
-@tool(effect="read")
+@read_only
 async def keep_city(call: StepContext, args: City) -> StoredCity:
     """Store the customer's city."""
     await put_fact(call, "city", args)
     return StoredCity(city=args)
 
 
-@tool(effect="read")
+@read_only
 async def kept_city(call: StepContext, args: Asked) -> StoredCity:  # noqa: ARG001 - a tool takes arguments
     """Read the customer's city."""
     return StoredCity(city=await get_fact(call, "city", City))

@@ -11,14 +11,14 @@ from countermand.saga.model.errors import ToolDeclarationError
 
 MODULE = """
     from countermand.saga.model.types import Frozen, StepContext
-    from countermand import Toolset, tool
+    from countermand import Toolset, read_only
 
 
     class Nothing(Frozen):
         pass
 
 
-    @tool(effect="read")
+    @read_only
     async def {tool}(call: StepContext, args: Nothing) -> Nothing:
         "Does nothing."
         return args
@@ -39,9 +39,9 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     (metadata / "METADATA").write_text("Name: acme-tools\nVersion: 1.0\n")
     (metadata / "entry_points.txt").write_text("[countermand.tools]\nacme = acme_tools.shelves:TOOLS\n")
     (target / "more_tools.py").write_text(dedent(MODULE.format(tool="look_again")))
-    (target / "wrong_tools.py").write_text(dedent(MODULE.format(tool="look_away")).replace('"read"', '"compensable"'))
-    unpriced = dedent(MODULE.format(tool="look_away")).replace('"read"', '"irreversible", probe=print')
-    (target / "unpriced_tools.py").write_text(unpriced)
+    (target / "wrong_tools.py").write_text(
+        dedent(MODULE.format(tool="look_away")).replace("@read_only", "@read_only(undo=print)")
+    )
     return target
 
 
@@ -72,8 +72,7 @@ def test_the_demo_pack_can_be_loaded_with_other_packs_by_name() -> None:
     [
         ("no_such_module", "COUNTERMAND_TOOLS names 'no_such_module', which can't be imported: No module named"),
         ("more_tools", "COUNTERMAND_TOOLS names 'more_tools', which is not a Toolset"),
-        ("wrong_tools", "tool 'look_away' is compensable but has no compensation"),
-        ("unpriced_tools", "tool 'look_away' has an effect, and limits must know what it costs"),
+        ("wrong_tools", "tool 'look_away': unknown option 'undo'"),
     ],
 )
 def test_a_module_that_cannot_be_loaded_is_reported_by_name(tools: str, message: str) -> None:

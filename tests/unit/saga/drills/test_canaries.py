@@ -9,7 +9,7 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.plan import PlannedStep
 from countermand.saga.model.tool import Canary
 from countermand.saga.model.types import ProbeAnswer, Probed, SagaOptions, StepContext
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import compensable, irreversible
 from countermand.tools.options import Guarantees, Monitoring
 
 
@@ -32,8 +32,7 @@ async def set_aside(call: StepContext, args: ReserveStock) -> Reservation:
     ],
 )
 def test_a_canary_that_cannot_be_called_is_rejected(canary: Canary, message: str) -> None:
-    declare = tool(
-        effect="compensable",
+    declare = compensable(
         undo=release_stock,
         probe=_unknown,
         guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
@@ -46,8 +45,7 @@ def test_a_canary_that_cannot_be_called_is_rejected(canary: Canary, message: str
 
 
 def test_a_tool_that_cannot_be_undone_has_no_canary() -> None:
-    declare = tool(
-        effect="irreversible",
+    declare = irreversible(
         probe=_unknown,
         guarantees=Guarantees(idempotent=True),
         cost="free",

@@ -6,7 +6,7 @@ from pydantic import SecretBytes, SecretStr
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import ADDRESS, CARD_NUMBER, SECRET, masked, masked_for_log, secret_field
 from countermand.saga.model.types import Frozen, StepContext
-from countermand.tools.decorator import tool
+from countermand.tools.decorator import read_only
 
 CARDS = [
     "4242424242424242",
@@ -123,7 +123,7 @@ def test_a_models_secret_field_is_found_by_type_or_name_at_any_depth(model: type
 def test_a_tool_with_a_secret_argument_is_refused_at_import() -> None:
     with pytest.raises(ToolDeclarationError, match=r"argument 'cvc' is a secret.*pass a reference"):
 
-        @tool(effect="read")
+        @read_only
         async def check_code(_call: StepContext, args: Named) -> Harmless:  # pyright: ignore[reportUnusedFunction]
             return Harmless(card_token=args.cvc, secret_id="", page_token="")
 
@@ -131,6 +131,6 @@ def test_a_tool_with_a_secret_argument_is_refused_at_import() -> None:
 def test_a_tool_with_a_secret_result_is_refused_at_import() -> None:
     with pytest.raises(ToolDeclarationError, match="result 'code' is a secret"):
 
-        @tool(effect="read")
+        @read_only
         async def tell_code(_call: StepContext, _args: Harmless) -> Typed:  # pyright: ignore[reportUnusedFunction]
             return Typed(code=SecretStr("42"))

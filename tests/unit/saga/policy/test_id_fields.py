@@ -4,7 +4,7 @@ import mcp_types
 import pytest
 from pydantic import BaseModel, Field
 
-from countermand import StepContext, Trust, tool
+from countermand import StepContext, Trust, read_only
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.policy.ownership import foreign_id
 from countermand.servers.gateway.catalogue import join
@@ -27,7 +27,7 @@ async def look_up(_step: StepContext, args: Refund) -> Payment:
 
 @pytest.mark.parametrize("field", ["reference", "source"])
 def test_an_id_behind_an_alias_must_be_owned(field: str) -> None:
-    declared = tool(effect="read", trust=Trust(argument_ids={"from": "account"}))(look_up)
+    declared = read_only(trust=Trust(argument_ids={"from": "account"}))(look_up)
 
     assert foreign_id(declared, {field: "x"}, [], [declared]) == f"{field} 'x'"
     assert foreign_id(declared, {field: "x"}, ["payment/x", "account/x"], [declared]) is None
@@ -35,7 +35,7 @@ def test_an_id_behind_an_alias_must_be_owned(field: str) -> None:
 
 def test_a_misspelled_argument_is_rejected() -> None:
     with pytest.raises(ToolDeclarationError, match="argument_ids names 'form'"):
-        tool(effect="read", trust=Trust(argument_ids={"form": "account"}))(look_up)
+        read_only(trust=Trust(argument_ids={"form": "account"}))(look_up)
 
 
 def test_the_gateway_checks_the_kinds_of_ids_that_its_rules_return() -> None:

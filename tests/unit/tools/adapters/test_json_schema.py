@@ -6,7 +6,7 @@ import pytest
 from langchain_core.tools import StructuredTool
 from pydantic import BaseModel, ValidationError
 
-from countermand import ToolDeclarationError, from_langchain
+from countermand import ToolDeclarationError, read_only
 from countermand.saga.model.types import JsonObject
 from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.adapters.external_tools import ExternalTool, args_model
@@ -196,7 +196,7 @@ def test_a_langchain_tool_with_a_recursive_model_is_accepted() -> None:
         """Plan a journey."""
         return first.place
 
-    tool = from_langchain(StructuredTool.from_function(coroutine=plan_journey), effect="read")
+    tool = read_only(StructuredTool.from_function(coroutine=plan_journey)).declaration
 
     assert tool.args.model_validate({"first": {"place": "a", "then": {"place": "b"}}})
     with pytest.raises(ValidationError) as refused:
@@ -208,7 +208,7 @@ def test_a_langchain_tool_with_a_json_schema_keeps_it_unchanged() -> None:
     schema = USABLE["a $ref into its own $defs"][0]
     given = StructuredTool(name="send_parcel", description="Sends.", args_schema=schema, coroutine=nothing)
 
-    assert from_langchain(given, effect="read").args.model_json_schema()["$defs"] == schema["$defs"]
+    assert read_only(given).declaration.args.model_json_schema()["$defs"] == schema["$defs"]
 
 
 def test_result_patterns_that_python_cannot_compile_are_rejected_at_registration() -> None:

@@ -1,0 +1,143 @@
+"""Attaches undo, probe and price to a tool. Each asks for what it needs by the names of its parameters."""
+
+import inspect
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, replace
+from types import NoneType
+from typing import Any, Literal, cast, get_args
+
+from pydantic import BaseModel, RootModel
+
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
+from countermand.saga.model.idempotency_keys import KEY, ORIGINAL_KEY
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Effect, JsonObject, Money, ProbeAnswer, Probed, StepContext, Undone
+from countermand.tools.declaration import with_options
+from countermand.tools.functions import Callback, Function
+from countermand.tools.options import Cost, Guarantees, ToolOptions
+from countermand.tools.refusals import Refusals
+from countermand.tools.results import Results
+
+_STEP_KEYS = {"call", "key", ORIGINAL_KEY}
+_CONTEXT = {*_STEP_KEYS, KEY, "principal"}
+
+
+@dataclass(frozen=True)
+class Declaration:
+    """The arguments of a decorator; see ``compensable``."""
+
+    effect: Effect
+    options: ToolOptions
+    undo: Function | None = None
+    probe: Function | None = None
+    guarantees: Guarantees | None = None
+    cost: Cost | Literal["free"] | None = None
+    refusals: Refusals | None = None
+
+
+def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
+    """Apply a declaration to a tool that has only its forward call. Raises ``ToolDeclarationError``."""
+    tool, cost, by_key = bare, declared.cost, True
+    arguments = _defaults(bare.args).keys() - {"args", "call", "result"}
+    offered = {"args", *arguments, *_CONTEXT}
+    if declared.undo is not None:
+        undo = Callback.of(
+            declared.undo, {*offered, "result", *results.fields}, bare.args, role=f"tool {bare.name!r}: its undo"
+        )
+        from_result = undo.needs - offered
+        names_step = bool(undo.needs & _STEP_KEYS - arguments)
+        _check_undo(bare, undo, identifies_effect=names_step or bool(from_result))
+        needs_result = bool(from_result - {"result"} if _takes_none(undo) else from_result)
+        by_key = names_step and not needs_result
+        name = getattr(declared.undo, "__name__", "")
+        tool = replace(
+            tool,
+            undo=_undo(undo, results, from_result, needs_result=needs_result),
+            undo_name=name if name.isidentifier() else f"{bare.name}.undo",
+        )
+    if declared.probe is not None:
+        probe = Callback.of(declared.probe, offered, bare.args, role=f"tool {bare.name!r}: its probe")
+        tool = replace(tool, probe=_probe(probe, results))
+    if isinstance(cost, Cost):
+        price = Callback.of(cost.price, {"args", *arguments}, bare.args, role=f"tool {bare.name!r}: its price")
+        cost = replace(cost, price=_price(price))
+    tool = with_options(tool, cost, declared.guarantees or Guarantees(), declared.options)
+    if tool.rejects_late_calls and not by_key:
+        raise ToolDeclarationError(
+            f"tool {bare.name!r}: rejects_late_calls=True needs an undo by key, as a call with an unknown outcome has "
+            "no result: let the undo take 'key' or 'call', and annotate its 'result' with '| None'"
+        )
+    return replace(tool, undoes_by_key=tool.undoes_by_key and by_key)
+
+
+def arguments_of(args: BaseModel) -> dict[str, object]:
+    """A call's arguments by name."""
+    return dict(cast("RootModel[JsonObject]", args).root) if isinstance(args, RootModel) else dict(iter(args))
+
+
+def _defaults(model: type[BaseModel]) -> dict[str, object]:
+    """All arguments, each with its value if a call omits it. A model fills in its defaults; a JSON schema does not."""
+    if not issubclass(model, RootModel):
+        return dict.fromkeys(model.model_fields)
+    fields: dict[str, dict[str, object] | bool] = model.model_json_schema().get("properties", {})
+    return {name: field.get("default") if isinstance(field, dict) else None for name, field in fields.items()}
+
+
+def _values(args: BaseModel, call: StepContext | None = None) -> dict[str, object]:
+    """What a function can ask for. An argument named ``key`` or ``principal`` hides the step's."""
+    values = {**_defaults(type(args)), **arguments_of(args), "args": args, "call": call}
+    if call is None:
+        return values
+    return {"key": call.step_key, ORIGINAL_KEY: call.step_key, KEY: call.key, "principal": call.principal, **values}
+
+
+def _takes_none(undo: Callback) -> bool:
+    return NoneType in get_args(undo.hint("result")) or undo.hint("result") is object
+
+
+def _check_undo(tool: AnyTool, undo: Callback, *, identifies_effect: bool) -> None:
+    name, expected = f"tool {tool.name!r}: its undo", undo.hint("args")
+    if isinstance(expected, type) and issubclass(expected, BaseModel) and not issubclass(tool.args, expected):
+        raise ToolDeclarationError(f"{name} takes args: {expected.__name__}, but they are {tool.args.__name__}")
+    if KEY in undo.needs and not identifies_effect:
+        raise ToolDeclarationError(f"{name} gets its own key as {KEY!r}: ask for 'key', the key of the call to undo")
+
+
+def _undo(
+    callback: Callback, results: Results, from_result: set[str], *, needs_result: bool
+) -> Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Undone]]:
+    async def undo(call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:
+        if recorded is None and needs_result:
+            raise ToolRefused("the undo needs the call's result, which is not known: undo the call at its provider")
+        result = results.restore(recorded) if recorded is not None and from_result else None
+        fields = {name: _field(result, name) for name in from_result - {"result"}}
+        returned = await callback({**_values(args, call), **fields, "result": result})
+        return returned if isinstance(returned, Undone) else Undone(effective=True)
+
+    # Whoever approves a call reads what its undo does.
+    undo.__doc__ = inspect.getdoc(callback.function)
+    return undo
+
+
+def _field(result: object, name: str) -> object:
+    return cast("Mapping[str, object]", result)[name] if isinstance(result, Mapping) else getattr(result, name)
+
+
+def _probe(callback: Callback, results: Results) -> Callable[[StepContext, BaseModel], Awaitable[Probed[BaseModel]]]:
+    async def probe(call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+        answer = await callback(_values(args, call))
+        if isinstance(answer, Probed):
+            probed = cast("Probed[Any]", answer)
+            return probed if probed.result is None else Probed(probed.answer, results.record(probed.result))
+        if not answer:
+            return Probed(ProbeAnswer.NOT_LANDED)
+        return Probed(ProbeAnswer.LANDED, None if answer is True else results.record(answer))
+
+    return probe
+
+
+def _price(callback: Callback) -> Callable[[BaseModel], Awaitable[Money]]:
+    async def price(args: BaseModel) -> Money:
+        return Money.model_validate(await callback(_values(args)))
+
+    return price

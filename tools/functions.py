@@ -1,0 +1,73 @@
+"""Calls the functions of a declaration: sync or async, and with the values that their parameters name."""
+
+import asyncio
+import inspect
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Self, get_type_hints
+
+from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.types import StepContext
+
+Function = Callable[..., object]
+
+
+async def call_function(function: Function, /, *args: object, **kwargs: object) -> object:
+    """Call a function, in a thread unless it is async. Awaits what it returns, as a lambda may return a coroutine."""
+    if inspect.iscoroutinefunction(function):
+        returned: object = function(*args, **kwargs)
+    else:
+        returned = await asyncio.to_thread(function, *args, **kwargs)
+    while inspect.isawaitable(returned):
+        returned = await returned
+    return returned
+
+
+def hints_of(function: Function) -> dict[str, object]:
+    """A function's annotations; empty if they can't be evaluated, such as names that only type checkers import."""
+    with suppress(NameError, TypeError):
+        return get_type_hints(function)
+    return {}
+
+
+@dataclass(frozen=True)
+class Callback:
+    """An undo, a probe or a price. ``sources`` has the name of the value for each parameter."""
+
+    function: Function
+    sources: Mapping[str, str]
+
+    @classmethod
+    def of(cls, function: Function, offered: Collection[str], args: type, *, role: str) -> Self:
+        """Match parameters with the ``offered`` names. Raises ``ToolDeclarationError``, which begins with ``role``."""
+        if not callable(function) or inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise ToolDeclarationError(f"{role} must be a function, not {function!r:.60}")
+        hints, sources = hints_of(function), dict[str, str]()
+        for name, parameter in inspect.signature(function).parameters.items():
+            if parameter.kind in {parameter.VAR_KEYWORD, parameter.VAR_POSITIONAL}:
+                continue
+            by_type = "call" if hints.get(name) is StepContext else "args" if hints.get(name) is args else None
+            source = next((source for source in (name, name.lstrip("_")) if source in offered), by_type or name)
+            if source in offered and parameter.kind is not parameter.POSITIONAL_ONLY:
+                sources[name] = source
+            elif parameter.default is parameter.empty:
+                raise ToolDeclarationError(
+                    f"{role} asks for {name!r}, but may run in another process, which has only what was recorded: "
+                    f"name its parameters after {', '.join(sorted(offered))}"
+                )
+        return cls(function, sources)
+
+    @property
+    def needs(self) -> set[str]:
+        """The names of the values that it asks for."""
+        return set(self.sources.values())
+
+    def hint(self, source: str) -> object:
+        """The annotation of the parameter that gets a value, or None."""
+        hints = hints_of(self.function)
+        return next((hints.get(name) for name, given in self.sources.items() if given == source), None)
+
+    async def __call__(self, values: Mapping[str, object]) -> object:
+        """Call it with the values that it asks for."""
+        return await call_function(self.function, **{name: values[source] for name, source in self.sources.items()})

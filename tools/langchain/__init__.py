@@ -1,0 +1,1 @@
+"""LangChain tools and plain functions as saga steps. Loaded only when one is declared."""

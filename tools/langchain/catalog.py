@@ -1,0 +1,45 @@
+"""The declared tools with which this process may undo the calls of another process.
+
+``Countermand()`` is not given its tools, and a graph does not reveal them, so declaring a tool lists it here. The list
+only supplies undos, probes and prices by name: no model and no workflow can call a tool through it.
+"""
+
+import inspect
+from collections.abc import Iterable
+
+from countermand.saga.model.tool import AnyTool
+from countermand.tools.functions import Function
+
+_by_name: dict[str, dict[object, AnyTool]] = {}
+
+
+def add(tool: AnyTool, code: Function, callbacks: Iterable[Function]) -> None:
+    """List a tool, unless it was made for one request: its undo may hold that user's account."""
+    place = (code.__module__, getattr(code, "__qualname__", ""))
+    if not any(map(_holds_state, callbacks)) or (place[1].isidentifier() and _declared_at_top_level()):
+        # A notebook's cell that runs again replaces its tool.
+        _by_name.setdefault(tool.name, {})[place] = tool
+    elif tool.module not in {"__main__", ""}:
+        # A factory that runs during an import makes the same tools in every process.
+        _by_name.setdefault(tool.name, {})[id(tool)] = tool
+
+
+def tools() -> dict[str, AnyTool]:
+    """The listed tools, without those whose name is ambiguous."""
+    return {name: next(iter(namesakes.values())) for name, namesakes in _by_name.copy().items() if len(namesakes) == 1}
+
+
+def _holds_state(function: Function) -> bool:
+    function = inspect.unwrap(function)
+    if not inspect.isfunction(function):
+        return True
+    return "<locals>" in function.__qualname__ and bool(
+        function.__closure__ or function.__defaults__ or function.__kwdefaults__
+    )
+
+
+def _declared_at_top_level() -> bool:
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("countermand.tools."):
+        frame = frame.f_back
+    return frame is not None and frame.f_code.co_name == "<module>"

@@ -1,0 +1,171 @@
+"""Makes a ``SagaTool`` of a LangChain tool or a plain function."""
+
+import inspect
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from datetime import timedelta
+from typing import Annotated, Any
+
+from langchain_core.runnables import RunnableConfig
+from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool, ToolException
+from langchain_core.tools import Tool as SimpleTool
+from pydantic import BaseModel, create_model
+
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.idempotency_keys import is_key
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
+from countermand.saga.model.wording import as_one_line
+from countermand.tools.adapters.external_tools import ExternalTool, args_model
+from countermand.tools.callbacks import Declaration, arguments_of, complete
+from countermand.tools.functions import Function, hints_of
+from countermand.tools.langchain import catalog
+from countermand.tools.langchain.invocation import code_of, error_in, parse, run_detached
+from countermand.tools.langchain.results import results_for
+from countermand.tools.langchain.saga_tool import Definition, SagaTool, StepParameters
+from countermand.tools.options import Cost, Execution, Guarantees
+from countermand.tools.refusals import Refusals, is_refusal
+from countermand.tools.results import Results
+
+_PATIENT = Execution(timeout=timedelta(minutes=5))
+"""For an effect without a key or a probe: giving up on it early would only leave it in doubt."""
+
+
+def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
+    """Declare a tool. Raises ``ToolDeclarationError``."""
+    tool = _as_tool(target)
+    hints = hints_of(code_of(tool))
+    schema = tool.args_schema
+    names = schema.get("properties", {}) if isinstance(schema, dict) else tool.args
+    parameters = StepParameters(
+        frozenset(filter(is_key, names)), frozenset(name for name in names if hints.get(name) is StepContext)
+    )
+    tool = _without(tool, parameters.keys | parameters.contexts)
+    guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))
+    declared = replace(declared, guarantees=guarantees)
+    if not (guarantees.idempotent or declared.probe or declared.effect is Effect.READ):
+        declared = replace(declared, options={"execution": _PATIENT, **declared.options})
+    results = results_for(hints.get("return", Any))
+    refusals = (ToolException,) if declared.refusals is None else declared.refusals
+    bare = Tool(
+        name=tool.name,
+        description=tool.description,
+        effect=declared.effect,
+        args=_args_model(tool),
+        result=results.model,
+        forward=_forward(tool, parameters, results, refusals),
+    )
+    step = complete(bare, declared, results)
+    if step.undo_name and "." not in step.undo_name:
+        # The function that undoes a call is often a tool of the same agent, too.
+        step = replace(step, undo_name=f"{step.name}.{step.undo_name}")
+    price = declared.cost.price if isinstance(declared.cost, Cost) else None
+    callbacks = [callback for callback in (declared.undo, declared.probe, price) if callback]
+    catalog.add(step, code_of(tool), callbacks)
+    needs_principal = "principal" not in names and any(
+        "principal" in inspect.signature(callback).parameters for callback in callbacks
+    )
+    return wrap(tool, Definition(step, results, refusals, parameters, needs_principal))
+
+
+def wrap(tool: BaseTool, definition: Definition) -> SagaTool:
+    """A ``SagaTool`` that looks like ``tool``."""
+    return SagaTool(
+        **{name: getattr(tool, name) for name in BaseTool.model_fields}, wrapped=tool, definition=definition
+    )
+
+
+def _as_tool(target: BaseTool | Function) -> BaseTool:
+    if isinstance(target, SagaTool):
+        raise ToolDeclarationError(f"tool {target.name!r} is already declared: keep one decorator")
+    if isinstance(target, BaseTool):
+        if target.args_schema is not None:
+            return target
+        schema = (
+            create_model(target.name, tool_input=str) if isinstance(target, SimpleTool) else target.get_input_schema()
+        )
+        return target.model_copy(update={"args_schema": schema})
+    if not inspect.isroutine(target) or inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
+        raise ToolDeclarationError(f"{target!r:.60} is neither a LangChain tool nor a function that returns its result")
+    description = None if target.__doc__ else target.__name__
+    if inspect.iscoroutinefunction(target):
+        return StructuredTool.from_function(coroutine=target, description=description)
+    return StructuredTool.from_function(target, description=description)
+
+
+def _without(tool: BaseTool, hidden: frozenset[str]) -> BaseTool:
+    """The tool with these arguments hidden from the model."""
+    schema: Any = tool.args_schema
+    if not hidden:
+        return tool
+    if isinstance(tool.args_schema, dict):
+        properties = {name: field for name, field in schema["properties"].items() if name not in hidden}
+        schema = schema | {
+            "properties": properties,
+            "required": [name for name in schema.get("required", ()) if name not in hidden],
+        }
+    else:
+        injected: dict[str, Any] = dict.fromkeys(hidden, (Annotated[Any, InjectedToolArg], None))
+        schema = create_model(schema.__name__, __base__=schema, __doc__=schema.__doc__, **injected)
+    return tool.model_copy(update={"args_schema": schema})
+
+
+def _args_model(tool: BaseTool) -> type[BaseModel]:
+    """The arguments that a model chooses, and that the saga records."""
+    schema = tool.tool_call_schema
+    if isinstance(schema, type) and issubclass(schema, BaseModel):
+        return schema
+    described = JSON_OBJECT.validate_python(schema if isinstance(schema, dict) else schema.schema())
+    return args_model(ExternalTool(code_of(tool).__module__, tool.name, tool.description, described, tool.ainvoke))
+
+
+def _forward(
+    tool: BaseTool, parameters: StepParameters, results: Results, refusals: Refusals
+) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
+    """The call as a team or a plan makes it: on a worker, without a graph."""
+    code = code_of(tool)
+    injected = tool._injected_args_keys  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - LangChain has no public list
+    from_graph = [
+        name
+        for name, parameter in inspect.signature(code).parameters.items()
+        if hints_of(code).get(name) is RunnableConfig
+        or (name in injected and parameter.default is parameter.empty and not is_key(name))
+    ]
+
+    async def forward(call: StepContext, args: BaseModel) -> BaseModel:
+        if from_graph:
+            raise ToolRefused(f"only a graph can fill its parameter {from_graph[0]!r}: take a StepContext instead")
+        given = {
+            name: value
+            for name, value in arguments_of(args).items()
+            if value is not None or {name, "root"} & args.model_fields_set
+        }
+        try:
+            arguments = parse(tool, given)
+        except ValueError as error:
+            raise ToolRefused(f"invalid arguments: {as_one_line(error)}") from error
+        if changed := [name for name, value in given.items() if arguments.get(name, value) != value]:
+            # The undo would get the recorded value, and not the one that had the effect.
+            raise ToolRefused(f"pass {changed[0]} as {arguments[changed[0]]!r}")
+        try:
+            result = await run_detached(tool, arguments | parameters.values(call))
+        except Exception as error:
+            raise as_tool_error(error, refusals) from error
+        return record_result(result, results, refusals)
+
+    return forward
+
+
+def as_tool_error(error: BaseException, refusals: Refusals) -> ToolRefused | ToolUnavailable:
+    """What an error of a tool's code means for its step."""
+    if is_refusal(error, refusals):
+        return ToolRefused(str(error))
+    retry_after = error.retry_after if isinstance(error, ToolUnavailable) else None
+    return ToolUnavailable(f"{type(error).__name__}: {error}", retry_after=retry_after)
+
+
+def record_result(result: object, results: Results, refusals: Refusals) -> BaseModel:
+    """What a tool's code returned, for its step. Raises ``ToolError`` if that is an error message."""
+    if (error := error_in(result)) is not None:
+        raise as_tool_error(ToolException(error), refusals)
+    return results.record(result)

@@ -1,0 +1,93 @@
+# ruff: noqa: SLF001 - ``_run``, ``_arun`` and ``_to_args_and_kwargs`` are the extension points of ``BaseTool``
+# pyright: reportPrivateUsage=false
+"""Calls the code of a LangChain tool, below its error handling, which would return an error like a result."""
+
+import inspect
+from collections.abc import Mapping
+from typing import Any, cast
+
+from langchain_core.messages import ToolMessage
+from langchain_core.runnables import RunnableConfig, ensure_config
+from langchain_core.tools import BaseTool, StructuredTool
+from langchain_core.tools import Tool as SimpleTool
+from langgraph.types import Command
+
+from countermand.saga.model.errors import ToolUnavailable
+from countermand.tools.functions import Function, call_function, hints_of
+
+
+def is_async(tool: BaseTool) -> bool:
+    """Whether a tool has an asynchronous implementation."""
+    if isinstance(tool, StructuredTool | SimpleTool):
+        return tool.coroutine is not None
+    return type(tool)._arun is not BaseTool._arun
+
+
+def code_of(tool: BaseTool) -> Function:
+    """The function that the tool's author wrote."""
+    return getattr(tool, "func", None) or getattr(tool, "coroutine", None) or tool._run
+
+
+def parse(tool: BaseTool, given: str | Mapping[str, object], call_id: str | None = None) -> dict[str, Any]:
+    """A call's validated arguments by name, with the injected ones. Raises ``pydantic.ValidationError``."""
+    positional, named = tool._to_args_and_kwargs(given if isinstance(given, str) else dict(given), call_id)
+    return {**dict(zip(tool.args if positional else (), positional, strict=False)), **named}
+
+
+def start(
+    tool: BaseTool,
+    arguments: Mapping[str, object],
+    config: RunnableConfig,
+    run_manager: object = None,
+    *,
+    asynchronous: bool,
+) -> object:
+    """Run the tool's code with parsed arguments; returns its result, or a coroutine."""
+    method = tool._arun if asynchronous else tool._run
+    extras: dict[str, object] = {name: config for name, hint in hints_of(method).items() if hint is RunnableConfig}
+    if "run_manager" in inspect.signature(method).parameters:
+        extras["run_manager"] = run_manager
+    return method(*arguments.values(), **extras) if isinstance(tool, SimpleTool) else method(**arguments, **extras)
+
+
+async def run_detached(tool: BaseTool, arguments: Mapping[str, object]) -> object:
+    """Run the tool's code outside of a graph."""
+    if is_async(tool):
+        return await cast("Any", start(tool, arguments, ensure_config(), asynchronous=True))
+    return await call_function(start, tool, arguments, ensure_config(), asynchronous=False)
+
+
+def error_in(result: object) -> str | None:
+    """The text of the error that a tool returned as a message, instead of raising it."""
+    match result:
+        case ToolMessage(status="error"):
+            return result.text
+        case Command(update={"messages": [*_, ToolMessage() as message]}):
+            return error_in(message)
+        case _:
+            return None
+
+
+def as_function(tool: BaseTool) -> Function:
+    """A tool as an undo: a function whose parameters are the tool's, including those that only a graph can fill."""
+    tool = getattr(tool, "wrapped", tool)
+
+    async def call(**arguments: object) -> object:
+        result = await run_detached(tool, parse(tool, arguments))
+        if (error := error_in(result)) is not None:
+            raise ToolUnavailable(error)
+        return result
+
+    signature = inspect.signature(code_of(tool))
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in signature.parameters.values()):
+        schema = tool.args_schema if isinstance(tool.args_schema, dict) else tool.get_input_jsonschema()
+        defaults = {name: signature.empty if name in schema.get("required", ()) else None for name in tool.args}
+        signature = inspect.Signature(
+            [
+                inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
+                for name, default in defaults.items()
+            ]
+        )
+    call.__name__, call.__doc__ = tool.name, tool.description
+    vars(call).update(__signature__=signature, __wrapped__=code_of(tool))
+    return call
