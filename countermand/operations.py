@@ -2,7 +2,19 @@
 
 from countermand.saga.audit.chain import Signer
 from countermand.saga.execution.residuals import Choice, Decided, Decision
-from countermand.saga.recovery.residuals import decide
+from countermand.saga.planned import execute_plan
+from countermand.saga.recovery.residuals import decide, settled
 from countermand.saga.recovery.revoke import NotRevocable, revocable, revoke
 
-__all__ = ["Choice", "Decided", "Decision", "NotRevocable", "Signer", "decide", "revocable", "revoke"]
+__all__ = [
+    "Choice",
+    "Decided",
+    "Decision",
+    "NotRevocable",
+    "Signer",
+    "decide",
+    "execute_plan",
+    "revocable",
+    "revoke",
+    "settled",
+]

@@ -161,6 +161,9 @@ class Settings(BaseSettings):
     namespace: str = Field(default="production-transactions", description="Temporal namespace.")
     task_queue: str = Field(default="agent-saga-queue", description="Task queue of sagas, sessions and tools.")
     max_activity_retries: int = Field(default=3, ge=1, le=100, description="Attempts of one tool call.")
+    heal_hours: float = Field(
+        default=24, ge=0, le=24 * 365, description="How long an unavailable undo is retried before it needs a person."
+    )
     redis_url: Annotated[str, AfterValidator(_redis_url)] = Field(
         default="redis://localhost:6379/0", description="URL of the context cache."
     )

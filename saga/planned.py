@@ -3,9 +3,13 @@
 import asyncio
 
 from temporalio import workflow
+from temporalio.client import Client
+from temporalio.common import WorkflowIDReusePolicy
+from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.step import Step
+from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import SagaRolledBack
 from countermand.saga.model.plan import (
     PLANNED_SAGA,
@@ -38,6 +42,37 @@ class PlannedSaga:
             return error.report
         # Not inside the block: a saga cancelled after its pivot commits, and the block's exception is swallowed.
         return saga.report()
+
+
+async def execute_plan(client: Client, plan: Plan, *, saga_id: str, task_queue: str) -> SagaReport:
+    """Run a plan once: repeating the call, within Temporal's retention, returns the report of the first.
+
+    Args:
+        client: Connected with ``CountermandPlugin``.
+        plan: The plan.
+        saga_id: Names the business transaction, such as an order. Use another one to try again after a rollback.
+        task_queue: The queue of a worker that serves the plan's tools.
+
+    Raises:
+        WorkflowAlreadyStartedError: The id was used for other steps, or for another principal.
+
+    Example::
+
+        report = await execute_plan(client, plan, saga_id="order-7", task_queue="orders")
+    """
+    once = WorkflowIDReusePolicy.REJECT_DUPLICATE
+    try:
+        saga = await client.start_workflow(
+            PlannedSaga.run, plan, id=saga_id, task_queue=task_queue, id_reuse_policy=once
+        )
+    except WorkflowAlreadyStartedError:
+        saga = client.get_workflow_handle_for(PlannedSaga.run, saga_id)
+        if (await saga.describe()).workflow_type != PLANNED_SAGA:
+            raise
+        first = await read_start_input(client, saga_id, Plan)
+        if (first.steps, first.principal) != (plan.steps, plan.principal):
+            raise
+    return await saga.result()
 
 
 async def run_plan(guard: Guard, plan: Plan, *, derivable: bool) -> None:

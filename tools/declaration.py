@@ -6,7 +6,7 @@ from typing import Literal
 from countermand.saga.drills.plan import drill_calls
 from countermand.saga.model.errors import SagaFailed, ToolDeclarationError
 from countermand.saga.model.plan import validate_plan
-from countermand.saga.model.retries import CallPolicy
+from countermand.saga.model.retries import UNDO_ATTEMPTS, UNDO_POLICY, CallPolicy
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect
 from countermand.saga.policy.ownership import fields_of
@@ -28,6 +28,8 @@ def with_options(
         approval=options.get("approval", "irreversible"),
         undoes_by_key=guarantees.idempotent,
         policy=CallPolicy(start_to_close=execution.timeout, max_attempts=execution.max_attempts),
+        undo_policy=_undo_policy(execution),
+        independent_undo=execution.independent_undo,
         on_failure=execution.on_failure or ("continue" if tool.effect is Effect.READ else "rollback"),
         parallel=execution.parallel,
         after=execution.after,
@@ -40,6 +42,13 @@ def with_options(
     if tool.canary is not None:
         _check_canary(tool)
     return tool
+
+
+def _undo_policy(execution: Execution) -> CallPolicy:
+    # What is slow to do is usually slow to undo.
+    timeout = execution.undo_timeout or max(execution.timeout, UNDO_POLICY.start_to_close)
+    attempts = execution.undo_attempts or max(execution.max_attempts or 1, UNDO_ATTEMPTS)
+    return UNDO_POLICY.model_copy(update={"start_to_close": timeout, "max_attempts": attempts})
 
 
 def _check(tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, options: ToolOptions) -> None:

@@ -1,12 +1,12 @@
 """Calls the functions of a declaration: sync or async, and with the values that their parameters name."""
 
-import asyncio
 import inspect
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Self, get_type_hints
 
+from countermand.saga.execution.late_attempts import in_thread
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.types import StepContext
 
@@ -18,7 +18,7 @@ async def call_function(function: Function, /, *args: object, **kwargs: object) 
     if inspect.iscoroutinefunction(function):
         returned: object = function(*args, **kwargs)
     else:
-        returned = await asyncio.to_thread(function, *args, **kwargs)
+        returned = await in_thread(lambda: function(*args, **kwargs))
     while inspect.isawaitable(returned):
         returned = await returned
     return returned

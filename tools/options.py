@@ -47,8 +47,9 @@ class Guarantees:
     Args:
         idempotent: Calls with the same ``call.key`` have one effect, and the undo finds it by ``call.step_key``. Such a
             call is retried, and can be undone without its result.
-        rejects_late_calls: The provider refuses a call that arrives after its undo, so a rollback need not wait.
-        late_calls_within: How long an unanswered request may still take effect; by default the timeout of an attempt.
+        rejects_late_calls: The provider refuses a call that arrives after its undo, so no second check is needed.
+        late_calls_within: How long an unanswered request may still take effect, or stay hidden from the probe; by
+            default the timeout of an attempt. After this time, a step that was undone is checked a second time.
 
     Example::
 
@@ -72,6 +73,11 @@ class Execution:
     Args:
         timeout: The time limit of one attempt.
         max_attempts: Attempts of a read or an idempotent call; by default ``SagaOptions.max_attempts``.
+        undo_timeout: The time limit of one attempt at the undo; by default ``timeout``, and at least 10 seconds.
+        undo_attempts: Attempts at the undo while the saga's caller waits; by default ``max_attempts``, and at least 5.
+            After them it is retried in the background, for ``SagaOptions.heal_for``.
+        independent_undo: Whether the undo is safe in any order, as releasing a card hold is. It then neither waits
+            for a failing undo, nor makes the undos of earlier steps wait when it fails.
         on_failure: After the last attempt: ``rollback`` (default for effects) or ``continue`` (default for reads).
         parallel: Whether it may run concurrently with other calls in the same model message.
         after: Names of tools whose calls in the same message must finish before this one starts.
@@ -87,11 +93,23 @@ class Execution:
 
     timeout: timedelta = FORWARD_POLICY.start_to_close
     max_attempts: int | None = None
+    undo_timeout: timedelta | None = None
+    undo_attempts: int | None = None
+    independent_undo: bool = False
     on_failure: OnFailure | None = None
     parallel: bool = False
     after: tuple[str, ...] = ()
     provider: str | None = None
     max_bytes: int = MAX_BYTES
+
+    def __post_init__(self) -> None:
+        """Reject limits under which no attempt could be made."""
+        for name, timeout in (("timeout", self.timeout), ("undo_timeout", self.undo_timeout)):
+            if timeout is not None and timeout <= timedelta():
+                raise ToolDeclarationError(f"{name} is {timeout}: pass a positive timedelta")
+        for name, attempts in (("max_attempts", self.max_attempts), ("undo_attempts", self.undo_attempts)):
+            if attempts is not None and attempts < 1:
+                raise ToolDeclarationError(f"{name} is {attempts}: pass 1 or more")
 
 
 @dataclass(frozen=True, kw_only=True)

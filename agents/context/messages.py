@@ -40,6 +40,7 @@ class Notice(StrEnum):
 
     REMINDER = "reminder"
     ROLLBACK = "rollback"
+    SETTLEMENT = "settlement"
 
 
 _NOTICE = "countermand_notice"

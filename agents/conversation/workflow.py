@@ -4,27 +4,28 @@ import asyncio
 from collections import deque
 from datetime import timedelta
 
-from langchain_core.messages import HumanMessage
+from langchain_core.messages import AIMessage, HumanMessage
 from temporalio import workflow
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, ChildWorkflowError, WorkflowAlreadyStartedError
 
 from countermand.agents.context.history import drop_oldest_turns, instruction_messages, with_instruction_digests
-from countermand.agents.context.messages import as_json
+from countermand.agents.context.messages import Notice, as_json, as_notice
 from countermand.agents.conversation.state import Say, SessionInput, SessionStatus, TurnState, TurnTicket
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import TOOL_MISSING
-from countermand.agents.turn.workflow import AgentSaga, TurnResult, result_of_turn
+from countermand.agents.turn.workflow import AgentSaga, TurnResult, describe_settlement, result_of_turn
 from countermand.cache.values import Context, ContextRef, Fact, FactConflict, Facts, PutFact
 from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
 from countermand.saga.execution.cancel_workflow import cancel_workflow
+from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import initial_state
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ijson import violation
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.sizes import json_bytes
-from countermand.saga.model.types import Principal
+from countermand.saga.model.types import Principal, SagaReport
 
 MAX_FACTS = 100
 MAX_FACT_BYTES = 8_000
@@ -58,6 +59,8 @@ class ChatSession:
         self._team = with_instruction_digests(start.team)
         self._closed, self._cancelled = start.closed, False
         self._child_started = False
+        self._in_turn = False
+        self._settled: list[SagaReport] = []
         self._facts = {fact.name: fact for fact in start.facts}
         self._session_state = start.session_state
         self._budget_used = start.budget_used
@@ -107,6 +110,23 @@ class ChatSession:
     def close(self) -> None:
         """End the session after the turns that it has accepted."""
         self._closed = True
+
+    @workflow.signal(name=SETTLED)
+    def settled(self, report: SagaReport) -> None:
+        """Add to the conversation how the rollback of an earlier turn has ended."""
+        self._settled.append(report)
+        # A running turn reads the context by its version.
+        if not self._in_turn:
+            self._add_settlements()
+
+    def _add_settlements(self) -> None:
+        if self._settled:
+            self._conversation += [
+                as_notice(AIMessage(describe_settlement(report)), Notice.SETTLEMENT) for report in self._settled
+            ]
+            self._settled.clear()
+            self._version += 1
+            self._ref = self._context().ref
 
     @workflow.query(name="countermand.status")
     def status(self) -> SessionStatus:
@@ -190,6 +210,7 @@ class ChatSession:
             confirmed=message.confirmed,
             options=self._start.options,
         )
+        self._in_turn = True
         child = asyncio.create_task(self._run_child(saga_id, request))
         try:
             await asyncio.shield(child)
@@ -199,7 +220,8 @@ class ChatSession:
             await uninterrupted(child)
             # The cancel is delivered only once, and queued turns must not start after it.
             self._cancelled = True
-        self._ended_turns = turn
+        self._ended_turns, self._in_turn = turn, False
+        self._add_settlements()
 
     async def _cancel_child(self, saga_id: str) -> None:
         """Cancel the saga with the session's reason; the caller still waits for its answer."""

@@ -191,7 +191,7 @@ class ScriptedModel(OfflineModel):
 
 def _is_scripted(message: BaseMessage) -> bool:
     """Whether a message is an answer of the model, and not the report of a rollback."""
-    return isinstance(message, AIMessage) and not is_notice(message, Notice.ROLLBACK)
+    return isinstance(message, AIMessage) and not any(is_notice(message, notice) for notice in Notice)
 
 
 def _describe_last(messages: Sequence[BaseMessage]) -> str:

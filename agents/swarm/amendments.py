@@ -112,7 +112,9 @@ def _is_placed(place: int, last: Last) -> bool:
 
 def _refusal(batch: str, line: Line, ended: EndedAttempt) -> BadLine:
     saga = saga_id(batch, line, ended.attempt)
-    status = "was already placed" if ended.state is Ending.COMMITTED else "needs attention"
+    status = {Ending.COMMITTED: "was already placed", Ending.COMPENSATING: "was left rolling back"}.get(
+        ended.state, "needs attention"
+    )
     return BadLine(
         number=line.number,
         field="id",

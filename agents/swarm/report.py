@@ -17,7 +17,7 @@ from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.types import Cause, CauseKind, Frozen, Outcome, Residual, SagaReport
+from countermand.saga.model.types import Cause, CauseKind, Frozen, Outcome, Residual, SagaReport, SagaState
 from countermand.saga.recovery.sagas import read_saga
 
 
@@ -211,4 +211,9 @@ async def _read_saga(client: Client, saga: str, state: Ending) -> tuple[SagaRepo
         detail = await read_saga(client, saga)
         fields = detail.model_dump(include={"cause", "cancelled", "residuals"})
         return SagaReport.model_validate(fields | {"id": saga, "state": detail.state or state}), None
+    if result.saga.state is SagaState.COMPENSATING:
+        # The rollback went on after the line had ended.
+        detail = await read_saga(client, saga)
+        if detail.state not in {None, SagaState.COMPENSATING}:
+            return result.saga.model_copy(update={"state": detail.state, "residuals": detail.residuals}), result
     return result.saga, result

@@ -10,21 +10,24 @@ class Ending(StrEnum):
 
     COMMITTED = "committed"
     NO_EFFECT = "no_effect"
+    COMPENSATING = "compensating"
     COMPENSATED = "compensated"
     NEEDS_ATTENTION = "needs_attention"
 
     @property
     def placed(self) -> bool:
-        """Whether effects of the turn remain, so that it must not run again."""
-        return self in {Ending.COMMITTED, Ending.NEEDS_ATTENTION}
+        """Whether effects of the turn may remain, so that it must not run again."""
+        return self in {Ending.COMMITTED, Ending.COMPENSATING, Ending.NEEDS_ATTENTION}
 
 
 def ending_of(state: SagaState, *, no_effect: bool) -> Ending:
-    """The ending of a turn whose saga closed in ``state``; a saga without a final state needs attention."""
+    """The ending of a turn whose saga closed in ``state``; a saga that was left open needs attention."""
     match state:
         case SagaState.COMMITTED:
             return Ending.NO_EFFECT if no_effect else Ending.COMMITTED
         case SagaState.COMPENSATED:
             return Ending.COMPENSATED
+        case SagaState.COMPENSATING:
+            return Ending.COMPENSATING
         case _:
             return Ending.NEEDS_ATTENTION

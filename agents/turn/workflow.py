@@ -94,7 +94,7 @@ class AgentSaga:
         except SagaRolledBack as error:
             report = error.report
             messages = refuse_open_calls(messages, "the transaction was rolled back")
-            messages.append(AIMessage(_describe_rollback(report)))
+            messages.append(AIMessage(describe_rollback(report)))
         if open_calls(messages):
             # The turn was stopped after its point of no return. Providers reject a conversation with open calls.
             messages = refuse_open_calls(messages, "the transaction was stopped, and is committed")
@@ -128,14 +128,21 @@ async def result_of_turn(saga_id: str) -> TurnResult | None:
             return None
 
 
-def _describe_rollback(report: SagaReport) -> str:
+def describe_rollback(report: SagaReport) -> str:
     """What happened, for the user; not written by the model, which may be what failed."""
     cause = as_one_line(report.cause.message).rstrip(".") if report.cause else "the task was not completed"
+    left = "; ".join(residual.message for residual in report.residuals)
+    if report.state is SagaState.COMPENSATING:
+        return f"Rolling back: {cause}. Still under way: {left}."
     if report.state is SagaState.NEEDS_ATTENTION:
-        left = "; ".join(residual.message for residual in report.residuals)
         return f"Rolled back, but not completely: {cause}. Still in effect, until an operator resolves it: {left}."
     undone = sorted((step for step in report.steps if step.undo_no), key=lambda step: step.undo_no or 0)
     if not undone:
         return f"Rolled back: {cause}. Nothing had been done."
     names = ", ".join(f"{step.tool} (step {step.no})" for step in undone)
     return f"Rolled back: {cause}. Undone, in this order: {names}. Nothing remains in effect."
+
+
+def describe_settlement(report: SagaReport) -> str:
+    """How a rollback went on after its turn, for the user."""
+    return f"Update on the earlier transaction {report.id}. {describe_rollback(report)}"

@@ -26,7 +26,7 @@ from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
 from countermand.agents.team.definition import Team
 from countermand.agents.team.loading import load_tools
 from countermand.agents.team.packs import pack_of
-from countermand.agents.turn.workflow import TurnResult
+from countermand.agents.turn.workflow import TurnResult, describe_settlement
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli import interruption
@@ -57,9 +57,10 @@ from countermand.payloads.encryption import load_cipher
 from countermand.runtime.approver import load_approver, options_of
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
-from countermand.saga.model.types import ID_PATTERN, ApprovalRequest
+from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, ResidualStatus, SagaReport, SagaState
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import Verdict
+from countermand.saga.recovery.residuals import latest_report
 from countermand.settings import Settings
 
 _KEYS = "Ctrl-C stops and undoes the current turn; Ctrl-D exits."
@@ -159,6 +160,7 @@ class Terminal:
         self._dry_run = dry_run
         self._can_ask = sys.stdin.isatty() and not as_json
         self._stopped = False
+        self._rolling_back: list[SagaReport] = []
         self._announced: set[str] = set()
 
     def say_all(self, messages: Iterable[str]) -> int:
@@ -185,7 +187,33 @@ class Terminal:
         # The user has seen how each turn ended.
         return COMMITTED
 
+    def _show_residuals(self, saga: SagaReport) -> None:
+        if saga.state is SagaState.COMPENSATING:
+            self._rolling_back.append(saga)
+            follow = f"countermand saga show {saga.id}"
+            self._console.print(f"The rollback continues whenever a worker runs: {follow}", soft_wrap=True)
+        for residual in saga.residuals:
+            resolve = f"countermand saga resolve {saga.id} {residual.step_no}"
+            if residual.status is ResidualStatus.FAILED:
+                self._console.print(
+                    f"An operator can undo step {residual.step_no} again: {resolve} --retry", soft_wrap=True
+                )
+            elif residual.status in {ResidualStatus.IN_DOUBT, ResidualStatus.IN_EFFECT}:
+                self._console.print(
+                    f"Check step {residual.step_no} at its provider, then: {resolve} --done-by-hand", soft_wrap=True
+                )
+
+    def _show_settlements(self) -> None:
+        """Say how the rollbacks of earlier turns have ended."""
+        for earlier in [*self._rolling_back]:
+            saga = run_in(self._runner, latest_report(self._talk.client, earlier))
+            if saga.state is not SagaState.COMPENSATING:
+                self._rolling_back.remove(earlier)
+                stdout().print(describe_settlement(saga), soft_wrap=True)
+                self._show_residuals(saga)
+
     def _turn(self, text: str) -> int:
+        self._show_settlements()
         try:
             say = Say(turn_id=uuid.uuid4().hex, text=text, confirmed=self._yes, by=local_user())
             if say.text != text:
@@ -209,9 +237,7 @@ class Terminal:
             self._show_refused(result.verdicts)
             answer = stdout()
             answer.print(result.text, soft_wrap=not answer.is_terminal)
-            for residual in result.saga.residuals:
-                decide = f"countermand saga resolve {result.saga.id} {residual.step_no} --retry"
-                self._console.print(f"An operator can undo step {residual.step_no} again: {decide}", soft_wrap=True)
+            self._show_residuals(result.saga)
         return exit_code_of(result.saga.state if self._dry_run else result.ending)
 
     def _run_turn(self, say: Say) -> TurnResult:

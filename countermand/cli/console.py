@@ -32,10 +32,12 @@ USAGE = 2
 COMPENSATED = 3
 NEEDS_ATTENTION = 4
 NO_EFFECT = 5
+COMPENSATING = 6
 BROKEN_PIPE = 141
 
 EXIT_CODES = (
-    "Exit codes: 0 committed or done, 1 error, 2 usage, 3 compensated, 4 needs attention, 5 no effect. If stopped by a "
+    "Exit codes: 0 committed or done, 1 error, 2 usage, 3 compensated, 4 needs attention, 5 no effect, 6 still "
+    "rolling back. If stopped by a "
     "signal, 128 plus its number: 130 Ctrl-C, 143 SIGTERM, 129 terminal closed, 141 output closed. Servers (up, "
     "worker, serve) exit with 0 when stopped."
 )
@@ -43,6 +45,7 @@ EXIT_CODES = (
 _CODES = {
     "committed": COMMITTED,
     "no_effect": NO_EFFECT,
+    "compensating": COMPENSATING,
     "compensated": COMPENSATED,
     "needs_attention": NEEDS_ATTENTION,
 }
@@ -57,13 +60,17 @@ class CommandError(Exception):
 
 
 def exit_code_of(state: SagaState | Ending) -> int:
-    """The exit code for a saga's state or a turn's ending; an unfinished saga needs attention."""
+    """The exit code for a saga's state or a turn's ending; an open saga needs attention."""
     return _CODES.get(state, NEEDS_ATTENTION)
 
 
 def worst(codes: list[int]) -> int:
-    """The worst of several exit codes. From worst to best: 1, 4, 3, 2, 5, 0."""
-    return max(codes, key=(COMMITTED, NO_EFFECT, USAGE, COMPENSATED, NEEDS_ATTENTION, ERROR).index, default=COMMITTED)
+    """The worst of several exit codes. From worst to best: 1, 4, 6, 3, 2, 5, 0."""
+    return max(
+        codes,
+        key=(COMMITTED, NO_EFFECT, USAGE, COMPENSATED, COMPENSATING, NEEDS_ATTENTION, ERROR).index,
+        default=COMMITTED,
+    )
 
 
 def print_json(value: JsonValue) -> None:

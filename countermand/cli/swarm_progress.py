@@ -21,6 +21,7 @@ _STATES = (
     (Ending.COMMITTED, "committed", "green"),
     (Ending.NO_EFFECT, "no effect", "yellow"),
     (Ending.COMPENSATED, "compensated", "yellow"),
+    (Ending.COMPENSATING, "left rolling back", "yellow"),
     (Ending.NEEDS_ATTENTION, "need attention", "red"),
 )
 
@@ -85,9 +86,13 @@ class SwarmProgress:
         return f"{rate:.1f} per second, {f'{hours}:{minutes:02}' if hours else minutes}:{left % 60:02} left"
 
 
+def _shown_states(now: SwarmStatus) -> list[tuple[Ending, str, str]]:
+    return [row for row in _STATES if row[0] is not Ending.COMPENSATING or now.states.get(row[0])]
+
+
 def _counts(now: SwarmStatus) -> Text:
     shown = Text()
-    for state, name, colour in _STATES:
+    for state, name, colour in _shown_states(now):
         count = now.states.get(state, 0)
         shown.append(f"{count:,} {name}", style=colour if count else "dim").append("  ")
     return shown.append(f"{money(now.taken)} charged, {money(now.returned)} refunded")
@@ -98,7 +103,7 @@ def status_line(now: SwarmStatus) -> str:
     parts = [
         f"{now.ended:,} of {now.lines:,} ended",
         f"{now.running} running",
-        *(f"{now.states.get(state, 0):,} {name}" for state, name, _ in _STATES),
+        *(f"{now.states.get(state, 0):,} {name}" for state, name, _ in _shown_states(now)),
         f"{money(now.taken)} charged",
         f"{money(now.returned)} refunded",
     ]

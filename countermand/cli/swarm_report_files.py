@@ -16,6 +16,7 @@ BINS = 20
 _COLOURS = {
     Ending.COMMITTED: "#2a7f4f",
     Ending.NO_EFFECT: "#6b6b9a",
+    Ending.COMPENSATING: "#c2571a",
     Ending.COMPENSATED: "#b7791f",
     Ending.NEEDS_ATTENTION: "#b3261e",
 }

@@ -75,7 +75,7 @@ async def release_order_payment(call: StepContext, args: HoldOrderPayment, resul
     probe=payments.find_authorization,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(quote_total, purchase="quote_id"),
-    execution=Execution(timeout=SLOWEST, provider="stripe"),
+    execution=Execution(timeout=SLOWEST, independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_order_payment"), money="hold"),
 )
 async def hold_order_payment(call: StepContext, args: HoldOrderPayment) -> CardPayment:

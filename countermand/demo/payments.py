@@ -9,7 +9,7 @@ from countermand.demo.world.models import payments as wire
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.types import EffectStatus, Frozen, ListedEffect, Money, Probed, StepContext, Undone
 from countermand.tools.decorator import compensable
-from countermand.tools.options import Cost, Guarantees, Monitoring
+from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 
 
 class AuthorizePayment(Frozen):
@@ -74,6 +74,7 @@ async def _list_authorizations() -> list[ListedEffect]:
     probe=_find_payment,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(quote_total, purchase="quote_id"),
+    execution=Execution(independent_undo=True),
     monitoring=Monitoring(
         canary={"quote_id": (quote_order, "quote_id")}, list_effects=_list_authorizations, money="hold"
     ),

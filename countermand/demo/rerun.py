@@ -8,6 +8,7 @@ from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.faults import FaultRequest
 from countermand.demo.world.ledger import LedgerEntry
 from countermand.demo.world.server import serve_world
+from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.testing.replay.bundle import Bundle
@@ -50,7 +51,7 @@ async def run_in_world(
 
 
 def _line(entry: LedgerEntry, saga_id: str) -> LedgerLine:
-    number = (entry.key or "").removeprefix(f"{saga_id}:").partition(":")[0]
+    number = without_execution(entry.key or "").removeprefix(f"{saga_id}:").partition(":")[0]
     return LedgerLine(
         operation=entry.operation,
         direction=entry.direction,

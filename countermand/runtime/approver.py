@@ -6,6 +6,7 @@ decisions signed with a key from the state folder.
 
 import base64
 import hashlib
+from datetime import timedelta
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
@@ -28,5 +29,6 @@ def options_of(settings: Settings) -> SagaOptions:
     approver = load_approver(settings)
     return SagaOptions(
         max_attempts=settings.max_activity_retries,
+        heal_for=timedelta(hours=settings.heal_hours),
         approver=base64.b64encode(approver.public).decode() if approver else "",
     )

@@ -23,7 +23,7 @@ class _Starts(OutboundInterceptor):
     async def start_workflow(self, input: StartWorkflowInput) -> WorkflowHandle[Any, Any]:
         plan = input.args[0] if input.workflow == PLANNED_SAGA and input.args else None
         if plan is not None:
-            # Idempotency keys begin with the id, so a second run's rollback would undo the effects of the first.
+            # A start that is repeated, say after a lost response, must not place the order twice.
             input.id_reuse_policy = WorkflowIDReusePolicy.REJECT_DUPLICATE
         if isinstance(plan, Plan) and input.search_attributes is None:
             input.search_attributes = initial_state(plan.options, plan.principal)

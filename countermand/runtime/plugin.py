@@ -40,6 +40,7 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.planned import PlannedSaga
 from countermand.saga.policy.daily_limits import LimitsWorkflow
 from countermand.saga.recovery.janitor import Janitor
+from countermand.saga.recovery.late_results import LateAttempt, hold_late_result
 from countermand.saga.recovery.sweep import sweep_activity
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.saga.recovery.workflows.revocation import RevokeSaga
@@ -96,6 +97,7 @@ class CountermandPlugin(SimplePlugin):
                 RecoverySaga,
                 RevokeSaga,
                 ResidualsWorkflow,
+                LateAttempt,
                 LimitsWorkflow,
                 AuditSaga,
                 Janitor,
@@ -113,6 +115,7 @@ class CountermandPlugin(SimplePlugin):
                 sweep_activity,
                 steps_of_all_runs,
                 newest_run,
+                hold_late_result,
                 *(writer.append for writer in audit_writers),
             ],
             interceptors=[self._serving, InitialState(), *audit_writers],

@@ -3,7 +3,7 @@
 import asyncio
 import uuid
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from enum import StrEnum
 from typing import NamedTuple
@@ -25,7 +25,9 @@ from countermand.saga.model.serving import served_tools, tools_of
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, Outcome, SagaReport, SagaState
 from countermand.saga.planned import PlannedSaga
+from countermand.saga.recovery.residuals import settled
 from countermand.testing.env import SagaEnv
+from countermand.testing.waiting import DEADLINE
 
 Stage = Callable[[], Awaitable[None]]
 Snapshot = Callable[[], Awaitable[Mapping[str, object]]]
@@ -148,6 +150,8 @@ class _Trial:
             saga = await self._start(queue)
             await saga.result()
             report = await saga.query("countermand.status", result_type=SagaReport)
+            with suppress(TimeoutError):
+                report = await asyncio.wait_for(settled(self._env.client, report), DEADLINE)
         return _Run(report, before, await self._snapshot(), injector.reached)
 
     async def _start(self, queue: str) -> WorkflowHandle[object, object]:

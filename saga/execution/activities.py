@@ -10,6 +10,7 @@ from pydantic import BaseModel, ValidationError
 from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
+from countermand.saga.execution.late_attempts import LateAttempts
 from countermand.saga.history.ledgers import read_left_out
 from countermand.saga.model.activity_inputs import (
     REFUSED,
@@ -72,27 +73,32 @@ def activities_of(tools: Iterable[AnyTool], watcher: Watcher | None = None) -> d
         watcher: Called when an attempt at a call or an undo begins and ends; must not raise.
     """
     served = {tool.name: tool for tool in tools}
+    attempts = LateAttempts()
     made: dict[str, Activity] = {}
     for tool in served.values():
-        made[tool.name] = _forward(tool, watcher)
+        made[tool.name] = _forward(tool, watcher, attempts)
         if tool.undo_name:
-            made.setdefault(tool.undo_name, _undo(tool.undo_name, served, watcher))
+            made.setdefault(tool.undo_name, _undo(tool.undo_name, served, watcher, attempts))
         if tool.probe:
-            made[probe_name(tool)] = _probe(tool)
+            made[probe_name(tool)] = _probe(tool, attempts)
         if tool.price:
             made[price_name(tool)] = _price(tool)
     return made
 
 
-def _forward(tool: AnyTool, watcher: Watcher | None) -> Activity:
+def _forward(tool: AnyTool, watcher: Watcher | None, attempts: LateAttempts) -> Activity:
+    may_land_late = not tool.fenced and tool.effect is not Effect.READ
+
+    async def attempt(call: StepContext, args: BaseModel) -> JsonObject:
+        return _payload(tool, await (tool.forward(call, args) if call.attempt == 1 else _retry(tool, call, args)))
+
     @activity.defn(name=tool.name)
     async def forward(step: StepInput) -> StepOutput | LocalOutput:
         call = _this_attempt(step.call, repeated=step.repeated)
         began = asyncio.get_running_loop().time()
         async with _watched(watcher, call), _attempt(step if activity.info().is_local else None):
-            args = load(tool.args, step.args)
-            result = await (tool.forward(call, args) if call.attempt == 1 else _retry(tool, call, args))
-            payload = _payload(tool, result)
+            work = attempt(call, load(tool.args, step.args))
+            payload = await (attempts.run(tool.name, call, work) if may_land_late else work)
         if not activity.info().is_local:
             return StepOutput(result=payload, attempt=call.attempt)
         return LocalOutput(step=step, result=payload, seconds=asyncio.get_running_loop().time() - began)
@@ -154,13 +160,15 @@ async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel
         raise ToolUnavailable(f"refused ({error}), but an earlier attempt may still be running") from error
 
 
-def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None) -> Activity:
+def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, attempts: LateAttempts) -> Activity:
     """The undo activity of that name, which may serve several tools."""
 
     @activity.defn(name=name)
     async def undo(step: UndoInput) -> UndoOutput:
         began = asyncio.get_running_loop().time()
         async with _attempt():
+            if step.second_check and attempts.still_runs(step.call):
+                raise ToolUnavailable("an attempt at the call is still running")
             undone = await _undo_step(step, served, watcher)
             followed_by = await _undo_next(step.followed_by, served, watcher, began=began)
         return UndoOutput(effective=undone.effective, detail=undone.detail, followed_by=followed_by)
@@ -223,16 +231,19 @@ async def _evidence(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed
     return probed
 
 
-def _probe(tool: AnyTool) -> Activity:
+def _probe(tool: AnyTool, attempts: LateAttempts) -> Activity:
     @activity.defn(name=probe_name(tool))
     async def probe(step: StepInput) -> ProbeOutput:
         if tool.probe is None:
             raise ApplicationError(f"tool {tool.name} has no probe", non_retryable=True)
+        may_still_land = attempts.still_runs(step.call)
         async with _attempt():
             args = step.args
             if step.left_out is not None:
                 args, _ = await read_left_out(activity.client(), step.call, tool.name, step.left_out)
             probed = await tool.probe(_this_attempt(step.call), load(tool.args, args))
+        if may_still_land and probed.answer is ProbeAnswer.NOT_LANDED:
+            return ProbeOutput(answer=ProbeAnswer.UNKNOWN)
         try:
             result = None if probed.result is None else _payload(tool, probed.result)
         except ApplicationError:

@@ -1,6 +1,7 @@
 """The activities of a step, as its workflow schedules them: price, forward call, probe and undo."""
 
 from collections.abc import Sequence
+from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
@@ -28,6 +29,12 @@ from countermand.saga.model.types import JsonObject, Money, ProbeAnswer
 
 _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 """The workflow waits for a cancelled call, which may still have its effect."""
+
+_CALLER_WAITS = timedelta(seconds=10)
+"""How long a saga's caller waits for the retries of an undo, in addition to the time of one attempt."""
+
+_LONGEST_PAUSE = timedelta(minutes=2)
+"""Between the attempts at an undo in the background."""
 
 
 async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
@@ -93,32 +100,40 @@ async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
 def _undo_input(step: Step) -> UndoInput:
     """The input of a step's compensation, without arguments and result if these are large."""
     (given,) = slim([step.recorded()], INLINE_BYTES)
+    second_check = step.first_undo is not None
+    if second_check and (step.tool.undoes_by_key or step.tool.probe):
+        # A late attempt may have created another resource than the result names.
+        left_out = given.left_out and given.left_out.model_copy(update={"result": None})
+        given = given.model_copy(update={"result": None, "left_out": left_out})
     return UndoInput(
         tool=given.tool,
         call=step.call.model_copy(update={"key": step.undo_key}),
         args=given.args,
         result=given.result,
         left_out=given.left_out,
+        second_check=second_check,
     )
 
 
-async def call_undo(step: Step, *, again: int = 0, followed_by: Sequence[Step] = ()) -> UndoOutput:
+async def call_undo(step: Step, *, heal_for: timedelta | None = None, followed_by: Sequence[Step] = ()) -> UndoOutput:
     """Run the compensation; its activity id is ``step:<n>:undo``, its key ends so too. Raises ``ActivityError``.
 
     Args:
         step: The step to undo.
-        again: How often an operator has repeated it.
+        heal_for: How long to retry it; by default only as long as a caller can wait.
         followed_by: The steps to undo next. The same activity undoes them too, while that is quick.
     """
     policy = step.tool.undo_policy
+    if heal_for:
+        policy = policy.model_copy(update={"max_attempts": None, "maximum_interval": _LONGEST_PAUSE})
     return await workflow.execute_activity(
         step.tool.undo_name or step.tool.name,
         _undo_input(step).model_copy(update={"followed_by": tuple(map(_undo_input, followed_by))}),
         result_type=UndoOutput,
-        activity_id=f"{STEP}{step.no}:undo" + (f":{again}" if again else ""),
+        activity_id=f"{STEP}{step.no}:undo" + (":check" if step.first_undo else ""),
         summary=f"undo of step {step.no}, {step.tool.name}",
-        # What is slow to do is usually slow to undo.
-        start_to_close_timeout=max(policy.start_to_close, step.tool.policy.start_to_close),
+        start_to_close_timeout=policy.start_to_close,
+        schedule_to_close_timeout=policy.start_to_close + (heal_for or _CALLER_WAITS),
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
         retry_policy=_retries(policy, policy.max_attempts),
         cancellation_type=_WAIT,

@@ -8,13 +8,15 @@ from temporalio import workflow
 
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
-from countermand.saga.execution.rollback import hold_residuals, roll_back, undo_all_steps, undo_steps_after
+from countermand.saga.execution.rollback import go_back, hold_residuals, roll_back, undo_all_steps
 from countermand.saga.execution.size_limits import limit_reached
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_runner import StepRunner
+from countermand.saga.execution.undo import residuals_of
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
+from countermand.saga.model.idempotency_keys import StepKey, execution_of
 from countermand.saga.model.serving import why_not_served
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import (
@@ -84,8 +86,11 @@ class Executor:
         cancelled = not self._ledger.pivoted and self.cancel_cause() is not None
         return cancelled or self._ledger.failure is not None or self.state is not SagaState.OPEN
 
-    def expect_irreversible(self, steps: int) -> None:
-        """Set how many irreversible steps a plan has. If it is stopped between them, it needs attention."""
+    def expect_irreversible(self, steps: int | None) -> None:
+        """Set how many irreversible steps a plan has. If it is stopped between them, it needs attention.
+
+        None is for code whose remaining steps nobody knows: after its pivot, it commits only by reaching its end.
+        """
         self._ledger.planned_irreversible = steps
 
     def register(
@@ -118,11 +123,12 @@ class Executor:
         if (why := limit_reached(len(self.steps))) is not None:
             raise self._ledger.fail(Cause(kind=CauseKind.LIMIT, message=why))
         no = len(self.steps) + 1
-        key = f"{self.id}:{no}"
+        execution = execution_of(workflow.info().original_execution_run_id)
         call = StepContext(
             saga_id=self.id,
             step_no=no,
-            key=key,
+            key=str(StepKey(self.id, execution, no)),
+            execution=execution,
             principal=self.principal,
             session=self._session,
             agent=agent,
@@ -148,7 +154,7 @@ class Executor:
             SagaFailed: The saga can only be rolled back now.
         """
         if step.task is not None:
-            await asyncio.shield(step.task)
+            await self._wait_for(step, step.task)
         if step.outcome is Outcome.DONE and step.result is not None:
             return step.value()
         if self._ledger.failure is not None:
@@ -157,6 +163,19 @@ class Executor:
         if step.failure and step.failure.kind is CauseKind.REFUSED:
             raise ToolRefused(message)
         raise ToolUnavailable(message)
+
+    async def _wait_for(self, step: Step, task: asyncio.Task[None]) -> None:
+        try:
+            await asyncio.shield(task)
+        except asyncio.CancelledError:
+            must_reach_end = self._ledger.planned_irreversible is None and (step.irreversible or self.pivoted)
+            if not must_reach_end or self.cancel_cause() is None:
+                raise
+            # The workflow's cancel comes too late, unless the irreversible call turns out to have had no effect.
+            if (waiter := asyncio.current_task()) is not None:
+                waiter.uncancel()
+            await uninterrupted(task)
+            self.check_open()
 
     async def undo_to(self, step_no: int) -> None:
         """Undo all steps after ``step_no`` in reverse order, and continue from there; no cancel interrupts it.
@@ -186,8 +205,8 @@ class Executor:
         ):
             raise self._ledger.fail(conflict)
         # After a failure it stops: the rollback that follows retries that undo before it undoes earlier steps.
-        await uninterrupted(asyncio.create_task(undo_steps_after(self._ledger, step_no, stop_at_failure=True)))
-        if any(step.compensation is Compensation.FAILED for step in self.steps):
+        await uninterrupted(asyncio.create_task(go_back(self._ledger, step_no)))
+        if any(step.compensation is not Compensation.NONE and not step.settled for step in self.steps[step_no:]):
             raise self._ledger.fail(Cause(kind=CauseKind.UNKNOWN, message=f"the undo back to step {step_no} failed"))
         # A cancel that arrived meanwhile is delivered only once.
         self.check_open()
@@ -223,14 +242,14 @@ class Executor:
     def report(self) -> SagaReport:
         """The ledger as it is now."""
         cause = self._ledger.failure if self._rollback is not None else None
-        undone = self.state in {SagaState.NEEDS_ATTENTION, SagaState.COMPENSATED}
+        undone = self.state not in {SagaState.OPEN, SagaState.COMMITTED}
         return SagaReport(
             id=self.id,
             state=self.state,
             cause=cause,
             cancelled=cause is not None and cause.kind is CauseKind.CANCELLED,
             steps=tuple(step.report() for step in self.steps),
-            residuals=tuple(step.residual() for step in self.steps if undone and step.may_be_in_effect),
+            residuals=residuals_of(self.steps) if undone else (),
         )
 
     def cancel_cause(self) -> Cause | None:
@@ -272,7 +291,7 @@ class Executor:
     async def _close_undone(self, undo: Callable[[Ledger], Coroutine[None, None, None]]) -> None:
         await self.wait_for_undos()
         await undo(self._ledger)
-        if self.state is SagaState.NEEDS_ATTENTION:
+        if self.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:
             await hold_residuals(self._ledger)
         await self._close_journal()
 

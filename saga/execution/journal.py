@@ -31,7 +31,7 @@ from countermand.saga.execution.recorded_answers import recorded_answer
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.types import ANONYMOUS, UNFINISHED, Outcome, Principal, SagaReport, SagaState
+from countermand.saga.model.types import ANONYMOUS, Outcome, Principal, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import AUDIT
 
 _APPEND_TIMEOUT = timedelta(seconds=2)
@@ -108,7 +108,7 @@ class Journal:
 
     async def close(self, report: SagaReport) -> None:
         """Append all entries to the log. An unavailable log delays the saga's result by two seconds at most."""
-        if report.state in UNFINISHED or not recorded_answer("audited", answer=self._worker_has_log):
+        if not recorded_answer("audited", answer=self._worker_has_log):
             return
         cause = report.cause
         why = {"cause": cause.kind, "cause_step": cause.step_no, "message": digest(cause.message)} if cause else {}

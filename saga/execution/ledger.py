@@ -31,7 +31,7 @@ class Ledger:
         self.journal = Journal(saga_id, principal)
         self.local_calls = LocalCalls(options)
         self.state = SagaState.OPEN
-        self.planned_irreversible = 0
+        self.planned_irreversible: int | None = 0
         self.failure: Cause | None = None
         self._rollback_began: datetime | None = None
 

@@ -18,6 +18,6 @@ def measure_ending(state: SagaState, rollback_began: datetime | None) -> None:
 
 
 def count_undo(step: Step) -> None:
-    """Count an undo by its outcome: ``done``, ``noop`` or ``failed``."""
+    """Count an undo by its outcome: ``done``, ``noop``, ``failed``, or ``pending`` if it is left to heal."""
     undos = workflow.metric_meter().create_counter("countermand_undos", "Undos that have ended, by tool and outcome.")
     undos.add(1, {"tool": step.tool.name, "outcome": step.compensation})

@@ -46,13 +46,13 @@ async def find_outcome(step: Step, error: ActivityError) -> None:
 async def ask_probe(step: Step) -> None:
     """Ask the tool's probe, if it has one, about a call that returned no result.
 
-    "Not landed" does not make it a refusal: a request can take effect after its error, as behind a proxy's 504. Without
-    a fence, this asks until ``late_window`` has passed. Even then, a step that has an undo stays unknown and is undone.
+    "Not landed" does not make it a refusal: a request can take effect after its error, as behind a proxy's 504. A step
+    that has an undo stays unknown, and is undone. For an irreversible one, this asks until ``late_window`` has passed.
     """
     if step.tool.probe is None:
         return
     answer = await call_probe(step)
-    left, pause = timedelta() if step.tool.fenced else step.tool.late_window, timedelta(seconds=1)
+    left, pause = step.tool.late_window if step.irreversible else timedelta(), timedelta(seconds=1)
     while answer is not ProbeAnswer.LANDED and left > timedelta():
         await workflow.sleep(min(pause, left))
         left, pause = left - pause, 2 * pause
@@ -61,6 +61,3 @@ async def ask_probe(step: Step) -> None:
         step.outcome, step.failure = Outcome.DONE, None
     elif answer is ProbeAnswer.NOT_LANDED and step.irreversible:
         step.outcome = Outcome.REFUSED
-    elif not step.tool.fenced:
-        # The window has passed, so the undo need not wait again.
-        step.stray_attempt = False

@@ -1,33 +1,40 @@
-"""Holds what could not be undone until an operator has decided each residual."""
+"""Finishes a rollback after its caller got an answer: retries undos, makes second checks, and waits for operators."""
 
 import asyncio
+from contextlib import suppress
+from datetime import timedelta
 from enum import StrEnum
 
 from pydantic import Field
 from temporalio import workflow
-from temporalio.exceptions import ActivityError, ApplicationError
+from temporalio.exceptions import ApplicationError, FailureError
 
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed
-from countermand.saga.execution.activity_calls import call_undo
-from countermand.saga.execution.journal import Journal
+from countermand.saga.execution.ledger import Ledger
+from countermand.saga.execution.metrics import measure_ending
 from countermand.saga.execution.step import Step
+from countermand.saga.execution.undo import check_again, residuals_of, rollback_state, undo_step, waiting_undos
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ijson import canonical
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import (
     ID_PATTERN,
     Cause,
+    CauseKind,
     Compensation,
     Frozen,
-    Residual,
     SagaOptions,
     SagaReport,
     SagaState,
     Text,
 )
+
+SETTLED = "countermand.settled"
+"""The signal that tells a saga's conversation how its rollback has ended."""
+
+_OPERATOR_WAITS = timedelta(seconds=10)
 
 
 class Choice(StrEnum):
@@ -76,6 +83,11 @@ class ResidualsReport(Frozen):
     saga: SagaReport
     decisions: tuple[Decided, ...] = ()
 
+    def settlement(self, decision: Decision) -> Decided:
+        """The answer to a decision that comes after its step was settled."""
+        earlier = [past for past in self.decisions if past.settled and past.decision.step_no == decision.step_no]
+        return earlier[-1] if earlier else Decided(decision=decision, settled=True, detail="it was already undone")
+
 
 @workflow.defn(name="ResidualsWorkflow")
 class ResidualsWorkflow:
@@ -85,75 +97,144 @@ class ResidualsWorkflow:
     def __init__(self, start: ResidualsInput) -> None:
         self._start = start
         self._steps = [Step.of(step, served_tools()) for step in start.steps]
-        self._held = {step.no: step for step in self._steps if step.may_be_in_effect}
-        self._given_up: set[int] = set()
+        self._ledger = Ledger(start.saga_id, self._steps, start.options, self._steps[0].call.principal)
+        # Whoever revokes a saga knows that its irreversible steps stay.
+        revoked = start.cause is not None and start.cause.kind is CauseKind.REVOKED
+        self._held = [step for step in self._steps if not step.settled and not (revoked and step.irreversible)]
+        self._given_up: set[Step] = set()
+        self._recorded_as_left: set[Step] = set()
         self._decisions: list[Decided] = []
-        self._one_at_a_time = asyncio.Lock()
-        self._state = SagaState.NEEDS_ATTENTION
-        self._journal = Journal(start.saga_id)
-        for step in self._held.values():
-            self._journal.record_residual(step, decision="left", by="executor", reason="")
+        self._deciding = asyncio.Lock()
+        self._undos: dict[int, asyncio.Task[None]] = {}
+        self._published = self._state()
 
     @workflow.run
     async def run(self, start: ResidualsInput) -> ResidualsReport:
-        """Wait until every residual is decided; a cancel decides nothing."""
-        await uninterrupted(asyncio.create_task(self._hold(start)))
+        """Run until every residual is gone or given up; a cancel changes nothing."""
+        publish_state(start.options, self._published, self._ledger.principal)
+        await uninterrupted(asyncio.create_task(self._settle()))
         return self.report()
 
-    async def _hold(self, start: ResidualsInput) -> None:
+    async def _settle(self) -> None:
         while True:
-            self._state = SagaState.NEEDS_ATTENTION
-            publish_state(start.options, self._state, start.steps[0].call.principal)
-            await workflow.wait_condition(lambda: not self._undecided())
-            await workflow.wait_condition(workflow.all_handlers_finished)
-            if not self._given_up:
-                self._state = start.mended
-                publish_state(start.options, self._state, start.steps[0].call.principal)
-            # ``reopen`` may add residuals while the journal is handed over.
-            await self._journal.close(self.report().saga)
-            if not self._undecided():
-                return
+            await workflow.wait_condition(
+                lambda: bool(self._due() or self._newly_left()) or self._state() is not self._published or self._ended()
+            )
+            for step in self._due():
+                self._start_undo(step)
+            self._record_left()
+            if self._state() is not self._published:
+                await self._publish(self._state())
+            elif self._ended():
+                await self._ledger.journal.close(self.report().saga)
+                # ``reopen`` may have added residuals meanwhile.
+                if self._ended():
+                    return
+
+    def _due(self) -> list[Step]:
+        """The steps whose undo or second check can begin now; one for each number, which names its activity."""
+        if self._deciding.locked():
+            return []
+        waiting = waiting_undos(self._steps)
+        due = {step.no: step for step in self._open() if not step.needs_person and step not in waiting}
+        return [step for no, step in reversed(due.items()) if no not in self._undos]
+
+    def _start_undo(self, step: Step) -> None:
+        undo = check_again if step.awaits_second_check else undo_step
+        self._undos[step.no] = asyncio.create_task(undo(self._ledger, step, healing=True))
+        self._undos[step.no].add_done_callback(lambda _: self._undos.pop(step.no))
+
+    async def _stop_undo(self, step: Step) -> None:
+        if step.no in self._undos:
+            self._undos[step.no].cancel()
+            await workflow.wait_condition(lambda: step.no not in self._undos)
+
+    def _newly_left(self) -> list[Step]:
+        return [step for step in self._held if step.needs_person and step not in self._recorded_as_left]
+
+    def _record_left(self) -> None:
+        for step in self._newly_left():
+            self._recorded_as_left.add(step)
+            self._ledger.journal.record_residual(step, decision="left", by="executor", reason="")
+
+    async def _publish(self, state: SagaState) -> None:
+        if self._published is SagaState.COMPENSATING:
+            measure_ending(state, workflow.info().workflow_start_time)
+        self._published = state
+        publish_state(self._start.options, state, self._ledger.principal)
+        session = self._steps[0].call.session
+        if session is not None and state in {SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION}:
+            # The conversation may have ended.
+            with suppress(FailureError):
+                await workflow.get_external_workflow_handle(session).signal(SETTLED, self.report().saga)
 
     @workflow.update(name="countermand.decide")
     async def decide(self, decision: Decision) -> Decided:
         """Carry out a decision; for a step that is settled already, return how it was settled."""
-        async with self._one_at_a_time:
-            step = self._held[decision.step_no]
-            if step.no not in self._undecided():
-                return next(decision for decision in reversed(self._decisions) if decision.decision.step_no == step.no)
-            self._journal.record_residual(
-                step, decision=decision.choice, by=f"operator:{decision.by}", reason=decision.reason
-            )
-            match decision.choice:
-                case Choice.RETRY:
-                    decided = await self._retry(step, decision)
-                case Choice.DONE_BY_HAND:
-                    step.compensation = Compensation.DONE
-                    decided = Decided(decision=decision, settled=True, detail="done by hand")
-                case Choice.GIVE_UP:
-                    self._given_up.add(step.no)
-                    decided = Decided(decision=decision, settled=True, detail="given up: it remains in effect")
+        async with self._deciding:
+            step = next((step for step in self._open() if step.no == decision.step_no), None)
+            if step is not None:
+                await self._stop_undo(step)
+            if step is None or step.settled:
+                return self.report().settlement(decision)
+            actor = f"operator:{decision.by}"
+            self._record_left()
+            self._ledger.journal.record_residual(step, decision=decision.choice, by=actor, reason=decision.reason)
+            detail = await self._carry_out(decision.choice, step, actor)
+            settled = step in self._given_up or not step.may_be_in_effect
+            decided = Decided(decision=decision, settled=settled, detail=detail)
             self._decisions.append(decided)
-            return decided
+        if settled:
+            # The operator sees the undos that waited for this step, if they are quick.
+            with suppress(TimeoutError):
+                await workflow.wait_condition(lambda: not self._undos and not self._due(), timeout=_OPERATOR_WAITS)
+        return decided
+
+    async def _carry_out(self, choice: Choice, step: Step, actor: str) -> str:
+        match choice:
+            case Choice.RETRY:
+                if step.may_be_in_effect:
+                    await undo_step(self._ledger, step, actor=actor)
+                if step.may_be_in_effect:
+                    return f"the undo failed again: {step.undo_error}"
+                return "undone" if step.settled else "undone; its second check is still to come"
+            case Choice.DONE_BY_HAND:
+                step.compensation, step.stray_attempt = Compensation.DONE, False
+                return "done by hand"
+            case Choice.GIVE_UP:
+                self._given_up.add(step)
+                self._recorded_as_left.add(step)
+                if not step.needs_person:
+                    step.compensation = Compensation.FAILED
+                # What stays may depend on earlier steps, as a credit does on its debit.
+                waiting = ", ".join(str(other.no) for other in waiting_undos(self._steps) if other.no < step.no)
+                advice = f"; these steps are not undone until you decide them too: {waiting}" if waiting else ""
+                return f"given up: it remains in effect{advice}"
 
     @workflow.signal(name="countermand.reopen")
     def reopen(self, steps: tuple[RecordedStep, ...]) -> None:
-        """Hold more steps whose effects were found; one that is still undecided is left as it is."""
-        for recorded in steps:
-            step = Step.of(recorded, served_tools())
-            if step.no not in self._undecided():
-                self._steps = [*(other for other in self._steps if other.no != step.no), step]
-                self._held[step.no] = step
-                self._given_up.discard(step.no)
+        """Take over steps from a later run, a reconciliation or a late attempt; they replace what was known of them."""
+        for step in (Step.of(recorded, served_tools()) for recorded in steps):
+            same = (step.call.step_key, step.tool.name)
+            known = next((other for other in self._steps if (other.call.step_key, other.tool.name) == same), None)
+            if known is not None:
+                if known in self._open() and step.compensation is Compensation.NONE:
+                    continue
+                if known.no in self._undos:
+                    self._undos[known.no].cancel()
+                self._steps.remove(known)
+            self._steps.append(step)
+            self._held = [other for other in self._held if other is not known] + ([] if step.settled else [step])
+        self._steps.sort(key=lambda step: step.no)
 
     @decide.validator
     def _check(self, decision: Decision) -> None:
         saga_id, approver = self._start.saga_id, self._start.options.approver
         if not is_signed(decision.signed_content(saga_id), decision.signature, approver):
             raise ApplicationError(f"{saga_id}: {NOT_SIGNED} 'countermand saga resolve'")
-        step = self._held.get(decision.step_no)
+        step = next((step for step in self._held if step.no == decision.step_no), None)
         if step is None:
-            held = ", ".join(map(str, self._held))
+            held = ", ".join(str(step.no) for step in self._held)
             raise ApplicationError(f"step {decision.step_no} has no residual: choose one of these steps: {held}")
         if decision.choice is Choice.GIVE_UP and not decision.reason.strip():
             raise ApplicationError("--give-up requires a --reason: it is recorded in the audit log")
@@ -165,26 +246,20 @@ class ResidualsWorkflow:
         """The remaining residuals, and the decisions so far."""
         saga = SagaReport(
             id=self._start.saga_id,
-            state=self._state,
+            state=self._state(),
             cause=self._start.cause,
+            cancelled=self._start.cause is not None and self._start.cause.kind is CauseKind.CANCELLED,
             steps=tuple(step.report() for step in self._steps),
-            residuals=self._residuals(),
+            residuals=residuals_of(self._steps),
         )
         return ResidualsReport(saga=saga, decisions=tuple(self._decisions))
 
-    async def _retry(self, step: Step, decision: Decision) -> Decided:
-        tries = sum(decision.decision.step_no == step.no for decision in self._decisions)
-        try:
-            undone = await call_undo(step, again=tries + 1)
-        except ActivityError as error:
-            step.undo_error = truncated(str(error.cause or error))
-            return Decided(decision=decision, settled=False, detail=f"the undo failed again: {step.undo_error}")
-        step.compensation = Compensation.DONE if undone.effective else Compensation.NOOP
-        self._journal.record_undo(step, f"operator:{decision.by}")
-        return Decided(decision=decision, settled=True, detail=undone.detail or "undone")
+    def _state(self) -> SagaState:
+        state = rollback_state(self._held)
+        return self._start.mended if state is SagaState.COMPENSATED else state
 
-    def _undecided(self) -> set[int]:
-        return {no for no, step in self._held.items() if step.may_be_in_effect and no not in self._given_up}
+    def _open(self) -> list[Step]:
+        return [step for step in self._held if not step.settled and step not in self._given_up]
 
-    def _residuals(self) -> tuple[Residual, ...]:
-        return tuple(step.residual() for step in self._steps if step.may_be_in_effect)
+    def _ended(self) -> bool:
+        return not self._open() and not self._undos and workflow.all_handlers_finished()

@@ -1,20 +1,20 @@
 """Rollback: running steps are stopped, then all steps are undone in strict reverse order of their start."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from contextlib import suppress
+from datetime import timedelta
 
 from temporalio import workflow
-from temporalio.exceptions import ActivityError, WorkflowAlreadyStartedError
+from temporalio.exceptions import FailureError, WorkflowAlreadyStartedError
 
-from countermand.saga.execution.activity_calls import call_undo
 from countermand.saga.execution.ledger import Ledger
-from countermand.saga.execution.metrics import count_undo
 from countermand.saga.execution.outcomes import ask_probe
 from countermand.saga.execution.resets import first_reached_after_reset, orphaned_steps
 from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
-from countermand.saga.model.sizes import INLINE_BYTES, json_bytes, truncated
+from countermand.saga.execution.undo import check_again, rollback_state, undo_step, waiting_undos
+from countermand.saga.model.sizes import INLINE_BYTES, json_bytes
 from countermand.saga.model.types import CauseKind, Compensation, Outcome, SagaState
 from countermand.saga.model.workflow_ids import RESIDUALS
 
@@ -39,26 +39,45 @@ async def undo_all_steps(ledger: Ledger) -> None:
     """Undo every step that can be undone, whether or not the saga is past its pivot."""
     ledger.enter(SagaState.COMPENSATING)
     await undo_steps_after(ledger, 0)
-    left = any(step.may_be_in_effect and not step.irreversible for step in ledger.steps)
-    ledger.enter(SagaState.NEEDS_ATTENTION if left else SagaState.COMPENSATED)
+    state = rollback_state([step for step in ledger.steps if not step.irreversible])
+    if state is not ledger.state:
+        ledger.enter(state)
+
+
+async def go_back(ledger: Ledger, step_no: int) -> None:
+    """Undo the steps after a savepoint, up to the first failure.
+
+    It waits for second checks: once the saga has repeated a call, they could take its effect for a late one.
+    """
+    await undo_steps_after(ledger, step_no, stop_at_failure=True)
+    later, waited = ledger.steps[step_no:], timedelta()
+    for step in reversed(later):
+        if step.awaits_second_check and not any(other.may_be_in_effect for other in later):
+            await check_again(ledger, step, waited=waited)
+            waited = max(waited, step.tool.late_window)
 
 
 async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: bool = False) -> None:
-    """Stop and undo the steps after ``step_no``, the last one first."""
+    """Stop and undo the steps after ``step_no``, the last one first. Those behind a failing undo stay pending."""
     later = ledger.steps[step_no:]
     await _stop(later)
     in_effect = [step for step in reversed(later) if step.may_be_in_effect and not step.irreversible]
     for step in in_effect:
         step.compensation = Compensation.PENDING
     at_once = len(in_effect) if ledger.options.fast_path else 0
+    failing: list[Step] = []
     for done, step in enumerate(in_effect, start=1):
-        followed_by = _quick_ones(in_effect[done : done + at_once]) if step.undone is None else ()
+        if step in waiting_undos([step, *failing]):
+            continue
+        followed_by = _quick_ones(in_effect[done : done + at_once]) if step.undone is None and not failing else ()
         await undo_step(ledger, step, followed_by=followed_by)
         if followed_by:
             # As many as the activity managed. Otherwise each slow undo would list all remaining steps in the history.
             at_once = sum(other.undone is not None for other in followed_by)
-        if step.compensation is Compensation.FAILED and stop_at_failure:
-            return
+        if step.may_be_in_effect:
+            if stop_at_failure:
+                return
+            failing.append(step)
 
 
 def _quick_ones(steps: Iterable[Step]) -> tuple[Step, ...]:
@@ -75,42 +94,22 @@ def _quick_ones(steps: Iterable[Step]) -> tuple[Step, ...]:
     return tuple(quick)
 
 
-async def undo_step(ledger: Ledger, step: Step, *, followed_by: Sequence[Step] = ()) -> None:
-    """Run a step's compensation, unless a later step's has included it, and record how it ended."""
-    if step.undo_no is None:
-        step.undo_no = 1 + max(other.undo_no or 0 for other in ledger.steps)
-    if step.stray_attempt and not step.in_doubt and not step.tool.fenced:
-        # The provider would accept a late attempt: none may still run when the undo looks for an effect.
-        await workflow.sleep(step.tool.late_window)
-    try:
-        undone = step.undone
-        if undone is None:
-            undone = await call_undo(step, followed_by=followed_by)
-            for other, result in zip(followed_by, undone.followed_by, strict=False):
-                other.undone = result
-    except ActivityError as error:
-        step.compensation = Compensation.FAILED
-        step.undo_error = truncated(str(error.cause or error))
-    else:
-        step.compensation = Compensation.DONE if undone.effective else Compensation.NOOP
-    count_undo(step)
-    ledger.journal.record_undo(step)
-
-
 async def hold_residuals(ledger: Ledger) -> None:
-    """Start the workflow that holds what could not be undone until an operator decides it.
-
-    It outlives this workflow, so the saga's caller gets its answer at once.
-    """
-    steps = slim(step.recorded() for step in ledger.steps)
-    # It may run already, where this run was reset or recovers another one.
-    with suppress(WorkflowAlreadyStartedError):
-        await workflow.start_child_workflow(
-            ResidualsWorkflow.run,
-            ResidualsInput(saga_id=ledger.saga_id, cause=ledger.failure, steps=steps, options=ledger.options),
-            id=f"{RESIDUALS}{ledger.saga_id}",
-            parent_close_policy=workflow.ParentClosePolicy.ABANDON,
-        )
+    """Hand what is not undone yet to a workflow that outlives this one, so that the saga's caller gets its answer."""
+    steps, workflow_id = slim(step.recorded() for step in ledger.steps), f"{RESIDUALS}{ledger.saga_id}"
+    while True:
+        with suppress(WorkflowAlreadyStartedError):
+            await workflow.start_child_workflow(
+                ResidualsWorkflow.run,
+                ResidualsInput(saga_id=ledger.saga_id, cause=ledger.failure, steps=steps, options=ledger.options),
+                id=workflow_id,
+                parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+            )
+            return
+        # An earlier run has started it. The signal fails if it has ended since.
+        with suppress(FailureError):
+            await workflow.get_external_workflow_handle(workflow_id).signal("countermand.reopen", steps)
+            return
 
 
 async def _stop(steps: list[Step]) -> None:
@@ -132,7 +131,8 @@ def _incomplete(ledger: Ledger) -> bool:
     cause = ledger.failure
     bug = cause is not None and cause.kind is CauseKind.BUG
     failed = cause is not None and any(s.no == cause.step_no and s.outcome is not Outcome.DONE for s in ledger.steps)
-    unknown = any(step.may_be_in_effect and step.outcome is Outcome.UNKNOWN for step in ledger.steps)
+    unknown = any(not step.settled and step.outcome is Outcome.UNKNOWN for step in ledger.steps)
     forbidden = cause is not None and cause.kind is CauseKind.POLICY
     made = sum(step.irreversible and step.outcome is Outcome.DONE for step in ledger.steps)
-    return made < ledger.planned_irreversible or bug or forbidden or failed or unknown
+    missing = ledger.planned_irreversible is None or made < ledger.planned_irreversible
+    return missing or bug or forbidden or failed or unknown

@@ -20,6 +20,7 @@ from countermand.saga.model.types import (
     LeftOut,
     Outcome,
     Residual,
+    ResidualStatus,
     StepContext,
     StepReport,
     Undone,
@@ -35,6 +36,7 @@ class Step:
     Attributes:
         stopped: The rollback has stopped the call, and undoes it next.
         undone: The result of its undo, if the activity that undid a later step included it.
+        first_undo: How the first undo ended, once the second check has begun.
         failed_undo: When an earlier undo was done that the provider reverted later.
         left_out: The digests of arguments and result, where the step was handed over without them.
         derivable: Whether the call may be made before it is recorded: it can be derived from the plan and the results
@@ -51,6 +53,7 @@ class Step:
     result: JsonObject | None = None
     failure: Cause | None = None
     compensation: Compensation = Compensation.NONE
+    first_undo: Compensation | None = None
     undo_no: int | None = None
     undo_error: str = ""
     undone: Undone | None = None
@@ -76,6 +79,7 @@ class Step:
             outcome=recorded.outcome,
             result=recorded.result,
             compensation=recorded.compensation,
+            first_undo=recorded.first_undo,
             undo_no=recorded.undo_no,
             undo_error=recorded.message,
             failed_undo=recorded.failed_undo,
@@ -93,6 +97,7 @@ class Step:
             result=self.result,
             compensation=self.compensation,
             undo_no=self.undo_no,
+            first_undo=self.first_undo,
             message=self.undo_error,
             failed_undo=self.failed_undo,
             left_out=self.left_out,
@@ -116,8 +121,12 @@ class Step:
 
     @property
     def undo_key(self) -> str:
-        """The compensation's idempotency key; another one where an earlier undo was done and reverted later."""
-        key = f"{self.call.step_key}:undo"
+        """The undo's idempotency key.
+
+        It changes only where an earlier undo found nothing or was reverted, since a provider would repeat that answer.
+        After an undo that had its effect, another key could refund twice.
+        """
+        key = f"{self.call.step_key}:undo" + (":again" if self.first_undo is Compensation.NOOP else "")
         return f"{key}:{self.failed_undo.isoformat()}" if self.failed_undo else key
 
     @property
@@ -133,6 +142,26 @@ class Step:
             and self.outcome is not Outcome.REFUSED
             and self.compensation not in {Compensation.DONE, Compensation.NOOP}
         )
+
+    @property
+    def awaits_second_check(self) -> bool:
+        """True if the step was undone, but its provider would still accept an attempt that is on its way."""
+        if not self.stray_attempt or self.tool.fenced or self.first_undo is not None:
+            return False
+        if not self.tool.repeatable and not self.tool.undoes_by_key:
+            # It had one attempt. If that was found, no other can arrive.
+            return self.compensation is Compensation.NOOP and self.outcome is Outcome.UNKNOWN
+        return self.compensation in {Compensation.DONE, Compensation.NOOP}
+
+    @property
+    def settled(self) -> bool:
+        """True if the step is known to have no effect, now or later."""
+        return not self.may_be_in_effect and not self.awaits_second_check
+
+    @property
+    def needs_person(self) -> bool:
+        """True if the step may be in effect, and no undo is under way."""
+        return self.may_be_in_effect and self.compensation is not Compensation.PENDING
 
     @property
     def is_waiting(self) -> bool:
@@ -173,14 +202,26 @@ class Step:
             undo_no=self.undo_no,
         )
 
-    def residual(self) -> Residual:
-        """The step as an effect that was not undone."""
+    def residual(self, waits_for: "Step | None" = None) -> Residual:
+        """The step as an effect that is not known to be gone; ``waits_for`` is the step to be undone before it."""
+        name, undo, error = self.tool.name, self.tool.undo_name, as_one_line(self.undo_error)
+        pending = self.compensation is Compensation.PENDING
         if self.in_doubt:
-            message = f"{self.tool.name} is in doubt: it may have had its effect, and no key or probe can tell"
-        elif self.undo_error:
-            message = f"{self.tool.undo_name} failed: {as_one_line(self.undo_error)}"
+            status = ResidualStatus.IN_DOUBT
+            message = f"{name} is in doubt: it may have had its effect, and no key or probe can tell"
+        elif self.awaits_second_check or (pending and self.first_undo is not None):
+            status = ResidualStatus.SECOND_CHECK
+            message = f"{name} will be checked again, because an unanswered request may still arrive"
+        elif waits_for is not None:
+            status = ResidualStatus.WAITING
+            message = f"{undo} waits until step {waits_for.no} ({waits_for.tool.name}) is undone"
+        elif pending:
+            status = ResidualStatus.RETRYING
+            message = f"{undo} is being retried: {error}" if error else f"{undo} is under way"
+        elif error:
+            status, message = ResidualStatus.FAILED, f"{undo} failed: {error}"
         elif self.outcome is Outcome.UNKNOWN:
-            message = f"{self.tool.name} may have had its effect"
+            status, message = ResidualStatus.IN_DOUBT, f"{name} may have had its effect"
         else:
-            message = f"{self.tool.name} had its effect"
-        return Residual(step_no=self.no, key=self.call.step_key, tool=self.tool.name, message=message)
+            status, message = ResidualStatus.IN_EFFECT, f"{name} had its effect"
+        return Residual(step_no=self.no, key=self.call.step_key, tool=name, message=message, status=status)

@@ -9,9 +9,9 @@ from countermand.saga.execution.activity_calls import call_forward
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.outcomes import find_outcome
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
-from countermand.saga.execution.rollback import undo_step
 from countermand.saga.execution.size_limits import InFlight, too_large
 from countermand.saga.execution.step import Step
+from countermand.saga.execution.undo import check_again, undo_step
 from countermand.saga.model.types import Cause, CauseKind, Outcome
 
 PARALLEL_FAILED = "not run, because a parallel step was not done"
@@ -102,5 +102,7 @@ class StepRunner:
         rolls_back = step.tool.on_failure == "rollback"
         if not rolls_back and step.outcome is Outcome.UNKNOWN and step.tool.undo is not None:
             await undo_step(self._ledger, step)
+            if step.awaits_second_check and not step.stopped:
+                await check_again(self._ledger, step)
         if rolls_back or (step.outcome is Outcome.UNKNOWN and step.may_be_in_effect):
             self._ledger.fail(failure)

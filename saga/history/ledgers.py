@@ -2,9 +2,10 @@
 
 import asyncio
 from collections import OrderedDict
+from datetime import UTC
 from weakref import WeakKeyDictionary
 
-from pydantic import JsonValue
+from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client, WorkflowExecutionDescription
 from temporalio.exceptions import ApplicationError
 from temporalio.service import RPCError, RPCStatusCode
@@ -12,21 +13,45 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
+from countermand.saga.model.idempotency_keys import execution_of
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.types import JsonObject, LeftOut, StepContext
+from countermand.saga.model.types import JsonObject, LeftOut, SagaOptions, StepContext
 from countermand.saga.model.workflow_ids import workflow_ids_of
 
-_WITH_OPTIONS = {"AgentSaga", "DrivenSaga", "GatewaySaga", PLANNED_SAGA}
-"""The workflows whose start input contains the saga's options."""
+OWN_WORKFLOWS = {"AgentSaga", "DrivenSaga", "GatewaySaga", PLANNED_SAGA}
+"""Countermand's own workflows that run a saga. Their start input contains the saga's options."""
 
 _CACHED_SAGAS = 4
 """Sagas whose steps a process caches: a rollback reads the same saga once per step."""
 
 
-async def all_steps(client: Client, saga_id: str) -> list[RecordedStep]:
-    """A saga's steps from every run of its workflow, recovery, revocation and residuals."""
-    return merge_runs(await _runs(client, saga_id))
+async def all_steps(client: Client, saga_id: str, execution: str | None = None) -> list[RecordedStep]:
+    """A saga's steps from every run of its workflow, recovery, revocation and residuals.
+
+    If its id was used more than once, they are those of one ``execution``, by default the newest.
+    """
+    execution = execution or await read_execution(client, saga_id)
+    runs = await _runs(client, saga_id)
+    return merge_runs([step for step in run if not execution or step.call.execution in {execution, ""}] for run in runs)
+
+
+async def read_execution(client: Client, workflow_id: str, run_id: str | None = None) -> str | None:
+    """The execution that a run belongs to, by default the newest run; None if there is no such run."""
+    first = await if_found(_first_event(client, workflow_id, run_id))
+    return execution_of(first.workflow_execution_started_event_attributes.original_execution_run_id) if first else None
+
+
+async def predates_saga(client: Client, later: WorkflowExecutionDescription, saga_id: str) -> bool:
+    """Whether a recovery, a revocation or a residuals workflow ended before the saga's id was used again."""
+    if later.close_time is None or later.id == saga_id:
+        return False
+    first = await if_found(_first_event(client, saga_id))
+    return first is not None and later.close_time < first.event_time.ToDatetime(UTC)
+
+
+async def _first_event(client: Client, workflow_id: str, run_id: str | None = None) -> HistoryEvent:
+    return await anext(client.get_workflow_handle(workflow_id, run_id=run_id).fetch_history_events(page_size=1))
 
 
 async def describe_workflow(client: Client, workflow_id: str) -> WorkflowExecutionDescription | None:
@@ -34,18 +59,14 @@ async def describe_workflow(client: Client, workflow_id: str) -> WorkflowExecuti
     return await if_found(client.get_workflow_handle(workflow_id).describe())
 
 
-async def approver_of(client: Client, saga_id: str) -> str:
-    """The saga's ``SagaOptions.approver``, which also applies to decisions about its recovery and revocation."""
-    events = client.get_workflow_handle(saga_id).fetch_history_events(page_size=1)
-    started = (await anext(events)).workflow_execution_started_event_attributes
-    if started.workflow_type.name not in _WITH_OPTIONS:
-        return ""
-    start: list[JsonValue] = await client.data_converter.decode(started.input.payloads)
-    match start:
-        case [{"options": {"approver": str(approver)}}]:
-            return approver
-        case _:
-            return ""
+async def inherited_options(client: Client, saga_id: str, options: SagaOptions) -> SagaOptions:
+    """The options for a saga's recovery or revocation: these, with the saga's own ``approver`` and ``heal_for``."""
+    started = (await _first_event(client, saga_id)).workflow_execution_started_event_attributes
+    own = SagaOptions()
+    if started.workflow_type.name in OWN_WORKFLOWS:
+        start: list[JsonObject] = await client.data_converter.decode(started.input.payloads)
+        own = SagaOptions.model_validate(start[0].get("options", {}))
+    return options.model_copy(update={"approver": own.approver, "heal_for": own.heal_for})
 
 
 def quoted(value: str) -> str:
@@ -108,7 +129,7 @@ async def _runs(client: Client, saga_id: str) -> list[list[RecordedStep]]:
         newest = await describe_workflow(client, name)
         if newest is None:
             continue
-        for run_id in {newest.run_id, *await _listed_runs(client, name)}:
+        for run_id in reversed(dict.fromkeys([newest.run_id, *await _listed_runs(client, name)])):
             history = await client.get_workflow_handle(name, run_id=run_id).fetch_history()
             runs.append(await recorded_steps(history.events, client.data_converter, tools_of(client)))
     return runs

@@ -55,6 +55,11 @@ class RecordedStep(Frozen):
     result: JsonObject | None = None
     stray_attempt: bool = Field(default=True, description="False only if the first attempt was answered.")
     compensation: Compensation = Compensation.NONE
+    first_undo: Compensation | None = Field(
+        default=None,
+        exclude_if=lambda first: first is None,
+        description="How the first undo ended, once the second check has begun.",
+    )
     undo_no: int | None = None
     started: datetime | None = None
     ended: datetime | None = None
@@ -168,9 +173,16 @@ def merge_runs(runs: Iterable[list[RecordedStep]]) -> list[RecordedStep]:
     If runs disagree on a step, the more certain outcome and compensation win.
     """
     steps: dict[tuple[int, str], RecordedStep] = {}
-    for step in (step for run in runs for step in run):
+    began: dict[tuple[int, str], tuple[int, int]] = {}
+    for run_no, step in ((run_no, step) for run_no, run in enumerate(runs) for step in run):
+        if step.undo_no is not None:
+            # A retry keeps the place of the undo that failed.
+            began.setdefault((step.no, step.tool), (run_no, step.undo_no))
         known = steps.get((step.no, step.tool))
         steps[step.no, step.tool] = step if known is None else _merge(known, step)
+    # Each run numbers its undos from 1.
+    for undo_no, name in enumerate(sorted(began, key=began.__getitem__), start=1):
+        steps[name] = _change(steps[name], undo_no=undo_no)
     return sorted(steps.values(), key=lambda step: (step.no, step.tool))
 
 
@@ -186,8 +198,7 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
         stray_attempt=known.stray_attempt or other.stray_attempt,
         started=min(filter(None, (known.started, other.started)), default=None),
         compensation=undo.compensation,
-        # An operator's retry keeps the place of the undo that failed.
-        undo_no=known.undo_no or other.undo_no,
+        first_undo=undo.first_undo,
         undo_started=undo.undo_started,
         undo_ended=undo.undo_ended,
     )
@@ -240,6 +251,8 @@ def _undoing(steps: Mapping[int, RecordedStep], given: UndoInput, when: datetime
             left_out=given.left_out,
             stray_attempt=not _has_result(given),
         )
+    if given.second_check and step.first_undo is None and step.undo_ended is not None:
+        step = _change(step, first_undo=step.compensation, stray_attempt=False)
     undo_no = step.undo_no or 1 + max((other.undo_no or 0 for other in steps.values()), default=0)
     return _change(step, compensation=Compensation.PENDING, undo_no=undo_no, undo_started=when)
 
@@ -288,11 +301,14 @@ async def _close_undos(
         failed = event.activity_task_failed_event_attributes.failure
         message = truncated(await failure_message(converter, failed)) if failed.message else "timed out or cancelled"
         first = numbers[0]
-        steps[first] = _change(steps[first], compensation=Compensation.FAILED, undo_ended=when, message=message)
+        final = failed.application_failure_info.non_retryable
+        compensation = Compensation.FAILED if final else Compensation.PENDING
+        steps[first] = _change(steps[first], compensation=compensation, undo_ended=when, message=message)
         return
     first = await decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
     for no, undone in zip(numbers, (first, *first.followed_by), strict=False):
-        compensation = Compensation.DONE if undone.effective else Compensation.NOOP
+        effective = undone.effective or steps[no].first_undo is Compensation.DONE
+        compensation = Compensation.DONE if effective else Compensation.NOOP
         steps[no] = _change(steps[no], compensation=compensation, undo_ended=when)
 
 

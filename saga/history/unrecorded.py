@@ -8,6 +8,7 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.converter import DataConverter
 
 from countermand.saga.history.local_markers import local_marker
+from countermand.saga.model.idempotency_keys import StepKey, execution_of
 from countermand.saga.model.plan import PLANNED_SAGA, Plan, unrecorded_calls
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, StepContext
@@ -15,7 +16,7 @@ from countermand.saga.model.types import JsonObject, StepContext
 STEP = "step:"
 """Prefix of a saga's activity ids. Plain numbers are the SDK's ids for activities without one."""
 
-STEP_ID = re.compile(rf"^{STEP}(?P<no>\d+)(?P<undo>:undo(:\d+)?)?$")
+STEP_ID = re.compile(rf"^{STEP}(?P<no>\d+)(?P<undo>:undo(?P<check>:check)?)?$")
 
 
 class Unrecorded:
@@ -27,7 +28,7 @@ class Unrecorded:
 
     def __init__(self, tools: Toolset) -> None:
         self._tools = tools
-        self._saga_id = ""
+        self._saga_id = self._execution = ""
         self._plan: Plan | None = None
         self._open_tasks = 0
         self._failed: set[int] = set()
@@ -41,6 +42,7 @@ class Unrecorded:
                     (plan,) = await converter.decode(started.input.payloads, [Plan])
                     self._plan = plan if plan.options.fast_path and plan.is_derivable else None
                     self._saga_id = started.workflow_id
+                    self._execution = execution_of(started.original_execution_run_id)
             case EventType.EVENT_TYPE_WORKFLOW_TASK_STARTED:
                 self._open_tasks += 1
             case EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED:
@@ -66,5 +68,5 @@ class Unrecorded:
         known = {no: result for no, result in results.items() if result is not None}
         for no, tool, args in unrecorded_calls(self._plan, self._tools, results.keys(), known):
             if self._open_tasks or no in self._failed:
-                key, principal = f"{self._saga_id}:{no}", self._plan.principal
-                yield StepContext(saga_id=self._saga_id, step_no=no, key=key, principal=principal), tool, args
+                key = StepKey(self._saga_id, self._execution, no)
+                yield StepContext(**key._asdict(), key=str(key), principal=self._plan.principal), tool, args

@@ -57,6 +57,7 @@ class UndoInput(Frozen):
     args: JsonObject
     result: JsonObject | None
     left_out: Reference = None
+    second_check: bool = Field(default=False, exclude_if=lambda second: not second)
     followed_by: tuple["UndoInput", ...] = Field(default=(), exclude_if=lambda steps: not steps)
 
 

@@ -1,9 +1,42 @@
-"""Recognizes idempotency keys in tool arguments: the key comes from the saga step, never from a model."""
+"""Idempotency keys, and how to recognize them in tool arguments: a key comes from the saga step, never from a model."""
+
+import re
+from typing import NamedTuple
 
 from pydantic import JsonValue
 
 KEY, ORIGINAL_KEY = "idempotency_key", "original_key"
 """Fields that Countermand fills: the key of the call itself, and the key of the call that a compensation undoes."""
+
+_STEP_KEY = re.compile(r"(?P<saga>.+?)(:(?P<execution>[0-9a-f]{8}))?:(?P<no>[1-9][0-9]*)")
+
+
+class StepKey(NamedTuple):
+    """The parts of a step's key; ``str`` joins them. Only a call outside of a workflow has no execution."""
+
+    saga_id: str
+    execution: str
+    step_no: int
+
+    def __str__(self) -> str:
+        return ":".join(str(part) for part in self if part)
+
+
+def execution_of(original_run_id: str) -> str:
+    """What tells a workflow's execution from others under the same id. A reset keeps the original run id."""
+    # The start of a UUIDv7 is a time; its end is random.
+    return original_run_id[-8:]
+
+
+def parse_key(key: str) -> StepKey | None:
+    """The parts of a step's key; None if it is not one of Countermand's."""
+    parts = _STEP_KEY.fullmatch(key)
+    return StepKey(parts["saga"], parts["execution"] or "", int(parts["no"])) if parts else None
+
+
+def without_execution(key: str) -> str:
+    """The key of a call or an undo as it is in every execution of its saga: ``order-7:3:undo``."""
+    return re.sub(r":[0-9a-f]{8}(?=:[1-9])", "", key)
 
 
 def is_key(name: str) -> bool:

@@ -19,6 +19,7 @@ class CallPolicy(Frozen):
 
 
 FORWARD_POLICY = CallPolicy()
-UNDO_POLICY = CallPolicy(max_attempts=5, initial_interval=timedelta(seconds=0.5))
-"""Retries for 7.5 seconds, in which a provider can restart: a failed undo needs a person."""
+UNDO_ATTEMPTS = 5
+UNDO_POLICY = CallPolicy(max_attempts=UNDO_ATTEMPTS, initial_interval=timedelta(seconds=0.5))
+"""The attempts that the saga's caller waits for: 7.5 seconds, in which a provider can restart."""
 PROBE_POLICY = CallPolicy(max_attempts=3)

@@ -48,6 +48,7 @@ class Tool(Generic[ArgsT, ResultT]):
         probe: Asks whether the call landed; read-only.
         policy: Timeout and retries of the forward call.
         undo_policy: Timeout and retries of the undo.
+        independent_undo: Whether the undo neither waits for a failing undo, nor makes others wait when it fails.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
         dynamic: Whether workflow and worker each build it from the same description, as the gateway does. Any other
             tool in a workflow must be the very object that the worker serves.
@@ -65,6 +66,7 @@ class Tool(Generic[ArgsT, ResultT]):
     probe: Callable[[StepContext, ArgsT], Awaitable[Probed[ResultT]]] | None = field(default=None, repr=False)
     policy: CallPolicy = FORWARD_POLICY
     undo_policy: CallPolicy = UNDO_POLICY
+    independent_undo: bool = False
     on_failure: OnFailure = "rollback"
     approval: Approval = "irreversible"
     parallel: bool = False

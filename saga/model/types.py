@@ -1,13 +1,14 @@
 """The types that all packages share: calls, outcomes, causes and reports; immutable."""
 
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timedelta
 from decimal import Decimal
 from enum import StrEnum
 from typing import Annotated, Generic, TypeVar
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
+from countermand.saga.model.idempotency_keys import StepKey
 from countermand.saga.model.ijson import MAX_INTEGER
 from countermand.saga.model.sizes import truncated
 
@@ -92,7 +93,10 @@ class Outcome(StrEnum):
 
 
 class Compensation(StrEnum):
-    """The state of a step's undo. ``NOOP``: there was nothing to undo."""
+    """The state of a step's undo.
+
+    ``PENDING``: it is due, or is being retried. ``NOOP``: there was nothing to undo. ``FAILED``: a person decides.
+    """
 
     NONE = "none"
     PENDING = "pending"
@@ -102,7 +106,11 @@ class Compensation(StrEnum):
 
 
 class SagaState(StrEnum):
-    """The state of a saga; the last three are final."""
+    """The state of a saga.
+
+    ``COMMITTED``: every step ran. ``COMPENSATED``: every effect is known to be gone. Until then a rollback is
+    ``COMPENSATING``, also after its caller got a report, or ``NEEDS_ATTENTION`` if it can't finish without a person.
+    """
 
     OPEN = "open"
     COMPENSATING = "compensating"
@@ -112,7 +120,7 @@ class SagaState(StrEnum):
 
 
 UNFINISHED = frozenset({SagaState.OPEN, SagaState.COMPENSATING})
-"""The states of a saga that has not ended: one whose workflow closed in them needs recovery."""
+"""The states of a saga that has not ended."""
 
 
 class CauseKind(StrEnum):
@@ -166,12 +174,16 @@ class StepContext(Frozen):
     """The context of one call to a tool, its undo or its probe.
 
     ``key`` is the idempotency key to send downstream; ``step_key`` names the step: for a forward call both are
-    ``<saga id>:<step_no>``, for an undo ``key`` is ``<step_key>:undo``. Never derived from run id or attempt.
+    ``<saga id>:<execution>:<step_no>``, for an undo ``key`` begins with ``<step_key>:undo``. They are the same in
+    every attempt, replay and reset, and new if the saga's id is used again.
     """
 
     saga_id: str
     step_no: int = Field(ge=1)
     key: str
+    execution: str = Field(
+        default="", exclude_if=lambda execution: not execution, description="Tells apart the sagas of a reused id."
+    )
     attempt: int = Field(default=1, ge=1)
     principal: OnBehalfOf = ANONYMOUS
     session: str | None = None
@@ -184,7 +196,7 @@ class StepContext(Frozen):
     @property
     def step_key(self) -> str:
         """The idempotency key of the forward call."""
-        return f"{self.saga_id}:{self.step_no}"
+        return str(StepKey(self.saga_id, self.execution, self.step_no))
 
 
 class LeftOut(Frozen):
@@ -264,19 +276,31 @@ class StepReport(Frozen):
     undo_no: int | None = Field(description="The undo's place in the order of undos, from 1.")
 
 
+class ResidualStatus(StrEnum):
+    """Why an effect is not known to be gone. The first three end without a person."""
+
+    RETRYING = "retrying"
+    WAITING = "waiting"
+    SECOND_CHECK = "second_check"
+    IN_DOUBT = "in_doubt"
+    FAILED = "failed"
+    IN_EFFECT = "in_effect"
+
+
 class Residual(Frozen):
-    """An effect that remains although its saga did not commit."""
+    """An effect that remains, or may remain, although its saga did not commit."""
 
     step_no: int
     key: str
     tool: str
     message: Text
+    status: ResidualStatus = ResidualStatus.IN_EFFECT
 
 
 class ApprovalRequest(Frozen):
     """A call that waits for a person's approval; ``digest`` binds the approval to exactly this call."""
 
-    id: str = Field(description="The step's key.")
+    id: str = Field(description="``<saga id>:<step_no>``")
     tool: str
     agent: str | None
     args: JsonObject
@@ -302,11 +326,15 @@ class SagaReport(Frozen):
     )
 
 
+HEAL_FOR = timedelta(hours=24)
+
+
 class SagaOptions(Frozen):
     """How a saga runs; travels in the workflow's start input.
 
     Attributes:
         max_attempts: Attempts at a forward call whose tool sets no other number.
+        heal_for: How long an unavailable undo is retried in the background before the saga needs attention.
         visibility: Whether the search attribute ``SagaState`` is set, which recovery needs. Switch it off only if the
             server has no such attribute (a workflow on the time-skipping test server hangs on it).
         approver: The public key (Ed25519, base64) that must sign decisions about approvals and residuals. Set it where
@@ -316,6 +344,7 @@ class SagaOptions(Frozen):
     """
 
     max_attempts: int = Field(default=3, ge=1, le=100)
+    heal_for: timedelta = Field(default=HEAL_FOR, ge=timedelta(), exclude_if=lambda time: time == HEAL_FOR)
     visibility: bool = True
     approver: str = Field(default="", exclude_if=lambda approver: not approver)
     fast_path: bool = Field(default=False, exclude_if=lambda fast: not fast)

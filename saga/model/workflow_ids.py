@@ -7,7 +7,10 @@ REVOKE = "revoke/"
 """``revoke/<saga id>`` undoes a committed saga."""
 
 RESIDUALS = "residuals/"
-"""``residuals/<saga id>`` holds the effects that could not be undone, until an operator decides them."""
+"""``residuals/<saga id>`` holds the effects that are not undone yet, until they are or an operator gives them up."""
+
+LATE = "late/"
+"""``late/<step key>/<attempt>`` has an effect undone that came after its attempt was given up."""
 
 AUDIT = "audit/"
 """``audit/<workflow id>`` writes a workflow's entries to the audit log."""

@@ -126,7 +126,7 @@ class Approvals:
             requester: The account that can't grant the request, only refuse it.
         """
         request = ApprovalRequest(
-            id=step.call.step_key,
+            id=f"{step.call.saga_id}:{step.no}",
             tool=step.tool.name,
             agent=step.call.agent,
             args=step.args,

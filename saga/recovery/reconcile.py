@@ -10,6 +10,7 @@ from temporalio.client import Client
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import (
@@ -100,18 +101,22 @@ async def read_recorded_sagas(client: Client, saga_ids: Iterable[str]) -> dict[s
 
 def _parse_key(key: str) -> tuple[str | None, int | None]:
     """The saga and the step of an idempotency key; None for both if the key is not one of Countermand's."""
-    saga_id, _, no = key.rpartition(":")
-    return (saga_id, int(no)) if saga_id and no.isdecimal() and int(no) > 0 else (None, None)
+    parts = parse_key(key)
+    return (parts.saga_id, parts.step_no) if parts else (None, None)
 
 
 def _check_effect(tool: AnyTool, effect: ListedEffect, saga: RecordedSaga | None, began: datetime) -> Finding | None:
     """What is wrong with an effect that a provider lists, if anything is."""
     if effect.status is EffectStatus.PASSED_ON or (saga is not None and saga.running):
         return None
-    no = _parse_key(effect.key)[1]
-    step = next((step for step in saga.steps if (step.no, step.tool) == (no, tool.name)), None) if saga else None
+    steps = saga.steps if saga else ()
+    step = next((step for step in steps if (step.call.step_key, step.tool) == (effect.key, tool.name)), None)
     if saga is None or step is None:
-        detail = f"saga {saga.id} has no such step" if saga else "no saga with this key has a history (any more)"
+        detail = (
+            f"the newest execution of saga {saga.id} has no such step"
+            if saga
+            else "no saga with this key has a history (any more)"
+        )
         return _finding(FindingKind.ORPHAN, tool, effect, detail)
     if _keeps(saga, step):
         return _check_amount(tool, effect, step)
@@ -130,6 +135,8 @@ def _keeps(saga: RecordedSaga, step: RecordedStep) -> bool:
 
 def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: AnyTool) -> bool:
     """Whether the saga itself reports the step as a residual."""
+    if saga.residuals is SagaState.COMPENSATING:
+        return True
     if saga.state in UNFINISHED or step.compensation is Compensation.DONE:
         return False
     return saga.residuals is SagaState.NEEDS_ATTENTION or tool.effect is Effect.IRREVERSIBLE

@@ -11,7 +11,7 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
-from countermand.saga.history.ledgers import all_steps, approver_of, describe_workflow
+from countermand.saga.history.ledgers import OWN_WORKFLOWS, all_steps, describe_workflow, inherited_options
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
@@ -20,7 +20,7 @@ from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, SagaOptio
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals
 from countermand.saga.recovery.revoke import resume_revocation
-from countermand.saga.recovery.sagas import final_state
+from countermand.saga.recovery.sagas import deciding_run, final_state
 from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
 
 
@@ -28,7 +28,8 @@ from countermand.saga.recovery.workflows.recovery import RecoveryInput, Recovery
 class SagaSnapshot:
     """The newest run of each of a saga's workflows: its status, or None if the workflow does not exist.
 
-    ``state`` is the saga's by its own workflow, or by the recovery that completed after it.
+    ``state`` is the saga's by its own workflow, or by the recovery that completed after it. ``returned``: that
+    workflow ran to its end, so it has handed an unfinished rollback to the residuals' workflow.
     """
 
     saga: WorkflowExecutionStatus | None = None
@@ -38,7 +39,8 @@ class SagaSnapshot:
     state: SagaState | None = None
     task_queue: str = ""
     run_id: str = ""
-    planned: bool = False
+    workflow_type: str = ""
+    returned: bool = False
 
 
 class RecoveryAction(Enum):
@@ -58,7 +60,8 @@ def decide_recovery(snapshot: SagaSnapshot) -> RecoveryAction:
         # A reset leaves a closed run next to a running one.
         if running in {snapshot.saga, snapshot.recovery}:
             return RecoveryAction.NONE
-        if snapshot.state in UNFINISHED:
+        healing = snapshot.state is SagaState.COMPENSATING and snapshot.returned and snapshot.residuals is not None
+        if snapshot.state in UNFINISHED and not healing:
             return RecoveryAction.ROLL_BACK
         if snapshot.revocation not in {None, running, completed}:
             return RecoveryAction.RESUME_REVOCATION
@@ -82,13 +85,13 @@ async def recover(client: Client, saga_id: str, options: SagaOptions | None = No
         case RecoveryAction.NONE:
             return False
         case RecoveryAction.ROLL_BACK:
-            return await _roll_back(client, saga_id, snapshot, await _with_approver(client, saga_id, options))
+            return await _roll_back(client, saga_id, snapshot, await inherited_options(client, saga_id, options))
         case RecoveryAction.RESUME_REVOCATION:
             return await resume_revocation(client, saga_id)
         case RecoveryAction.RESUME_RESIDUALS:
             return await resume_residuals(client, saga_id)
         case RecoveryAction.HOLD_RESIDUALS:
-            return await _hold_residuals(client, saga_id, snapshot, await _with_approver(client, saga_id, options))
+            return await _hold_residuals(client, saga_id, snapshot, await inherited_options(client, saga_id, options))
 
 
 async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
@@ -102,12 +105,9 @@ async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
         state=final_state(saga, recovery) if saga else None,
         task_queue=saga.task_queue if saga else "",
         run_id=saga.run_id if saga else "",
-        planned=saga is not None and saga.workflow_type == PLANNED_SAGA,
+        workflow_type=saga.workflow_type if saga else "",
+        returned=saga is not None and deciding_run(saga, recovery).status not in CUT_OFF,
     )
-
-
-async def _with_approver(client: Client, saga_id: str, options: SagaOptions) -> SagaOptions:
-    return options.model_copy(update={"approver": await approver_of(client, saga_id)})
 
 
 async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:
@@ -118,7 +118,8 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
     if not steps:
         return False
     status = snapshot.saga.name.lower() if snapshot.saga else "closed"
-    plan = await read_start_input(client, saga_id, Plan) if snapshot.planned else None
+    plan = await read_start_input(client, saga_id, Plan) if snapshot.workflow_type == PLANNED_SAGA else None
+    unplanned = 0 if snapshot.workflow_type in OWN_WORKFLOWS else None
     start = RecoveryInput(
         saga_id=saga_id,
         reason=f"the saga's workflow was {status}",
@@ -126,7 +127,7 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
         found=snapshot.state or SagaState.OPEN,
         run_id=snapshot.run_id,
         steps=slim(steps),
-        planned_irreversible=plan.irreversible_steps(tools_of(client)) if plan else 0,
+        planned_irreversible=plan.irreversible_steps(tools_of(client)) if plan else unplanned,
         options=options,
     )
     # A saga that was recovered, reset and terminated again is recovered again.
@@ -146,9 +147,7 @@ async def _hold_residuals(client: Client, saga_id: str, snapshot: SagaSnapshot, 
     residuals = ResidualsInput(
         saga_id=saga_id,
         cause=Cause(kind=CauseKind.TERMINATED, message="the saga's workflow was cut off when it needed attention"),
-        steps=tuple(
-            step for step in await all_steps(client, saga_id) if Step.of(step, tools_of(client)).may_be_in_effect
-        ),
+        steps=tuple(step for step in await all_steps(client, saga_id) if not Step.of(step, tools_of(client)).settled),
         options=options,
     )
     await hold(client, residuals, task_queue=snapshot.task_queue)

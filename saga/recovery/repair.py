@@ -7,6 +7,7 @@ from temporalio.client import Client
 
 from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.idempotency_keys import StepKey, parse_key
 from countermand.saga.model.types import (
     UNFINISHED,
     Cause,
@@ -104,18 +105,25 @@ async def repair(
 
 def _reopened(finding: Finding, account: RecordedSaga | None) -> RecordedStep:
     """The finding's step, to be undone: from the saga's history, or from the provider's listing if it has none."""
-    no = finding.step_no or 1
     steps = account.steps if account else ()
-    step = next((step for step in steps if (step.no, step.tool) == (no, finding.tool)), None)
+    step = next((step for step in steps if (step.call.step_key, step.tool) == (finding.key, finding.tool)), None)
     if step is None:
-        call = StepContext(saga_id=finding.saga_id or "", step_no=no, key=finding.key)
+        parts = parse_key(finding.key) or StepKey("", "", 1)
+        call = StepContext(**parts._asdict(), key=finding.key)
         return RecordedStep(
-            tool=finding.tool, call=call, args=finding.args, outcome=Outcome.UNKNOWN, message=finding.detail
+            tool=finding.tool,
+            call=call,
+            args=finding.args,
+            outcome=Outcome.UNKNOWN,
+            stray_attempt=False,
+            message=finding.detail,
         )
     changes = {
         # The saga recorded a refusal, but the provider lists the effect.
         "outcome": Outcome.UNKNOWN if step.outcome is Outcome.REFUSED else step.outcome,
         "compensation": Compensation.NONE,
+        "first_undo": None,
+        "stray_attempt": False,
         "failed_undo": step.undo_ended if finding.kind is FindingKind.LATE_FAILURE else None,
         "message": finding.detail,
     }

@@ -1,5 +1,6 @@
 """Residuals, for a client: have them held by their workflow, and decide them."""
 
+import asyncio
 import uuid
 
 from temporalio.api.common.v1 import WorkflowExecution
@@ -13,7 +14,9 @@ from countermand.saga.execution.residuals import Decided, Decision, ResidualsInp
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.requests import if_found
+from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RESIDUALS
 from countermand.saga.recovery.sagas import read_residuals
 
@@ -72,12 +75,37 @@ async def decide(client: Client, saga_id: str, decision: Decision, signer: Signe
         return decided
     # A closed workflow takes no update: the step may have been settled before.
     report = await if_found(handle.result())
-    settled = (
-        [decided for decided in report.decisions if decided.decision.step_no == decision.step_no] if report else []
-    )
-    if not settled:
-        raise NoSuchResidual(f"saga {saga_id!r} has no residuals to decide")
-    return settled[-1]
+    if report is not None:
+        undone = {step.no for step in report.saga.steps if step.undo_no}
+        if decision.step_no in undone | {past.decision.step_no for past in report.decisions}:
+            return report.settlement(decision)
+    raise NoSuchResidual(f"saga {saga_id!r} has no residuals to decide")
+
+
+async def settled(client: Client, report: SagaReport) -> SagaReport:
+    """Wait until a saga that returned ``compensating`` is compensated or needs attention; this can take hours.
+
+    Args:
+        client: Connected with ``CountermandPlugin``.
+        report: What the saga returned. In any other state, it is returned as it is.
+
+    Example::
+
+        async with asyncio.timeout(60):
+            report = await settled(client, rolled_back.report)
+    """
+    pause = 0.05
+    while report.state is SagaState.COMPENSATING:
+        await asyncio.sleep(pause)
+        pause = min(1.5 * pause, 5)
+        report = await latest_report(client, report)
+    return report
+
+
+async def latest_report(client: Client, report: SagaReport) -> SagaReport:
+    """What has become of a rollback that was unfinished in this report; the same report if no worker responds."""
+    held = await read_residuals(client, f"{RESIDUALS}{report.id}")
+    return held.saga if held else report
 
 
 async def _check_worker(client: Client, saga_id: str) -> None:
@@ -93,11 +121,7 @@ async def _check_worker(client: Client, saga_id: str) -> None:
 
 
 async def resume_residuals(client: Client, saga_id: str) -> bool:
-    """Resume a saga's residuals workflow if it was terminated or timed out; returns whether it was.
-
-    Raises:
-        NoSuchResidual: It was terminated before its first workflow task, so that it has no state to resume from.
-    """
+    """Resume a saga's residuals workflow if it was terminated or timed out; returns whether it was."""
     held = await describe_workflow(client, f"{RESIDUALS}{saga_id}")
     if held is None or held.status not in CUT_OFF:
         return False
@@ -105,10 +129,8 @@ async def resume_residuals(client: Client, saga_id: str) -> bool:
     completed = EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED
     tasks = [event.event_id for event in history.events if event.event_type == completed]
     if not tasks:
-        raise NoSuchResidual(
-            f"the residuals of saga {saga_id!r} were terminated before they were recorded: "
-            "run 'countermand reconcile --repair' to hold them again"
-        )
+        await hold(client, await read_start_input(client, held.id, ResidualsInput), task_queue=held.task_queue)
+        return True
     await client.workflow_service.reset_workflow_execution(
         ResetWorkflowExecutionRequest(
             namespace=client.namespace,

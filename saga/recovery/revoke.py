@@ -5,7 +5,7 @@ from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.execution.slim_steps import slim
-from countermand.saga.history.ledgers import all_steps, approver_of, describe_workflow
+from countermand.saga.history.ledgers import all_steps, describe_workflow, inherited_options, predates_saga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.serving import tools_of
@@ -65,7 +65,7 @@ async def revocable(client: Client, saga_id: str) -> bool:
 async def revocation(client: Client, saga_id: str) -> Revocation | None:
     """A saga's revocation, or None if nobody requested one."""
     execution = await describe_workflow(client, f"{REVOKE}{saga_id}")
-    if execution is None:
+    if execution is None or await predates_saga(client, execution, saga_id):
         return None
     by: str = await execution.memo_value("by", "")
     if execution.status is not WorkflowExecutionStatus.COMPLETED:
@@ -86,14 +86,18 @@ async def resume_revocation(client: Client, saga_id: str) -> bool:
 async def _start(client: Client, request: RevokeInput) -> bool:
     """Start the revocation workflow; returns False if it was started before."""
     saga = await client.get_workflow_handle(request.saga_id).describe()
-    approver = await approver_of(client, request.saga_id)
+    options = await inherited_options(client, request.saga_id, SagaOptions())
+    earlier = await describe_workflow(client, f"{REVOKE}{request.saga_id}")
+    reuse = WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY
+    if earlier is not None and await predates_saga(client, earlier, request.saga_id):
+        reuse = WorkflowIDReusePolicy.ALLOW_DUPLICATE
     try:
         await client.start_workflow(
             RevokeSaga.run,
-            request.model_copy(update={"options": SagaOptions(approver=approver)}),
+            request.model_copy(update={"options": options}),
             id=f"{REVOKE}{request.saga_id}",
             task_queue=saga.task_queue,
-            id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
+            id_reuse_policy=reuse,
             memo={"by": request.by},
         )
     except WorkflowAlreadyStartedError:

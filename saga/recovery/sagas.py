@@ -16,12 +16,12 @@ from temporalio.common import QueryRejectCondition
 from temporalio.service import RPCError
 
 from countermand.saga.execution.residuals import ResidualsReport
-from countermand.saga.history.ledgers import all_steps, describe_workflow, quoted
+from countermand.saga.history.ledgers import all_steps, describe_workflow, predates_saga, quoted
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.types import Cause, Frozen, Residual, SagaReport, SagaState
+from countermand.saga.model.types import Cause, Compensation, Frozen, Residual, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, saga_id_of, workflow_ids_of
 
 QUERY_TIMEOUT = timedelta(seconds=5)
@@ -124,7 +124,7 @@ async def _summaries(client: Client, saga_ids: Collection[str], state: SagaState
 
 async def final_states(client: Client) -> list[tuple[str, SagaState]]:
     """The id and final state of every closed saga that Temporal lists, including closed recoveries and revocations."""
-    ends = ", ".join(quoted(state) for state in (SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION))
+    ends = ", ".join(quoted(state) for state in SagaState if state is not SagaState.OPEN)
     states: list[tuple[str, SagaState]] = []
     async for execution in client.list_workflows(f"SagaState IN ({ends}) AND ExecutionStatus = 'Completed'"):
         state = execution.typed_search_attributes.get(SAGA_STATE)
@@ -149,6 +149,12 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     else:
         report = await read_report(client, last.id)
     state = last.typed_search_attributes.get(SAGA_STATE)
+    # No history shows that an undo is no longer retried.
+    failed = {step.key for step in report.steps if step.compensation is Compensation.FAILED} if report else set[str]()
+    steps = [
+        step.model_copy(update={"compensation": Compensation.FAILED}) if step.call.step_key in failed else step
+        for step in await all_steps(client, saga_id)
+    ]
     return SagaDetail(
         id=saga_id,
         state=report.state if report else SagaState(state) if state else None,
@@ -158,7 +164,7 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
         cause=report.cause if report else None,
         cancelled=report.cancelled if report else False,
         residuals=report.residuals if report else (),
-        steps=tuple(await all_steps(client, saga_id)),
+        steps=tuple(steps),
     )
 
 
@@ -170,6 +176,8 @@ async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | Non
     states = {execution.id: execution.typed_search_attributes.get(SAGA_STATE) for execution in executions}
     residuals = states.pop(f"{RESIDUALS}{saga_id}", None)
     state = list(states.values())[-1] if states else None
+    if state == SagaState.COMPENSATING:
+        state = residuals or state
     return RecordedSaga(
         id=saga_id,
         state=SagaState(state) if state else None,
@@ -190,11 +198,18 @@ async def list_saga_ids(client: Client) -> set[str]:
     return {saga_id_of(execution.id) for execution in listed} - of_the_gateway
 
 
+def deciding_run(
+    saga: WorkflowExecutionDescription, recovery: WorkflowExecutionDescription | None
+) -> WorkflowExecutionDescription:
+    """A saga's newest run, or the recovery that completed after it."""
+    if recovery is None or recovery.status is not WorkflowExecutionStatus.COMPLETED:
+        return saga
+    return recovery if saga.close_time is not None and saga.close_time <= recovery.start_time else saga
+
+
 def final_state(saga: WorkflowExecutionDescription, recovery: WorkflowExecutionDescription | None) -> SagaState | None:
     """A saga's state after its newest run, or after the recovery that followed it."""
-    last = saga
-    if recovery is not None and recovery.status is WorkflowExecutionStatus.COMPLETED:
-        last = recovery if saga.close_time is not None and saga.close_time <= recovery.start_time else saga
+    last = deciding_run(saga, recovery)
     state = last.typed_search_attributes.get(SAGA_STATE)
     if state is None and last.workflow_type == PLANNED_SAGA and last.status is not WorkflowExecutionStatus.COMPLETED:
         # Closed in its first workflow task, in which it may have made local calls.
@@ -205,7 +220,11 @@ def final_state(saga: WorkflowExecutionDescription, recovery: WorkflowExecutionD
 async def _workflows_of(client: Client, saga_id: str) -> list[WorkflowExecutionDescription]:
     """A saga's workflows, in the order of their start, without a recovery that left it alone because it was reset."""
     executions = [await describe_workflow(client, name) for name in workflow_ids_of(saga_id)]
-    return [execution for execution in executions if execution is not None and not _left_alone(execution)]
+    return [
+        execution
+        for execution in executions
+        if execution is not None and not _left_alone(execution) and not await predates_saga(client, execution, saga_id)
+    ]
 
 
 def _left_alone(execution: WorkflowExecution) -> bool:

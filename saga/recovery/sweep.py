@@ -10,11 +10,13 @@ from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.types import UNFINISHED, Frozen, SagaOptions
+from countermand.saga.model.types import UNFINISHED, Frozen, SagaOptions, SagaState
 from countermand.saga.model.workflow_ids import saga_id_of, workflow_ids_of
 from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.residuals import CUT_OFF
 from countermand.saga.recovery.sagas import NOT_OF_THE_GATEWAY
 from countermand.saga.recovery.stuck import stuck_workflows
+from countermand.saga.recovery.superseded import recover_superseded
 from countermand.saga.recovery.unaudited import resume_append
 
 
@@ -65,7 +67,9 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
             if await recover(client, saga_id, look.options):
                 recovered.append(saga_id)
             for run in candidates[saga_id]:
-                if run.typed_search_attributes.get(SAGA_STATE) not in UNFINISHED:
+                if await recover_superseded(client, run, look.options):
+                    recovered.append(saga_id)
+                if run.status in CUT_OFF and run.typed_search_attributes.get(SAGA_STATE) != SagaState.OPEN:
                     await resume_append(client, run)
         except Exception as error:  # noqa: BLE001 - it is reported, and the next sweep tries again
             problems.append(f"{saga_id}: {type(error).__name__}: {error}")

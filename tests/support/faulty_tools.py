@@ -203,7 +203,7 @@ def faulty_tool(
         undo_name=f"undo_{name}" if can_undo else None,
         probe=probe,
         policy=_POLICY.model_copy(update={"max_attempts": attempts, "start_to_close": start_to_close}),
-        undo_policy=_POLICY.model_copy(update={"max_attempts": 3}),
+        undo_policy=_POLICY.model_copy(update={"max_attempts": 3, "start_to_close": start_to_close}),
         on_failure=on_failure,
         parallel=True,
         idempotent=True,

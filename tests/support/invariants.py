@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from countermand import SagaReport, SagaState
 from countermand.demo.world.control import State
 from countermand.demo.world.ledger import LedgerEntry
+from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Effect, Outcome, StepReport
@@ -25,8 +26,8 @@ class Judge:
 
     def _no(self, key: str) -> int | None:
         """The step number of an idempotency key, or None for another saga's key."""
-        saga_id, _, number = key.removesuffix(":undo").rpartition(":")
-        return int(number) if saga_id == self.report.id else None
+        parts = parse_key(key.partition(":undo")[0])
+        return parts.step_no if parts and parts.saga_id == self.report.id else None
 
     def rows(self, direction: str) -> dict[int, LedgerEntry]:
         """This saga's ledger entries by step: those of forward calls (``do``) or of undos (``undo``)."""
@@ -58,7 +59,7 @@ class Judge:
     def _undone_in_reverse(self) -> None:
         done, undone = self.rows("do"), self.rows("undo")
         for no, undo in undone.items():
-            if self.tool(no).on_failure == "continue":
+            if self.tool(no).on_failure == "continue" or self.tool(no).independent_undo:
                 continue
             later = {
                 other
@@ -67,7 +68,9 @@ class Judge:
                 and do.seq < undo.seq
                 and not (other in undone and undone[other].seq < undo.seq)
                 and self.tool(other).effect is Effect.COMPENSABLE
-                and self._step(other).compensation is not Compensation.FAILED
+                and not self.tool(other).independent_undo
+                # Without a fence, a call that got no answer may land at any time.
+                and (self.tool(other).fenced or self._step(other).outcome is Outcome.DONE)
             }
             assert not later, f"step {no} was undone before the later steps {later}"
 
@@ -88,7 +91,7 @@ class Judge:
             case SagaState.COMPENSATED:
                 assert not residuals
                 assert not self.active_steps
-            case SagaState.NEEDS_ATTENTION:
+            case SagaState.NEEDS_ATTENTION | SagaState.COMPENSATING:
                 assert residuals
                 # A failed undo may have taken effect and lost only its response.
                 assert done <= self.active_steps <= residuals

@@ -82,7 +82,7 @@ EXECUTOR = {
 SAMPLE = {
     **EXECUTOR,
     "simulation without the wait for a provider that accepts late calls": _simulated(
-        Change("saga/execution/rollback.py", "await workflow.sleep(step.tool.late_window)\n", "pass\n")
+        Change("saga/execution/undo.py", "if waited < step.tool.late_window:", "if False:")
     ),
 }
 """Every guarantee of the executor, and one proof that the simulation can fail."""
@@ -112,6 +112,9 @@ ALL = {
     "simulation that forgets an attempt which a retry overtook": Mutation(
         _LATE,
         (Change("saga/execution/step_runner.py", "output.attempt > 1", "False"),),
+    ),
+    "simulation that undoes past a failing undo": _simulated(
+        Change("saga/execution/rollback.py", "failing.append(step)", "pass")
     ),
     "simulation that undoes without evidence": _simulated(
         Change("saga/execution/activities.py", "if given[1] is None and not tool.undoes_by_key:", "if False:")

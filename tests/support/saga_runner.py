@@ -14,6 +14,7 @@ from temporalio.worker import Worker
 from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport
 from countermand.demo.client import providers_at
 from countermand.demo.testing import WorldUnderTest
+from countermand.operations import settled
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Frozen
 from countermand.testing.env import replay_workflows
@@ -124,6 +125,7 @@ class SagaRunner:
         with recorded_moments(saga_id, planned) as moments:
             await self.client.start_workflow(workflow.__name__, args=args, id=saga_id, task_queue=self.task_queue)
             report = await asyncio.wait_for(handle.result(), ENDS_WITHIN)
+            report = await asyncio.wait_for(settled(self.client, report), ENDS_WITHIN)
             await moments.end()
         finished = FinishedSaga(
             report=report, world=await self.world.state(), tools=tools_of(self.client), reached=moments.reached

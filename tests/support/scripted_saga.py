@@ -42,9 +42,8 @@ class ScriptedSaga:
                             await saga.undo_to(action.step_no)
                             continue
                         tools = served_tools()
-                        await asyncio.gather(
-                            *(saga.run(tools[name], tools[name].args(**args)) for name, args in action.steps)
-                        )
+                        calls = [saga.run(tools[name], tools[name].args(**args)) for name, args in action.steps]
+                        await (asyncio.gather(*calls) if len(calls) > 1 else calls[0])
                     except (Exception, asyncio.CancelledError):
                         if not script.careless:
                             raise

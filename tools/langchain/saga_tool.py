@@ -1,6 +1,5 @@
 """``SagaTool``: a LangChain tool whose calls are steps of the transaction around them."""
 
-import asyncio
 import inspect
 from collections.abc import Mapping
 from contextvars import ContextVar
@@ -15,6 +14,7 @@ from pydantic import Field, GetPydanticSchema, SkipValidation
 from temporalio import activity
 from typing_extensions import override
 
+from countermand.saga.execution.late_attempts import in_thread
 from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, StepContext
@@ -69,7 +69,7 @@ class Invocation:
     async def arun(self, step: StepContext | None) -> object:
         """Run the tool's code on this event loop, or in a thread if it is synchronous."""
         if not is_async(self.tool.wrapped):
-            return await asyncio.to_thread(self.run, step)
+            return await in_thread(lambda: self.run(step))
         return await cast(
             "Any", start(self.tool.wrapped, self._arguments(step), self.config, self.run_manager, asynchronous=True)
         )

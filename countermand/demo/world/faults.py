@@ -12,6 +12,7 @@ from countermand.demo.world.database import Base
 from countermand.demo.world.errors import ApiError, missing
 from countermand.demo.world.idempotency import RATE_LIMITED, RawResponse, error_response
 from countermand.demo.world.models.common import WireModel
+from countermand.saga.model.idempotency_keys import without_execution
 
 WIRE_KINDS = ("hang", "drop", "reset")
 """Kinds without a response."""
@@ -35,7 +36,8 @@ class FaultRequest(WireModel):
     It fires from the ``nth`` matching call on (default: the first), at most ``times`` times (default: once if ``nth``
     is given, otherwise unlimited), and each time with the given ``probability``, drawn from ``seed``. ``before``: the
     call has no effect. ``after``: the call has its effect, but its response is replaced or lost. With a ``key``, only
-    calls with that idempotency key match. ``stale``, for reads of the simulated wires: the response omits what was
+    calls with that idempotency key match; it may omit the execution, which is not known in advance: ``order-7:3``.
+    ``stale``, for reads of the simulated wires: the response omits what was
     created in the last ``delay_s`` seconds.
     """
 
@@ -127,7 +129,10 @@ def operations(session: Session) -> set[str]:
 def due(session: Session, operation: str, key: str) -> Fault | None:
     """The fault that hits this call: the oldest one due. All matching faults count the call."""
     hit: FaultRow | None = None
-    matching = (FaultRow.operation == operation, or_(FaultRow.key.is_(None), FaultRow.key == key))
+    matching = (
+        FaultRow.operation == operation,
+        or_(FaultRow.key.is_(None), FaultRow.key.in_([key, without_execution(key)])),
+    )
     for row in session.scalars(select(FaultRow).where(*matching).order_by(FaultRow.id)):
         row.seen += 1
         if hit is None and _is_due(row):

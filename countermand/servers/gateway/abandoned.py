@@ -67,8 +67,9 @@ async def roll_back_abandoned(client: Client, queue: str, hub: Hub, *, while_use
 
 
 async def _running(client: Client, queue: str) -> dict[str, str]:
-    """The types of the workflows that need the worker, by id; residuals wait for an operator."""
-    query = f"WorkflowType != 'ResidualsWorkflow' AND ExecutionStatus = 'Running' AND TaskQueue = {quoted(queue)}"
+    """The types of the workflows that need the worker, by id; not those that wait for an operator."""
+    busy = "(WorkflowType != 'ResidualsWorkflow' OR SagaState = 'compensating')"
+    query = f"{busy} AND ExecutionStatus = 'Running' AND TaskQueue = {quoted(queue)}"
     return {execution.id: execution.workflow_type async for execution in client.list_workflows(query)}
 
 

@@ -101,4 +101,6 @@ def describe(report: SagaReport, *, wanted: bool = True) -> str:
         what = f" Undone, in this order: {', '.join(undone)}." if undone else " Nothing had been changed."
         return f"The transaction was rolled back{cause}.{what}"
     left = "; ".join(residual.message for residual in report.residuals)
+    if report.state is SagaState.COMPENSATING:
+        return f"The transaction is being rolled back{cause}. Still under way: {left}."
     return f"The transaction ended{cause}, and an operator must decide what remains: {left}."

@@ -8,6 +8,7 @@ from pydantic import BaseModel, ValidationError
 
 from countermand.agents.models.usage import Usage
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.ijson import map_texts
 from countermand.saga.model.masking import masked
 from countermand.saga.model.tool import AnyTool
@@ -103,7 +104,7 @@ def _step_view(
     *,
     attempts: int,
 ) -> StepView:
-    approval = waiting.get(report.key) if report else None
+    approval = waiting.get(without_execution(report.key)) if report else None
     name = recorded.tool if recorded else report.tool if report else ""
     tool = tools.get(name)
     result = recorded.result if recorded else None

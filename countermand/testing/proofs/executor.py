@@ -3,6 +3,8 @@
 The model's workflows and ``countermand audit check-history`` share these functions.
 """
 
+from collections.abc import Collection
+
 from countermand.testing.proofs.rules import Rule, Rules
 from countermand.testing.proofs.state import IN_ORDER, SENT, Call, Ledger, Run, Step, Tool, Undo
 
@@ -70,7 +72,7 @@ def with_orphans(run: Run, earlier: Ledger) -> Run:
     """The run with the steps of earlier runs that it lacks and that may be in effect: ``orphaned_steps``."""
     return run._replace(
         steps=tuple(
-            other if not step.call and other.may_be_in_effect else step
+            other if not step.call and (other.may_be_in_effect or other.call == "unknown") else step
             for step, other in zip(run.steps, earlier, strict=True)
         )
     )
@@ -117,12 +119,15 @@ def may_undo(run: Run, no: int, rules: Rules) -> bool:
     return no in due and not busy and no == (max(due) if Rule.REVERSE in rules else min(due))
 
 
-def undone(run: Run, no: int, *, success: bool, rules: Rules) -> Run:
-    """The run after an undo has ended."""
+def undone(run: Run, no: int, *, success: bool, rules: Rules, unordered: Collection[int] = ()) -> Run:
+    """The run after an undo has ended; ``unordered`` steps neither wait nor make others wait: ``waiting_undos``."""
     if success:
         return change(run, no, undo="done")
     if run.state == "compensating":
-        # The others are undone all the same.
+        for other, step in enumerate(run.steps):
+            waits = Rule.STRICT_ORDER in rules and no not in unordered and other not in unordered
+            if waits and step.undo in {"due", "due again"}:
+                run = change(run, other, undo="residual")
         return change(run, no, undo="residual")
     run = change(run, no, undo="failed")
     return _not_due(run)._replace(state="failed") if run.state == "open" or Rule.FAILED_UNDO in rules else run

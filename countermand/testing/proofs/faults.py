@@ -64,7 +64,7 @@ def _last_attempt(state: State, role: Role, run: Run, no: int, rules: Rules, *, 
         yield f"{name}; it landed", record(state, role, executor.answered(run, tools, no, "done"))
         return
     if late and Rule.NOT_LANDED in rules:
-        if tools[no] not in {"unfenced", "irreversible"}:
+        if tools[no] != "irreversible":
             return
         state = wait_for_attempts(state, no, rules)
     yield f"{name}; it did not land", record(state, role, executor.answered(run, tools, no, "refused"))

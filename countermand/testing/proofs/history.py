@@ -99,6 +99,9 @@ class _Reader:
         self._activities: dict[int, tuple[str, int]] = {}
         self._undone_next: dict[int, list[int]] = {}
         self._repeated: set[int] = set()
+        self._independent: set[int] = set()
+        self._blind: set[int] = set()
+        self._check_failed = False
 
     @classmethod
     async def of(cls, events: Sequence[HistoryEvent], converter: DataConverter, tools: Toolset) -> Self:
@@ -122,7 +125,11 @@ class _Reader:
         if started.workflow_type.name == RevokeSaga.__name__:
             begun = executor.revoke(begun, tuple(effects.get(no, "fenced") for no in range(size)))
         unsent = _undone_and_not_called(events) - {step.no - 1 for step in (*taken_over, *earlier)}
-        return cls(begun, effects, _ledger(earlier, effects, size), unsent, converter)
+        reader = cls(begun, effects, _ledger(earlier, effects, size), unsent, converter)
+        called = {step.no - 1: tools.named(step.tool) for step in recorded}
+        reader._independent = {no for no, tool in called.items() if tool.independent_undo}
+        reader._blind = {no for no, tool in called.items() if not tool.undoes_by_key and tool.probe is None}
+        return reader
 
     async def read(self, event: HistoryEvent) -> None:
         """Read the next event. Raises ``NotAPath``."""
@@ -137,7 +144,7 @@ class _Reader:
                 changed = event.upsert_workflow_search_attributes_event_attributes.search_attributes.indexed_fields
                 if SAGA_STATE.name in changed:
                     state = _STATES.get(SagaState(json.loads(changed[SAGA_STATE.name].data)))
-                    if state is not None:
+                    if state is not None and not (self._check_failed and state == "needs attention"):
                         self._trace.entered(state)
             case EventType.EVENT_TYPE_WORKFLOW_EXECUTION_CANCEL_REQUESTED:
                 self._trace.cancelled()
@@ -155,7 +162,10 @@ class _Reader:
         task = event.activity_task_scheduled_event_attributes
         if (step := STEP_ID.match(task.activity_id)) is not None:
             no = int(step["no"]) - 1
-            if no in self.effects:
+            if step["check"]:
+                # A second check has no place in the order of undos.
+                self._activities[event.event_id] = ("check", no)
+            elif no in self.effects:
                 self._activities[event.event_id] = ("undo" if step["undo"] else "call", no)
                 if step["undo"]:
                     self._trace.undoes(no)
@@ -178,8 +188,10 @@ class _Reader:
             case "call":
                 refused = failure.application_failure_info.type == REFUSED
                 self._trace.answered(no, "done" if success else "refused" if refused else "unknown")
+            case "check":
+                self._check_failed |= not success
             case "undo":
-                self._trace.undone(no, success=success)
+                self._trace.undone(no, success=success, independent=self._independent, blind=self._blind)
                 if success:
                     await self._undo_next(event)
             case "probe" if success:
@@ -238,7 +250,7 @@ async def _steps_of_earlier_runs(events: Iterable[HistoryEvent], converter: Data
 
 
 def _ledger(steps: Iterable[RecordedStep], effects: Mapping[int, Tool], size: int) -> Ledger:
-    known = {step.no - 1: Step(_CALLS[step.outcome], _UNDOS[step.compensation]) for step in steps}
+    known = {step.no - 1: Step(_CALLS[step.outcome], _UNDOS[step.first_undo or step.compensation]) for step in steps}
     return tuple(known.get(no, Step()) if no in effects else Step() for no in range(size))
 
 

@@ -59,7 +59,9 @@ def _wrong_effect(state: State, run: Run, tool: Tool, step: Step, effect: Effect
             return "I2: compensated, but an effect remains"
         case "held" if effect.in_effect and not step.may_be_in_effect:
             return "I2: an effect remains that is not a residual"
-        case "held" if step.undo == "residual" and not effect.outage and not state.saga.reset:
+        case "held" if (
+            step.undo == "residual" and not any(other.outage for other in state.effects) and not state.saga.reset
+        ):
             return "I2: a residual, although its provider could undo it"
         case _:
             return None

@@ -33,16 +33,16 @@ def undo(state: State, no: int, rules: Rules) -> tuple[State, bool]:
 
 
 def _overtakes(state: State, no: int) -> bool:
-    """Whether an undo takes effect before that of a later step, and that one is no residual."""
+    """Whether an undo takes effect before that of a later step, unless that one's call may have been late."""
     if state.tools[no] == "optional":
         return False
-    residuals = {
+    late = {
         later
         for ledger in (state.earlier, *(run.steps for run in state.runs))
         for later, step in enumerate(ledger)
-        if step.undo in {"residual", "given up"}
+        if step.call == "unknown" and state.tools[later] == "unfenced"
     }
     return any(
-        effect.in_effect and state.tools[later] != "irreversible" and later not in residuals
+        effect.in_effect and state.tools[later] != "irreversible" and later not in late
         for later, effect in enumerate(state.effects[no + 1 :], start=no + 1)
     )

@@ -16,8 +16,8 @@ Call = Literal["", "local", "sent", "sent again", "done", "refused", "unknown"]
 Undo = Literal["", "due", "due again", "sent", "alone", "done", "failed", "residual", "given up"]
 """A step's undo, as a ledger has it.
 
-``alone``: an optional step that failed is undone at once, by itself. ``residual``: the rollback could not undo it, and
-an operator has to decide.
+``alone``: an optional step that failed is undone at once, by itself. ``residual``: the rollback could not undo it, or a
+later step; it is undone when the provider is back, or an operator gives it up.
 """
 
 RunState = Literal[

@@ -78,12 +78,13 @@ class Trace:
 
         self._follow(f"step {no + 1} is undone", self._decided(), after)
 
-    def undone(self, no: int, *, success: bool) -> None:
-        """An undo ended."""
+    def undone(self, no: int, *, success: bool, independent: Collection[int] = (), blind: Collection[int] = ()) -> None:
+        """An undo ended. Steps with ``independent`` undos wait for none; nor do ``blind`` ones that are in doubt."""
 
         def after(run: Run) -> Iterator[Run]:
             if run.steps[no].undo in SENT:
-                yield executor.undone(run, no, success=success, rules=ALL_RULES)
+                unordered = {*independent, *(other for other in blind if run.steps[other].call == "unknown")}
+                yield executor.undone(run, no, success=success, rules=ALL_RULES, unordered=unordered)
 
         self._follow(f"the undo of step {no + 1} ends", self._runs, after)
 

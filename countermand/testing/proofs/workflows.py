@@ -152,16 +152,24 @@ def begin_rollback(state: State, role: Role, run: Run, earlier: Ledger, rules: R
 
 def undo(state: State, role: Role, run: Run, rules: Rules) -> Successors:
     """Undo the next step, or close the rollback."""
-    for no, step in enumerate(run.steps):
+    for no in range(len(run.steps)):
         if executor.may_undo(run, no, rules):
-            unsure = state.tools[no] == "unfenced" and step.call == "unknown" and Rule.WAIT in rules
-            after = wait_for_attempts(state, no, rules) if unsure else state
-            yield f"undo {no + 1}", record(after, role, executor.change(run, no, undo="sent"))
+            yield f"undo {no + 1}", record(state, role, executor.change(run, no, undo="sent"))
     if run.state in {"going back", "compensating"} and not any(step.undo in IN_ORDER for step in run.steps):
         ended = executor.closed(run)
-        yield f"the {role} is {ended.state}", record(state, role, ended)
+        yield f"the {role} is {ended.state}", record(_checked_again(state, run, rules), role, ended)
     if run.state == "needs attention" and Rule.RESIDUALS in rules:
         yield "its residuals are held", record(state, role, run._replace(state="held"))
+
+
+def _checked_again(state: State, run: Run, rules: Rules) -> State:
+    """The second checks, as one transition that outlasts any outage; ``attempts`` has them request by request."""
+    for no, step in enumerate(run.steps):
+        if state.tools[no] == "unfenced" and step == ("unknown", "done") and Rule.SECOND_CHECK in rules:
+            effect = state.effects[no]
+            undone = effect._replace(undone=effect.undone + effect.in_effect)
+            state = providers.change(wait_for_attempts(state, no, rules), no, undone)
+    return state
 
 
 def answers(state: State, role: Role, run: Run, rules: Rules) -> Successors:
@@ -226,17 +234,18 @@ def revoke(state: State, rules: Rules) -> State:
 
 
 def operator(state: State, rules: Rules) -> Successors:
-    """An operator decides each residual."""
+    """Residuals heal in reverse order, or an operator gives them up."""
     for role, run in zip(ROLES, state.runs, strict=True):
         if run.state != "held":
             continue
         for no, step in enumerate(run.steps):
             if step.undo == "residual":
                 yield f"an operator gives up {no + 1}", record(state, role, executor.change(run, no, undo="given up"))
-                if state.tools[no] != "irreversible" and state.effects[no].outage != "now":
+                waits = any(later.undo in {"residual", "given up"} for later in run.steps[no + 1 :])
+                if state.tools[no] != "irreversible" and state.effects[no].outage != "now" and not waits:
                     # By then, no attempt can run any more.
                     after, _ = providers.undo(wait_for_attempts(state, no, rules), no, rules)
-                    yield f"an operator undoes {no + 1}", record(after, role, executor.change(run, no, undo="done"))
+                    yield f"the undo of {no + 1} heals", record(after, role, executor.change(run, no, undo="done"))
 
 
 def environment(state: State, rules: Rules) -> Successors:

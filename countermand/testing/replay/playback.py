@@ -4,6 +4,7 @@ import asyncio
 import json
 from collections import defaultdict
 from dataclasses import dataclass, field
+from datetime import timedelta
 from itertools import takewhile
 
 from pydantic import JsonValue
@@ -22,6 +23,7 @@ from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.local_markers import LocalMarker, local_marker
 from countermand.saga.history.steps import decode, failure_message, recorded_steps, scheduled_event_id
 from countermand.saga.model.activity_inputs import REFUSED, StepInput, UndoInput
+from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Frozen
 from countermand.testing.replay.differences import differences
@@ -57,7 +59,7 @@ class Recording:
     def as_far_as_recorded(self, undo: UndoInput) -> UndoInput:
         """An undo that is followed only by those that the recorded activity included: others have their own."""
         alone = {key for _, key in self.calls}
-        included = takewhile(lambda following: following.call.key not in alone, undo.followed_by)
+        included = takewhile(lambda following: without_execution(following.call.key) not in alone, undo.followed_by)
         return undo.model_copy(update={"followed_by": tuple(included)})
 
 
@@ -67,7 +69,7 @@ async def read_recording(history: WorkflowHistory, tools: Toolset) -> Recording:
     recording = Recording()
     for step in await recorded_steps(history.events, pydantic_data_converter, tools):
         if step.compensation is Compensation.DONE:
-            recording.landed.add(step.call.step_key)
+            recording.landed.add(without_execution(step.call.step_key))
     last: tuple[str, str] | None = None
     for event in history.events:
         if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
@@ -105,7 +107,7 @@ async def _add_local(recording: Recording, marker: LocalMarker) -> None:
     if marker.failure.application_failure_info.type == REFUSED and details:
         (given,) = await pydantic_data_converter.decode(details, [StepInput])
         refused = (REFUSED, await failure_message(pydantic_data_converter, marker.failure))
-        recording.calls[marker.type, given.call.key].append(ActivityEnd(failure=refused))
+        recording.calls[marker.type, without_execution(given.call.key)].append(ActivityEnd(failure=refused))
 
 
 async def _end_of(end: HistoryEvent) -> ActivityEnd:
@@ -148,7 +150,7 @@ class _PlaybackInbound(ActivityInboundInterceptor):
         if isinstance(given, UndoInput):
             given = self._recording.as_far_as_recorded(given)
             input.args = [given]
-        call = (activity.info().activity_type, given.call.key)
+        call = (activity.info().activity_type, without_execution(given.call.key))
         known = self._recording.calls[call]
         end = known.pop(0) if len(known) > 1 else known[0] if known else None
         if call == self._recording.cancel_in:
@@ -157,8 +159,11 @@ class _PlaybackInbound(ActivityInboundInterceptor):
             await saga.cancel(reason=self._recording.reason)
         if end is None or not (end.failure or end.cancelled):
             return await super().execute_activity(input)
-        if given.call.key in self._recording.landed:
+        if without_execution(given.call.key) in self._recording.landed:
             await super().execute_activity(input)
+        if end.failure is not None and end.failure[0] != REFUSED and isinstance(given, UndoInput):
+            # The undo stays pending, as recorded, and is not retried in this run.
+            raise ApplicationError(end.failure[1], type=end.failure[0], next_retry_delay=timedelta(days=1))
         if end.failure is not None:
             raise _failure(*end.failure, *([given] if activity.info().is_local else []))
         async with heartbeats():
@@ -214,4 +219,4 @@ async def _tool_call(event: HistoryEvent) -> tuple[str, str] | None:
     given: list[JsonValue] = await pydantic_data_converter.decode(task.input.payloads)
     call = given[0].get("call") if given and isinstance(given[0], dict) else None
     key = call.get("key") if isinstance(call, dict) else None
-    return (task.activity_type.name, key) if isinstance(key, str) else None
+    return (task.activity_type.name, without_execution(key)) if isinstance(key, str) else None

@@ -56,7 +56,7 @@ async def test_a_row_that_another_saga_changed_since_is_left_and_reported(
 
     assert (result.saga.state, other.state) == (SagaState.NEEDS_ATTENTION, SagaState.COMMITTED)
     assert [(left.step_no, left.tool) for left in result.saga.residuals] == [(2, "modify_user_address")]
-    assert f"users ada_byron_1001 was changed since by {other.id}:1" in result.saga.residuals[0].message
+    assert f"users ada_byron_1001 was changed since by {other.steps[0].key}" in result.saga.residuals[0].message
     assert await street() == "2 Second Street"
 
 

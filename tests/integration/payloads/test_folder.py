@@ -15,6 +15,7 @@ from countermand import SagaReport, SagaState
 from countermand.payloads.encryption import AesGcm
 from countermand.payloads.folder import PayloadMissing, storage_in
 from countermand.runtime.plugin import CountermandPlugin
+from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
@@ -75,7 +76,8 @@ async def test_a_saga_with_huge_results_is_revoked_and_recovered(client: Client,
     assert (revoked.state, recovered.state) == (SagaState.COMPENSATED, SagaState.COMPENSATED)
     assert [STORE.of(saga) for saga in ("committed", "lost")] == [[], []]
     # The undos received the results.
-    assert STORE.undone_with["committed:1"] == STORE.undone_with["lost:1"] == (0, SIZE)
+    undone_with = {without_execution(key): sizes for key, sizes in STORE.undone_with.items()}
+    assert undone_with["committed:1"] == undone_with["lost:1"] == (0, SIZE)
     check_files(tmp_path)
     # A bundle needs no folder.
     bundle = await record(client, "committed")

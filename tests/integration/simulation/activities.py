@@ -52,7 +52,8 @@ class RegularActivity:
                 return CANCELLED
             result = await self._attempt(number)
             pause = self._pause_after(number, result)
-            if pause is None:
+            limit = self._command.schedule_to_close_timeout.ToSeconds()
+            if pause is None or 0 < limit < (now() - self._scheduled).total_seconds() + pause:
                 return result
             if await self._cancelled_within(pause):
                 return CANCELLED

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 from collections.abc import Callable, Sequence
 from datetime import datetime, timedelta
+from functools import cache
 from typing import Any, get_type_hints
 
 from temporalio import activity
@@ -79,9 +80,8 @@ class Attempt:
         self._environment.cancel()
 
     async def _run(self) -> ActivityResolution:
-        hints = [hint for name, hint in get_type_hints(self._function).items() if name != "return"]
         try:
-            given = _PAYLOADS.from_payloads(self._arguments, hints)
+            given = _PAYLOADS.from_payloads(self._arguments, _argument_types(self._function))
             result = await self._environment.run(self._function, *given)
         except asyncio.CancelledError:
             if not self._cancelled:
@@ -90,6 +90,11 @@ class Attempt:
         except Exception as error:  # noqa: BLE001 - a worker reports every error as a failure
             return ActivityResolution(failed=Failed(failure=_failure(error)))
         return ActivityResolution(completed=Success(result=_PAYLOADS.to_payload(result)))
+
+
+@cache
+def _argument_types(function: Callable[..., Any]) -> list[type]:
+    return [hint for name, hint in get_type_hints(function).items() if name != "return"]
 
 
 def _failure(error: BaseException) -> Failure:

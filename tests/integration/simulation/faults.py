@@ -1,19 +1,20 @@
 """What goes wrong in one run, and how long everything takes: all drawn from the run's seed."""
 
+import asyncio
 import random
 from typing import Literal
 
 RequestFault = Literal[
-    "none", "slow", "no answer", "never arrives", "refused", "busy", "answer lost", "breaks", "late"
+    "none", "slow", "no answer", "never arrives", "refused", "busy", "answer lost", "breaks", "late", "paused"
 ]  # fmt: skip
 """What happens to a request.
 
 ``busy``: it has no effect. ``breaks``: the tool raises an error after the effect. ``late``: a proxy answers with an
-error at once, and delivers the request later.
+error at once, and delivers the request later. ``paused``: its sender stands still, and notices no cancel or timeout.
 """
 
 _REQUEST_FAULTS: tuple[RequestFault, ...] = (
-    "slow", "no answer", "never arrives", "refused", "busy", "answer lost", "breaks", "late",
+    "slow", "no answer", "never arrives", "refused", "busy", "answer lost", "breaks", "late", "paused",
 )  # fmt: skip
 
 
@@ -24,6 +25,7 @@ class Faults:
         draw: Determines them.
         requests: The share of requests that something happens to.
         workers: The share of tasks whose worker is lost.
+        outage: From when to when no request gets through, in seconds.
         kinds: What may happen to a request.
     """
 
@@ -33,15 +35,19 @@ class Faults:
         *,
         requests: float = 0,
         workers: float = 0,
+        outage: tuple[float, float] = (0, 0),
         kinds: tuple[RequestFault, ...] = _REQUEST_FAULTS,
     ) -> None:
         self._draw = draw
         self._requests = requests
         self._workers = workers
+        self._outage = outage
         self._kinds = kinds
 
     def of_a_request(self) -> RequestFault:
         """What happens to the next request."""
+        if self._outage[0] <= asyncio.get_running_loop().time() < self._outage[1]:
+            return "busy"
         return self._draw.choice(self._kinds) if self._draw.random() < self._requests else "none"
 
     def worker_lost(self) -> bool:

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
 from typing import TypeVar
@@ -13,6 +14,9 @@ from tests.integration.simulation.faults import Faults
 
 T = TypeVar("T")
 
+STALE_FOR = 4.0
+"""Seconds for which a probe may not find a new effect."""
+
 
 class Providers:
     """What the providers have done, by step."""
@@ -22,6 +26,8 @@ class Providers:
         self._made: dict[str, str] = {}
         self._undone: set[str] = set()
         self._tombstones: set[str] = set()
+        self._visible_at: dict[str, float] = {}
+        self._undo_answers: dict[str, bool] = {}
         self.harmed: list[str] = []
         self._ledger: list[LedgerEntry] = []
 
@@ -34,15 +40,33 @@ class Providers:
         ]
         return State.model_construct(ledger=self._ledger, standing=active)
 
-    def do(self, key: str, *, keyed: bool) -> str:
-        """Have an effect, and return its id. Raises ``ToolRefused`` if the key has a tombstone."""
+    def do(self, key: str, *, keyed: bool, remembered: bool) -> str:
+        """Have an effect, and return its id. Raises ``ToolRefused`` if the key has a tombstone.
+
+        Unless its answer is ``remembered``, a key only names the resource, which can be created again after its undo.
+        """
         if key in self._tombstones:
             raise ToolRefused("it was undone before")
-        if not keyed or self.find(key) is None:
-            self._made[key] = f"effect-{len(self._ledger) + 1}"
-            self._undone.discard(key)
+        if not keyed or key not in self._made:
             self._record("do", key)
+        elif remembered or key not in self._undone:
+            return self._made[key]
+        self._made[key] = f"effect-{len(self._ledger)}"
+        self._undone.discard(key)
+        self._visible_at[key] = asyncio.get_running_loop().time() + max(
+            0, self._faults.within(2 * STALE_FOR) - STALE_FOR
+        )
         return self._made[key]
+
+    def once(self, undo_key: str, undo: Callable[[], bool]) -> bool:
+        """Repeat the first answer to an undo's key, as a provider with an idempotency cache does."""
+        if undo_key not in self._undo_answers:
+            self._undo_answers[undo_key] = undo()
+        return self._undo_answers[undo_key]
+
+    def search(self, key: str) -> str | None:
+        """As ``find``, from an index that lags behind."""
+        return self.find(key) if asyncio.get_running_loop().time() >= self._visible_at.get(key, 0) else None
 
     def undo(self, key: str, *, keyed: bool, tombstone: bool) -> bool:
         """Undo an effect, and return whether there was one. A ``tombstone`` rejects a call that arrives later."""
@@ -54,7 +78,8 @@ class Providers:
         if self.find(key) is None:
             return False
         self._undone.add(key)
-        self._record("undo", key)
+        if not any((entry.direction, entry.key) == ("undo", key) for entry in self._ledger):
+            self._record("undo", key)
         return True
 
     def find(self, key: str) -> str | None:
@@ -65,13 +90,19 @@ class Providers:
         entry = LedgerEntry.model_construct(seq=len(self._ledger) + 1, direction=direction, key=key)
         self._ledger.append(entry)
 
-    async def request(self, key: str, work: Callable[[], T], *, latest: float) -> T:
+    async def request(self, key: str, work: Callable[[], T], *, latest: float, refusable: bool = True) -> T:
         """Send a request and wait for its answer; without one, this waits forever.
 
         While the sender waits, and after it has given up, the request may still be on its way, for up to ``latest``
         seconds.
         """
         fault = self._faults.of_a_request()
+        if fault == "paused":
+            resumed = asyncio.create_task(asyncio.sleep(self._faults.within(40)))
+            while not resumed.done():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.shield(resumed)
+            return work()
         if fault in {"none", "slow", "no answer", "never arrives"}:
             answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
             if fault != "never arrives":
@@ -79,7 +110,7 @@ class Providers:
                 self._send(work, delay, None if fault == "no answer" else answer)
             return await answer
         await asyncio.sleep(self._faults.delay())
-        if fault == "refused" and key not in self._made:
+        if fault == "refused" and refusable and key not in self._made:
             raise ToolRefused("out of stock")
         if fault in {"answer lost", "breaks"}:
             work()
@@ -87,6 +118,8 @@ class Providers:
             self._send(work, self._faults.within(latest), None)
         if fault == "breaks":
             raise RuntimeError("a bug in the tool")
+        if fault == "busy":
+            raise ToolUnavailable("service unavailable")
         raise ToolUnavailable("the connection was lost", retry_after=timedelta(seconds=self._faults.within(4)))
 
     def _send(self, work: Callable[[], T], delay: float, answer: asyncio.Future[T] | None) -> None:

@@ -5,15 +5,26 @@ from collections.abc import Sequence
 from random import Random
 
 from temporalio import activity
+from temporalio.api.common.v1 import Payload
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.bridge.proto.workflow_commands import ScheduleActivity, ScheduleLocalActivity
-from temporalio.client import Client
+from temporalio.client import (
+    Client,
+    DescribeWorkflowInput,
+    Interceptor,
+    OutboundInterceptor,
+    WorkflowExecutionDescription,
+)
+from temporalio.service import RPCError, RPCStatusCode
+from typing_extensions import override
 
 from countermand import Plan, SagaReport
 from countermand.saga.execution.activities import activities_of
+from countermand.saga.execution.residuals import ResidualsReport
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.plan import PLANNED_SAGA
+from countermand.saga.model.types import ResidualStatus, SagaState
 from countermand.testing.proofs.history import check_history
 from tests.integration.simulation.activities import RegularActivity
 from tests.integration.simulation.attempts import CONVERTER, Attempt, by_name
@@ -22,53 +33,81 @@ from tests.integration.simulation.faults import Faults
 from tests.integration.simulation.plans import random_plan
 from tests.integration.simulation.providers import Providers, providers
 from tests.integration.simulation.server import Server
-from tests.integration.simulation.tools import TOOLS
+from tests.integration.simulation.tools import REFUSES_UNDOS, TOOLS
 from tests.integration.simulation.worker import Workers
+from tests.integration.simulation.workflow import replayed
 from tests.support.invariants import Judge
 from tests.support.scripted_saga import Do, Script
 
-ENDS_WITHIN = 3600.0
+ENDS_WITHIN = 6 * 3600.0
 """Simulated seconds within which every saga must end, and after which nothing is on its way any more."""
 
 _SAGA = "saga"
 _ACTIVITIES = activities_of(TOOLS.values())
 
 
-def simulate(seed: int) -> None:
+class _Offline(Interceptor):
+    """Drops what late attempts report: with one worker, the second check has to find their effects without it."""
+
+    @override
+    def intercept_client(self, next: OutboundInterceptor) -> OutboundInterceptor:
+        return _FindsNothing(next)
+
+
+class _FindsNothing(OutboundInterceptor):
+    @override
+    async def describe_workflow(self, input: DescribeWorkflowInput) -> WorkflowExecutionDescription:
+        raise RPCError(f"{input.id} is simulated", RPCStatusCode.NOT_FOUND, b"")
+
+
+def left_to_a_person(report: SagaReport) -> list[str]:
+    """The tools of the steps because of which a saga needs attention."""
+    return [left.tool for left in report.residuals if left.status in {ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}]
+
+
+def simulate(seed: int) -> SagaReport:
     """Run a random saga. Some seeds have no faults, some have many."""
     draw = Random(seed)  # noqa: S311 - not a secret
     plan = random_plan(draw)
     requests, workers = (draw.choice((0.0, 0.1, 0.4)) for _ in range(2))
     cancelled_after = draw.uniform(0, draw.choice((0.1, 1, 10))) if draw.random() < 0.3 else None
+    outage = (draw.uniform(0, 1), draw.choice((10, 60, 600))) if draw.random() < 0.15 else (0, 0)
     try:
-        run(plan, Faults(draw, requests=requests, workers=workers), cancelled_after=cancelled_after)
+        return run(
+            plan, Faults(draw, requests=requests, workers=workers, outage=outage), cancelled_after=cancelled_after
+        )
     except Exception as error:
         error.add_note(f"repeat it: pytest -x tests/integration/simulation/test_simulation.py --hypothesis-seed={seed}")
         raise
 
 
-def run(plan: Plan, faults: Faults, *, cancelled_after: float | None) -> None:
+def run(plan: Plan, faults: Faults, *, cancelled_after: float | None) -> SagaReport:
     """Run a plan. Check it by the providers' ledger, and that its history is a path of the model."""
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        runner.run(_run_and_check(plan, faults, cancelled_after))
+        return runner.run(_run_and_check(plan, faults, cancelled_after))
 
 
-async def _run_and_check(plan: Plan, faults: Faults, cancelled_after: float | None) -> None:
+async def _run_and_check(plan: Plan, faults: Faults, cancelled_after: float | None) -> SagaReport:
     judge, history = await _run(plan, faults, cancelled_after)
     script = Script(actions=tuple(Do(steps=tuple((step.tool, {}) for step in group)) for group in plan.groups()))
     try:
         judge.check(script)
+        assert judge.report.state is not SagaState.COMPENSATING, "the rollback never ends"
+        for tool in map(TOOLS.named, left_to_a_person(judge.report)):
+            decidable = tool.undo and (tool.probe or tool.idempotent) and tool.name != REFUSES_UNDOS
+            assert not decidable, f"{tool.name} needs a person, although its provider is back"
         checked = await check_history(history, CONVERTER, TOOLS)
         assert not checked.message, f"event {checked.event}: {checked.message}"
     except AssertionError as error:
         error.add_note(f"{plan.model_dump_json(indent=1)}\n{judge.report.model_dump_json(indent=1)}")
         raise
+    return judge.report
 
 
 async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tuple[Judge, Sequence[HistoryEvent]]:
     providers.set(far_side := Providers(faults))
     # It never connects: activities only read its settings.
-    client = await Client.connect("simulated", lazy=True, data_converter=CONVERTER)
+    client = await Client.connect("simulated", lazy=True, data_converter=CONVERTER, interceptors=[_Offline()])
 
     @activity.defn(name="steps_of_all_runs")
     async def steps_of_all_runs(_saga_id: str) -> tuple[RecordedStep, ...]:
@@ -85,14 +124,33 @@ async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tup
         function = activities[command.activity_type]
         return Attempt(client, function, command.arguments, scheduled=now(), time_limit=limit, local=True)
 
-    workers = Workers(_SAGA, local, faults)
-    server = Server(faults, regular, lambda task: workers.run(server, task))
-    server.start(_SAGA, PLANNED_SAGA, CONVERTER.payload_converter.to_payloads([plan]))
+    def start(workflow_id: str, workflow_type: str, arguments: Sequence[Payload]) -> tuple[Server, Workers]:
+        workers = Workers(workflow_id, local, faults)
+        started = Server(faults, regular, lambda task: workers.run(started, task))
+        started.start(workflow_id, workflow_type, arguments)
+        return started, workers
+
+    server, _ = start(_SAGA, PLANNED_SAGA, CONVERTER.payload_converter.to_payloads([plan]))
     if cancelled_after is not None:
         asyncio.get_running_loop().call_later(cancelled_after, server.cancel)
     async with asyncio.timeout(ENDS_WITHIN):
         result = await server.result
+    report = CONVERTER.payload_converter.from_payload(result, SagaReport)
+    if (child := server.child) is not None:
+        report = await _settled(child.workflow_id, *start(child.workflow_id, child.workflow_type, child.input))
     await asyncio.sleep(ENDS_WITHIN)
     assert not far_side.harmed, f"undos hit other parties' effects: {far_side.harmed}"
-    (report,) = CONVERTER.payload_converter.from_payloads([result], [SagaReport])
     return Judge(report, far_side.state(), TOOLS), server.history.events
+
+
+async def _settled(workflow_id: str, server: Server, workers: Workers) -> SagaReport:
+    """The report of a saga's residuals, once they have ended or only wait for an operator."""
+    await asyncio.wait([server.result], timeout=ENDS_WITHIN)
+    workers.stop()
+    if server.result.done():
+        answer = server.result.result()
+    else:
+        residuals = replayed(workflow_id, server.turns)
+        answer = residuals.query("countermand.report")
+        residuals.evict()
+    return CONVERTER.payload_converter.from_payload(answer, ResidualsReport).saga

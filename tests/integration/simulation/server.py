@@ -25,12 +25,17 @@ from temporalio.bridge.proto.workflow_activation import (
     ResolveChildWorkflowExecutionStartSuccess,
     WorkflowActivationJob,
 )
-from temporalio.bridge.proto.workflow_commands import ScheduleActivity, StartTimer, WorkflowCommand
+from temporalio.bridge.proto.workflow_commands import (
+    ScheduleActivity,
+    StartChildWorkflowExecution,
+    StartTimer,
+    WorkflowCommand,
+)
 
 from tests.integration.simulation.activities import RegularActivity, as_activity_error, closing_event
 from tests.integration.simulation.faults import Faults
 from tests.integration.simulation.history import History
-from tests.integration.simulation.tasks import Command, Turn, WorkflowTask
+from tests.integration.simulation.tasks import RUN_ID, Command, Turn, WorkflowTask
 
 TASK_TIMEOUT = 10.0
 """Seconds after which a workflow task is run again: Temporal's default."""
@@ -53,10 +58,11 @@ class Server:
     ) -> None:
         self.history = History()
         self.result: asyncio.Future[Payload] = asyncio.get_running_loop().create_future()
+        self.child: StartChildWorkflowExecution | None = None
         self._faults = faults
         self._activity = activity
         self._work = work
-        self._turns: list[Turn] = []
+        self.turns: list[Turn] = []
         self._scheduled = False
         self._running: WorkflowTask | None = None
         self._activities: dict[int, RegularActivity] = {}
@@ -71,6 +77,7 @@ class Server:
                 event_type=EventType.EVENT_TYPE_WORKFLOW_EXECUTION_STARTED,
                 workflow_execution_started_event_attributes=WorkflowExecutionStartedEventAttributes(
                     workflow_id=workflow_id,
+                    original_execution_run_id=RUN_ID,
                     workflow_type=WorkflowType(name=workflow_type),
                     input=Payloads(payloads=arguments),
                 ),
@@ -92,7 +99,7 @@ class Server:
             self._run_again(EventType.EVENT_TYPE_WORKFLOW_TASK_FAILED)
             return False
         self._running = None
-        self._turns += turns
+        self.turns += turns
         self.history.news.clear()
         self._write(EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED)
         for command in commands:
@@ -121,7 +128,7 @@ class Server:
     def _start_task(self) -> None:
         self._scheduled = False
         length = self._write(EventType.EVENT_TYPE_WORKFLOW_TASK_STARTED)
-        self._running = WorkflowTask(tuple(self.history.news), length, tuple(self._turns))
+        self._running = WorkflowTask(tuple(self.history.news), length, tuple(self.turns))
         self._spawn(self._work(self._running))
         asyncio.get_running_loop().call_later(TASK_TIMEOUT, self._time_out, self._running)
 
@@ -164,7 +171,8 @@ class Server:
             case "upsert_workflow_search_attributes":
                 self._publish(command.upsert_workflow_search_attributes.search_attributes)
             case "start_child_workflow_execution":
-                self._start_child(command.start_child_workflow_execution.seq)
+                self.child = command.start_child_workflow_execution
+                self._start_child(self.child.seq)
             case "complete_workflow_execution":
                 self._write(EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED)
                 self.result.set_result(command.complete_workflow_execution.result)
@@ -197,7 +205,7 @@ class Server:
         self.history.held = [(event, job) for event, job in self.history.held if job != fired]
 
     def _start_child(self, seq: int) -> None:
-        """Start a child workflow, which is not simulated further."""
+        """Start a child workflow, which another server runs."""
         self._write(EventType.EVENT_TYPE_START_CHILD_WORKFLOW_EXECUTION_INITIATED)
         succeeded = ResolveChildWorkflowExecutionStartSuccess(run_id="child")
         started = ResolveChildWorkflowExecutionStart(seq=seq, succeeded=succeeded)

@@ -1,17 +1,21 @@
 """Tools of every kind that the executor treats differently; they call the simulated providers."""
 
 import asyncio
+from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 
 from countermand import ProbeAnswer, Probed, StepContext, ToolUnavailable, Undone
 from countermand.saga.model.retries import FORWARD_POLICY
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
-from tests.integration.simulation.providers import providers
+from tests.integration.simulation.providers import STALE_FOR, providers
 
 CLIENT_TIMEOUT = 5.0
 """Seconds after which a tool gives up a request."""
+
+REFUSES_UNDOS = "sim_ship"
 
 
 class Given(Frozen):
@@ -34,6 +38,7 @@ def _tool(
     keyed: bool = True,
     probed: bool = True,
     fenced: bool = True,
+    remembered: bool = False,
 ) -> Tool[Given, Made]:
     """Declare a tool. One that is not ``fenced`` calls a provider that accepts a call after its undo."""
     policy = FORWARD_POLICY.model_copy(update={"start_to_close": timedelta(seconds=20 if slow else 10)})
@@ -45,7 +50,9 @@ def _tool(
         try:
             async with asyncio.timeout(CLIENT_TIMEOUT):
                 return Made(
-                    id=await provider.request(call.key, lambda: provider.do(call.step_key, keyed=keyed), latest=latest)
+                    id=await provider.request(
+                        call.key, lambda: provider.do(call.step_key, keyed=keyed, remembered=remembered), latest=latest
+                    )
                 )
         except TimeoutError:
             raise ToolUnavailable("no answer") from None
@@ -56,11 +63,12 @@ def _tool(
         def work() -> bool:
             return provider.undo(call.step_key, keyed=keyed, tombstone=fenced)
 
-        return Undone(effective=await provider.request(call.key, work, latest=latest))
+        sent = partial(provider.once, call.key, work) if remembered else work
+        return Undone(effective=await provider.request(call.key, sent, latest=latest, refusable=name == REFUSES_UNDOS))
 
     async def probe(call: StepContext, _args: Given) -> Probed[Made]:
         provider = providers.get()
-        found = await provider.request(call.key, lambda: provider.find(call.step_key), latest=latest)
+        found = await provider.request(call.key, lambda: provider.search(call.step_key), latest=latest, refusable=False)
         return Probed(ProbeAnswer.NOT_LANDED) if found is None else Probed(ProbeAnswer.LANDED, Made(id=found))
 
     async def look(_call: StepContext, _args: Given) -> Made:
@@ -82,6 +90,7 @@ def _tool(
         idempotent=keyed,
         undoes_by_key=keyed,
         rejects_late_calls=fenced,
+        late_calls_within=timedelta(seconds=latest + STALE_FOR),
     )
 
 
@@ -89,7 +98,9 @@ REVERSIBLE = (
     _tool("sim_reserve"),
     _tool("sim_provision", slow=True),
     _tool("sim_book", fenced=False),
-    _tool("sim_hold", probed=False),
+    replace(_tool("sim_hold", probed=False), independent_undo=True),
+    _tool(REFUSES_UNDOS),
+    _tool("sim_charge", probed=False, fenced=False, remembered=True),
     _tool("sim_rent", probed=False, fenced=False),
     _tool("sim_enrol", keyed=False, fenced=False),
     _tool("sim_write", keyed=False, probed=False, fenced=False),
@@ -98,3 +109,12 @@ REVERSIBLE = (
 )
 NOTIFY = _tool("sim_notify", Effect.IRREVERSIBLE)
 TOOLS = Toolset(*REVERSIBLE, NOTIFY)
+
+
+def kind_of(name: str) -> str:
+    """What a tool's provider offers, in words."""
+    tool = TOOLS[name]
+    if tool.undo is None or name == REFUSES_UNDOS:
+        return "may refuse the undo" if tool.undo else tool.effect.value
+    offers = {"key": tool.idempotent, "probe": tool.probe, "fence": tool.fenced}
+    return ", ".join(what for what, offered in offers.items() if offered) or "no key, no probe"

@@ -36,6 +36,11 @@ class Workers:
         self._faults = faults
         self._cached: CachedWorkflow | None = None
 
+    def stop(self) -> None:
+        """Forget the workflow."""
+        if self._cached is not None:
+            self._cached.evict()
+
     async def run(self, server: Server, task: WorkflowTask) -> None:
         """Run a workflow task."""
         workflow, self._cached = self._cached, None

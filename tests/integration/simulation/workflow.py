@@ -1,4 +1,4 @@
-"""A workflow in the memory of a worker: the real code of ``PlannedSaga``, driven by hand-made activations.
+"""A workflow in the memory of a worker: the real code of a plan or its residuals, driven by hand-made activations.
 
 Temporal's SDK splits its worker: a core in Rust talks to the server, and calls Python with an activation, which is
 answered with commands. This takes the core's place. The messages between the two are not public API; the version is
@@ -10,9 +10,10 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from temporalio import workflow
-from temporalio.api.common.v1 import Payloads
+from temporalio.api.common.v1 import Payload, Payloads
 from temporalio.bridge.proto.workflow_activation import (
     NotifyHasPatch,
+    QueryWorkflow,
     RemoveFromCache,
     WorkflowActivation,
     WorkflowActivationJob,
@@ -22,12 +23,12 @@ from temporalio.worker import UnsandboxedWorkflowRunner
 from temporalio.worker._workflow_instance import WorkflowInstanceDetails
 
 from countermand import PlannedSaga
+from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.model.workflow_ids import RESIDUALS
 from tests.integration.simulation.attempts import CONVERTER
 from tests.integration.simulation.clock import now
-from tests.integration.simulation.tasks import Turn
+from tests.integration.simulation.tasks import RUN_ID, Turn
 from tests.integration.simulation.tools import TOOLS
-
-RUN_ID = "run"
 
 
 class CachedWorkflow:
@@ -35,6 +36,7 @@ class CachedWorkflow:
 
     def __init__(self, workflow_id: str) -> None:
         started = now()
+        definition = ResidualsWorkflow if workflow_id.startswith(RESIDUALS) else PlannedSaga
         info = workflow.Info(
             attempt=1,
             continued_run_id=None,
@@ -58,14 +60,14 @@ class CachedWorkflow:
             task_timeout=timedelta(seconds=10),
             typed_search_attributes=TypedSearchAttributes([]),
             workflow_id=workflow_id,
-            workflow_type="PlannedSaga",
+            workflow_type=definition.__name__,
         )
         self._instance = UnsandboxedWorkflowRunner().create_instance(
             WorkflowInstanceDetails(
                 payload_converter_factory=CONVERTER.payload_converter_class,
                 failure_converter_class=CONVERTER.failure_converter_class,
                 interceptor_classes=(),
-                defn=workflow._Definition.must_from_class(PlannedSaga),
+                defn=workflow._Definition.must_from_class(definition),
                 info=info,
                 randomness_seed=0,
                 extern_functions={
@@ -92,6 +94,11 @@ class CachedWorkflow:
         if completion.HasField("failed"):
             raise AssertionError(f"the workflow task failed: {completion.failed.failure}")
         return Turn(activation, completion.successful.commands)
+
+    def query(self, name: str) -> Payload:
+        """The answer to a query."""
+        job = WorkflowActivationJob(query_workflow=QueryWorkflow(query_id=name, query_type=name))
+        return self.activate(WorkflowActivation(jobs=[job])).commands[0].respond_to_query.succeeded.response
 
     def evict(self) -> None:
         """End the instance's tasks, as a worker does that forgets the workflow."""

@@ -13,6 +13,7 @@ from countermand.demo.client import providers_at
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.history.ledgers import all_steps
+from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.testing.replay import bundle as bundles
@@ -136,4 +137,4 @@ async def test_with_the_pack_installed_as_an_entry_point_a_saga_is_revoked(sagas
     revoked = await sagas.run("saga", "revoke", sagas.committed, PYTHONPATH=str(tmp_path))
 
     assert (revoked.out, revoked.err) == (f"{sagas.committed}: {SagaState.COMPENSATED}\n", "")
-    assert f"{sagas.committed}:1" not in custom_pack.paid_keys
+    assert f"{sagas.committed}:1" not in map(without_execution, custom_pack.paid_keys)

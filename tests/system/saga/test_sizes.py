@@ -15,6 +15,7 @@ from countermand import SagaReport, SagaState
 from countermand.payloads.encryption import AesGcm
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.types import CauseKind, Outcome
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.namespace import register_search_attributes
@@ -198,7 +199,7 @@ async def test_recovery_undoes_a_saga_of_two_hundred_large_steps(worker: Running
 
     assert report.state is SagaState.COMPENSATED
     assert STORE.of(saga_id) == []
-    mine = [key for key in STORE.undo_order if key.startswith(f"{saga_id}:")]
+    mine = [without_execution(key) for key in STORE.undo_order if key.startswith(f"{saga_id}:")]
     assert mine == [f"{saga_id}:{no}" for no in range(count, 0, -1)]
 
 

@@ -52,7 +52,7 @@ async def _amount(args: HoldCardPayment) -> Money:
     probe=payments.find_authorization,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(_amount),
-    execution=Execution(timeout=SLOWEST, provider="stripe"),
+    execution=Execution(timeout=SLOWEST, independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_card_payment"), money="hold"),
 )
 async def hold_card_payment(call: StepContext, args: HoldCardPayment) -> CardPayment:

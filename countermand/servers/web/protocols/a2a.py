@@ -52,6 +52,7 @@ from countermand.servers.web.views import SagaView
 
 _STATES = {
     SagaState.COMMITTED: TaskState.TASK_STATE_COMPLETED,
+    SagaState.COMPENSATING: TaskState.TASK_STATE_FAILED,
     SagaState.COMPENSATED: TaskState.TASK_STATE_FAILED,
     SagaState.NEEDS_ATTENTION: TaskState.TASK_STATE_FAILED,
 }

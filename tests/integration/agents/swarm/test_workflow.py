@@ -101,7 +101,7 @@ async def captured_by_saga(world: WorldUnderTest) -> Counter[str]:
     money: Counter[str] = Counter()
     for payment in (await world.state()).payments.payments:
         if payment.capture_key is not None:
-            money[payment.capture_key.rpartition(":")[0]] += payment.amount_captured - payment.amount_refunded
+            money[payment.capture_key.partition(":")[0]] += payment.amount_captured - payment.amount_refunded
     return money
 
 
@@ -119,7 +119,7 @@ async def check_against_world(swarm: Batch, status: SwarmStatus, ended: list[End
             committed.add(saga.id)
         residual.update(left.key for left in saga.residuals)
     world = await swarm.env.world.state()
-    orphans = [effect for effect in world.standing if effect.key.rpartition(":")[0] not in committed]
+    orphans = [effect for effect in world.standing if effect.key.partition(":")[0] not in committed]
     assert {effect.key for effect in orphans} <= residual
     stands = await captured_by_saga(swarm.env.world)
     net = Counter(status.taken)

@@ -135,8 +135,8 @@ async def test_a_tool_that_may_fail_fails_its_saga_if_its_undo_fails(runner: Sag
     )
 
     assert finished.report.state is SagaState.NEEDS_ATTENTION
-    assert [residual.step_no for residual in finished.report.residuals] == [2]
-    assert finished.undone == [1]
+    assert [residual.step_no for residual in finished.report.residuals] == [1, 2]
+    assert finished.undone == []
 
 
 async def test_a_retried_undo_has_its_effect_once(runner: SagaRunner) -> None:
@@ -150,13 +150,13 @@ async def test_a_retried_undo_has_its_effect_once(runner: SagaRunner) -> None:
     assert finished.undone == [2, 1]
 
 
-async def test_a_failed_undo_is_the_only_residual_and_the_others_run(runner: SagaRunner) -> None:
+async def test_a_refused_undo_needs_attention_and_earlier_undos_wait(runner: SagaRunner) -> None:
     finished = await runner.run(
         call("hold_stock"), call("hold_money", undo=("refused",)), call("make_cluster"), call("write_route", "refused")
     )
 
     assert finished.report.state is SagaState.NEEDS_ATTENTION
-    assert [residual.step_no for residual in finished.report.residuals] == [2]
-    assert "undo_hold_money failed" in finished.report.residuals[0].message
-    assert finished.undone == [3, 1]
-    assert finished.active_steps == {2}
+    assert [(left.step_no, left.status) for left in finished.report.residuals] == [(1, "waiting"), (2, "failed")]
+    assert "undo_hold_money failed" in finished.report.residuals[1].message
+    assert finished.undone == [3]
+    assert finished.active_steps == {1, 2}

@@ -99,3 +99,16 @@ async def test_undo_to_is_refused_after_the_pivot(runner: SagaRunner) -> None:
 
     assert finished.report.state is SagaState.COMMITTED
     assert finished.undone == []
+
+
+async def test_a_block_goes_on_to_its_end_if_a_cancel_comes_during_its_pivot(runner: SagaRunner) -> None:
+    finished = await runner.run(call("send_note"), call("send_note"), cancel_at=("1 do begins",))
+
+    assert (finished.report.state, finished.active_steps) == (SagaState.COMMITTED, {1, 2})
+
+
+async def test_a_block_that_a_cancel_cuts_short_after_its_pivot_needs_attention(runner: SagaRunner) -> None:
+    reads = (call("look_up"), call("look_up"))
+    finished = await runner.run(call("send_note"), reads, call("send_note"), cancel_at=("2 do begins",))
+
+    assert (finished.report.state, finished.active_steps) == (SagaState.NEEDS_ATTENTION, {1})

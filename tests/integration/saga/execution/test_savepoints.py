@@ -34,8 +34,8 @@ async def test_a_failed_undo_to_a_savepoint_fails_the_saga(runner: SagaRunner) -
     )
 
     assert finished.report.state is SagaState.NEEDS_ATTENTION
-    assert [residual.step_no for residual in finished.report.residuals] == [2]
-    assert finished.undone == [1]
+    assert [residual.step_no for residual in finished.report.residuals] == [1, 2]
+    assert finished.undone == []
 
 
 @pytest.mark.parametrize("step_no", [0, 1, 2])
@@ -58,10 +58,9 @@ async def test_a_failed_undo_to_a_savepoint_is_retried_before_earlier_steps_are_
     stuck = call("hold_money", undo=("lost_before", "lost_before", "lost_before"))
     finished = await runner.run(call("hold_stock"), stuck, UndoTo(step_no=0))
 
-    assert finished.report.state is SagaState.NEEDS_ATTENTION
-    assert [residual.step_no for residual in finished.report.residuals] == [2]
+    assert finished.report.state is SagaState.COMPENSATED
     undos = [moment for moment in finished.reached if moment.endswith("undo begins")]
-    assert undos == ["2 undo begins"] * 6 + ["1 undo begins"]
+    assert undos == ["2 undo begins"] * 10 + ["1 undo begins"]
 
 
 async def test_a_cancel_during_an_undo_to_a_savepoint_is_not_lost(runner: SagaRunner) -> None:

@@ -1,4 +1,4 @@
-"""Providers that accept a late call after its undo: the executor waits until no attempt can still be running."""
+"""Providers that accept a late call after its undo: the executor checks again when no attempt can still run."""
 
 from dataclasses import replace
 
@@ -14,17 +14,16 @@ from tests.support.saga_runner import SagaRunner, call
 from tests.support.unfenced_tools import hold_unfenced
 
 
-async def test_a_call_that_lands_after_its_timeout_is_found_by_the_second_probe(runner: SagaRunner) -> None:
+async def test_a_call_that_lands_after_its_timeout_is_found_by_the_second_check(runner: SagaRunner) -> None:
     await runner.world.fault("inventory.reserve", "slow", nth=1, delay_s=1.5)
 
     finished = await runner.run(call(hold_unfenced.name), call("hold_money"))
 
-    assert finished.reached[:2] == ["1 probe ends", "1 probe ends"]
-    assert finished.report.state is SagaState.COMMITTED
-    assert finished.active_steps == {1, 2}
+    assert finished.report.state is SagaState.COMPENSATED
+    assert finished.undone == [1]
 
 
-async def test_the_undo_of_a_cancelled_call_waits_until_the_call_can_no_longer_land(runner: SagaRunner) -> None:
+async def test_a_cancelled_call_that_lands_after_its_undo_is_undone_again(runner: SagaRunner) -> None:
     fault = await runner.world.fault("inventory.reserve", "slow", nth=1, delay_s=0.9)
 
     finished = await runner.run((call(hold_unfenced.name), call("hold_money")), cancel_at=("2 do ends",))

@@ -85,6 +85,10 @@ ORPHANS: tuple[PlantOrphan, ...] = (
 )
 
 
+async def key_of(env: DemoEnv, saga_id: str, step_no: int) -> str:
+    return (await read_saga(env.client, saga_id)).steps[step_no - 1].call.step_key
+
+
 async def findings(env: DemoEnv) -> tuple[Finding, ...]:
     return (await reconcile(env.client)).findings
 
@@ -129,11 +133,11 @@ async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operato
 
 async def test_an_effect_of_a_committed_saga_that_no_provider_lists_is_missing(isolated_env: DemoEnv) -> None:
     (good,) = await committed_orders(isolated_env, 1)
-    await isolated_env.world.call("dns.unregister", "by-hand", original_key=f"{good}:7")
+    await isolated_env.world.call("dns.unregister", "by-hand", original_key=await key_of(isolated_env, good, 7))
 
     found = await findings(isolated_env)
 
-    assert [(one.kind, one.key) for one in found] == [(FindingKind.MISSING, f"{good}:7")]
+    assert [(one.kind, one.key) for one in found] == [(FindingKind.MISSING, await key_of(isolated_env, good, 7))]
 
 
 async def test_a_different_amount_is_found(isolated_env: DemoEnv) -> None:
@@ -144,7 +148,7 @@ async def test_a_different_amount_is_found(isolated_env: DemoEnv) -> None:
     found = await findings(isolated_env)
 
     assert [(one.kind, one.key, one.amount) for one in found] == [
-        (FindingKind.AMOUNT_DIFFERS, f"{good}:{CAPTURE}", payment.amount - 1)
+        (FindingKind.AMOUNT_DIFFERS, await key_of(isolated_env, good, CAPTURE), payment.amount - 1)
     ]
 
 
@@ -163,7 +167,7 @@ async def test_a_refund_that_failed_after_it_was_reported_done_is_refunded_again
     assert report.state is SagaState.COMPENSATED
     await isolated_env.world.advance_clock(61)
     found = await reconcile(isolated_env.client)
-    assert [(one.kind, one.key) for one in found.findings] == [(FindingKind.LATE_FAILURE, f"{report.id}:3")]
+    assert [(one.kind, one.key) for one in found.findings] == [(FindingKind.LATE_FAILURE, report.steps[2].key)]
     assert not await recover(isolated_env.client, report.id)
 
     await repair(isolated_env.client, found, task_queue=isolated_env.task_queue)

@@ -22,11 +22,14 @@ from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.testing.waiting import until
 from tests.support.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds
 
+WAITING = (2, 4, 5, 6)
+"""The steps whose undos wait for that of the route."""
 
-async def failed_undo_of_route(env: DemoEnv, fault: str = "decline") -> SagaReport:
+
+async def failed_undo_of_route(env: DemoEnv) -> SagaReport:
     """An order that fails at its capture while the DNS route can't be undone."""
     await env.world.fault("payments.capture", "decline")
-    await env.world.fault("dns.unregister", fault)
+    await env.world.fault("dns.unregister", "decline")
     return await env.run_plan(*ORDER_PLAN)
 
 
@@ -39,12 +42,12 @@ async def is_listed(env: DemoEnv, saga_id: str, state: SagaState) -> bool:
     return saga_id in {line.id for line in await list_sagas(env.client, state=state, prefix=saga_id, limit=10)}
 
 
-async def test_an_undo_that_keeps_failing_blocks_no_other_and_is_the_only_residual(saga_env: DemoEnv) -> None:
-    report = await failed_undo_of_route(saga_env, "http_503")
+async def test_only_the_card_hold_is_released_behind_a_refused_undo(saga_env: DemoEnv) -> None:
+    report = await failed_undo_of_route(saga_env)
 
     assert report.state is SagaState.NEEDS_ATTENTION
-    assert [residual.step_no for residual in report.residuals] == [ROUTE]
-    assert await active_kinds(saga_env) == ["route"]
+    assert [residual.step_no for residual in report.residuals] == [*WAITING, ROUTE]
+    assert await active_kinds(saga_env) == ["cluster", "load_balancer", "load_balancer", "reservation", "route"]
     assert {step.no: step.compensation for step in report.steps}[ROUTE] is Compensation.FAILED
 
 
@@ -61,8 +64,8 @@ async def test_a_retry_resolves_the_residual_once_the_provider_is_back(saga_env:
     detail = await read_saga(saga_env.client, report.id)
     assert detail.state is SagaState.COMPENSATED
     assert detail.residuals == ()
-    undo_order = [step.undo_no for step in reversed(detail.steps) if step.undo_no]
-    assert undo_order == list(range(1, len(undo_order) + 1)), "the retried undo keeps its place"
+    undo_order = sorted((step.undo_no, step.no) for step in detail.steps if step.undo_no)
+    assert undo_order == list(enumerate([ROUTE, AUTHORIZE, *reversed(WAITING)], 1)), "the retried undo keeps its place"
     await until(lambda: is_listed(saga_env, report.id, SagaState.COMPENSATED))
     assert not await is_listed(saga_env, report.id, SagaState.NEEDS_ATTENTION)
 
@@ -90,7 +93,7 @@ async def test_giving_up_needs_a_reason_and_leaves_the_saga_in_need_of_attention
     assert given_up.settled
     detail = await read_saga(saga_env.client, report.id)
     assert detail.state is SagaState.NEEDS_ATTENTION
-    assert [residual.step_no for residual in detail.residuals] == [ROUTE]
+    assert [residual.step_no for residual in detail.residuals] == [*WAITING, ROUTE]
 
 
 async def failed_undo_of_route_and_hold(env: DemoEnv) -> SagaReport:
@@ -114,7 +117,9 @@ async def test_terminated_residuals_are_resumed_with_their_decisions(saga_env: D
     await saga_env.world.clear_faults()
     hold = Decision(step_no=AUTHORIZE, choice=Choice.RETRY, by="grace")
     assert (await decide(saga_env.client, report.id, hold)).settled
-    assert [one.decision.step_no for one in (await held.result()).decisions] == [ROUTE, AUTHORIZE]
+    for no in reversed(WAITING):
+        await decide(saga_env.client, report.id, hold.model_copy(update={"step_no": no}))
+    assert [one.decision.step_no for one in (await held.result()).decisions] == [ROUTE, AUTHORIZE, *reversed(WAITING)]
     assert await active_kinds(saga_env) == ["route"]
 
 
@@ -152,8 +157,8 @@ async def test_without_a_worker_nothing_is_decided(temporal_local: Client, world
 async def test_a_step_without_a_residual_can_not_be_decided(saga_env: DemoEnv) -> None:
     report = await failed_undo_of_route(saga_env)
 
-    with pytest.raises(NoSuchResidual, match="step 2 has no residual"):
-        await decide(saga_env.client, report.id, Decision(step_no=2, choice=Choice.RETRY, by="grace"))
+    with pytest.raises(NoSuchResidual, match="step 1 has no residual"):
+        await decide(saga_env.client, report.id, Decision(step_no=1, choice=Choice.RETRY, by="grace"))
     with pytest.raises(NoSuchResidual, match="no residuals"):
         await decide(saga_env.client, "no-such-saga", decision(Choice.RETRY))
 

@@ -108,7 +108,7 @@ async def test_valid_arguments_reach_the_tool_unchanged_with_the_steps_key(
 
     assert errors(result) == []
     assert result.saga.state is SagaState.COMMITTED
-    given = args | ({keyed: f"{result.saga.id}:2"} if keyed else {})
+    given = args | ({keyed: result.saga.steps[1].key} if keyed else {})
     assert received[1:] == [(name, given)]
 
 
@@ -136,13 +136,13 @@ async def test_invalid_arguments_are_reported_to_the_model_and_earlier_steps_rem
     assert reason in errors(result)[0]
     assert [one.rule for one in result.verdicts if one.verdict == "refused"] == ["schema"]
     assert result.saga.state is SagaState.COMMITTED
-    assert received == [("f_charge", {"amount": 5, "idempotency_key": f"{result.saga.id}:1"})]
+    assert received == [("f_charge", {"amount": 5, "idempotency_key": result.saga.steps[0].key})]
 
 
 async def test_a_camel_cased_call_is_undone_by_its_key(desk: DemoEnv, script: Script) -> None:
     result = await play(desk, script(calls(("f_camel", {"amount": 7})), calls(("abort", {"reason": "no"})), BYE))
 
-    key = f"{result.saga.id}:1"
+    key = result.saga.steps[0].key
     assert result.saga.state is SagaState.COMPENSATED
     assert received[-1] == ("f_refund", {"original_key": key, "idempotency_key": f"{key}:undo"})
 

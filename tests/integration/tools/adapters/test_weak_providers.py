@@ -11,8 +11,11 @@ from temporalio.client import Client
 
 from countermand import PlannedStep, SagaReport, SagaState, compensable
 from countermand.demo.testing import WorldUnderTest
+from countermand.operations import settled
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, StepContext
+from countermand.saga.recovery.residuals import latest_report
+from countermand.testing.waiting import until
 from countermand.tools.adapters.external_tools import ExternalResult
 from countermand.tools.options import Execution, Guarantees
 from tests.support.served_tools import served
@@ -28,7 +31,7 @@ def roll_back(temporal_local: Client, world: WorldUnderTest) -> RollBack:
     async def run(adapted: AnyTool) -> SagaReport:
         async with served(temporal_local, world, adapted) as env:
             refused = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
-            return await env.run_plan(PlannedStep(tool=adapted.name), refused)
+            return await settled(env.client, await env.run_plan(PlannedStep(tool=adapted.name), refused))
 
     return run
 
@@ -121,28 +124,31 @@ async def test_an_error_neither_cancels_another_guests_booking_nor_is_retried(
     assert "is in doubt" in report.residuals[0].message
 
 
-async def test_a_thread_that_outlives_its_saga_is_reported(roll_back: RollBack) -> None:
-    fare_found = threading.Event()
+async def test_a_thread_that_outlives_its_saga_is_undone(temporal_local: Client, world: WorldUnderTest) -> None:
+    fare_found, cancelled = threading.Event(), list[str]()
 
+    def cancel_flight(result: str) -> None:
+        cancelled.append(result)
+
+    @compensable(undo=cancel_flight, execution=Execution(timeout=TIMEOUT))
     @tool
     def book_flight() -> str:
         """Look for a fare, then book it."""
         fare_found.wait()
-        return "booked"
+        return "LH 400"
 
-    @tool
-    def cancel_flight() -> str:
-        """Cancel the flight."""
-        return "there was none"
+    async def is_compensated() -> bool:
+        return (await latest_report(env.client, report)).state is SagaState.COMPENSATED
 
-    try:
-        report = await roll_back(
-            compensable(undo=cancel_flight, execution=Execution(timeout=TIMEOUT))(book_flight).declaration
-        )
-    finally:
-        fare_found.set()
+    async with served(temporal_local, world, book_flight.declaration) as env:
+        try:
+            report = await env.run_plan(PlannedStep(tool="book_flight"))
+        finally:
+            fare_found.set()
+        assert [(left.tool, left.status) for left in report.residuals] == [("book_flight", "in_doubt")]
+        await until(is_compensated)
 
-    assert [residual.tool for residual in report.residuals] == ["book_flight"]
+    assert cancelled == ["LH 400"]
 
 
 async def test_an_undo_whose_error_langchain_handles_is_repeated(roll_back: RollBack) -> None:

@@ -117,7 +117,7 @@ async def test_the_status_during_a_rollback_matches_the_worlds_ledger(runner: Sa
         handle = runner.client.get_workflow_handle(runner.started[-1])
         status: SagaReport = await handle.query("countermand.status", result_type=SagaReport)
         undone = [row for row in await runner.world.ledger() if row.direction == "undo"]
-        seen.append((status, [int((row.key or "").split(":")[1]) for row in undone]))
+        seen.append((status, [int((row.key or "").split(":")[2]) for row in undone]))
 
     await runner.run(*trip("D"), acts={"2 undo begins": look})
 

@@ -1,0 +1,103 @@
+"""Attempts that go on after Temporal gave them up: a thread can't be cancelled, and a process can be paused."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import TypeVar
+
+from temporalio import activity
+from temporalio.exceptions import WorkflowAlreadyStartedError
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.saga.model.scope import bound
+from countermand.saga.model.types import Frozen, JsonObject, StepContext
+from countermand.saga.model.workflow_ids import LATE
+
+LATE_ATTEMPT = "LateAttempt"
+
+T = TypeVar("T")
+
+_followed: ContextVar[bool] = ContextVar("followed", default=False)
+
+_CLEAN_UP_SECONDS = 0.25
+_RETRY_SECONDS = 5
+
+
+class LateResult(Frozen):
+    """What an attempt returned after it was given up."""
+
+    tool: str
+    call: StepContext
+    result: JsonObject
+
+
+class LateAttempts:
+    """Follows the attempts of one worker to their real end."""
+
+    def __init__(self) -> None:
+        self._running: dict[asyncio.Task[JsonObject], str] = {}
+        self._reports: set[asyncio.Task[None]] = set()
+
+    def still_runs(self, call: StepContext) -> bool:
+        """Whether this worker still runs an attempt at a step."""
+        return call.step_key in self._running.values()
+
+    async def run(self, tool: str, call: StepContext, attempt: Coroutine[None, None, JsonObject]) -> JsonObject:
+        """Make an attempt. If it is cancelled and returns a result all the same, that is reported to its saga."""
+        with bound(_followed, value=True):
+            task = asyncio.create_task(attempt, name=tool)
+        self._running[task] = call.step_key
+        task.add_done_callback(self._running.pop)
+        try:
+            return await asyncio.shield(task)
+        except asyncio.CancelledError:
+            task.cancel()
+            report = asyncio.create_task(_report(tool, call, task))
+            self._reports.add(report)
+            report.add_done_callback(self._reports.discard)
+            await asyncio.wait([task], timeout=_CLEAN_UP_SECONDS)
+            raise
+
+
+async def in_thread(function: Callable[[], T]) -> T:
+    """Run a blocking function. In an attempt that is followed, a cancel does not hide that its thread runs on."""
+    if not _followed.get():
+        return await asyncio.to_thread(function)
+    cancelled = False
+
+    def unless_cancelled() -> T:
+        if cancelled:
+            raise TimeoutError("the attempt was given up while it waited for a thread")
+        return function()
+
+    thread = asyncio.create_task(asyncio.to_thread(unless_cancelled))
+    try:
+        return await asyncio.shield(thread)
+    except asyncio.CancelledError:
+        cancelled = True
+        return await thread
+
+
+async def _report(tool: str, call: StepContext, attempt: asyncio.Task[JsonObject]) -> None:
+    await asyncio.wait([attempt])
+    if attempt.cancelled() or attempt.exception() is not None:
+        return
+    activity.logger.warning("%s (%s) had its effect after its attempt was given up", tool, call.step_key)
+    while True:
+        try:
+            # This activity's own queue may serve no workflows.
+            saga = await activity.client().get_workflow_handle(call.saga_id).describe()
+            with suppress(WorkflowAlreadyStartedError):
+                await activity.client().start_workflow(
+                    LATE_ATTEMPT,
+                    LateResult(tool=tool, call=call, result=attempt.result()),
+                    id=f"{LATE}{call.step_key}/{call.attempt}",
+                    task_queue=saga.task_queue,
+                )
+        except RPCError as error:
+            activity.logger.error("the late effect of %s could not be reported: %s", call.step_key, error)
+            if error.status is not RPCStatusCode.NOT_FOUND:
+                await asyncio.sleep(_RETRY_SECONDS)
+                continue
+        return

@@ -1,0 +1,95 @@
+"""One step's undo, and its place in the order of undos: the same in a saga's workflow and in that of its residuals."""
+
+from collections.abc import Sequence
+from datetime import timedelta
+
+from temporalio import workflow
+from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, RetryState
+from temporalio.exceptions import TimeoutError as ActivityTimeout
+
+from countermand.saga.execution.activity_calls import call_undo
+from countermand.saga.execution.ledger import Ledger
+from countermand.saga.execution.metrics import count_undo
+from countermand.saga.execution.step import Step
+from countermand.saga.model.sizes import truncated
+from countermand.saga.model.types import Compensation, Residual, SagaState
+
+_RETRIES_ENDED = {RetryState.TIMEOUT, RetryState.MAXIMUM_ATTEMPTS_REACHED, RetryState.NON_RETRYABLE_FAILURE}
+
+
+async def undo_step(
+    ledger: Ledger, step: Step, *, followed_by: Sequence[Step] = (), healing: bool = False, actor: str = "executor"
+) -> None:
+    """Run a step's undo, unless a later step's has included it. It stays pending if it may still heal.
+
+    Args:
+        ledger: The step's saga.
+        step: The step.
+        followed_by: The steps that the same activity may undo next.
+        healing: Whether no caller waits, so that the undo is retried for ``SagaOptions.heal_for``.
+        actor: Who requested it, for the audit log.
+    """
+    if step.undo_no is None:
+        step.undo_no = 1 + max(other.undo_no or 0 for other in ledger.steps)
+    heal_for = ledger.options.heal_for
+    try:
+        undone, step.undone = step.undone, None
+        if undone is None:
+            undone = await call_undo(step, followed_by=followed_by, heal_for=heal_for if healing else None)
+            for other, result in zip(followed_by, undone.followed_by, strict=False):
+                other.undone = result
+    except ActivityError as error:
+        reason = error.cause or error
+        if isinstance(reason, ActivityTimeout):
+            reason = reason.cause or reason
+        refused = step.in_doubt or (isinstance(reason, ApplicationError) and reason.non_retryable)
+        interrupted = isinstance(reason, CancelledError) and error.retry_state not in _RETRIES_ENDED
+        final = (refused or healing or not heal_for) and not interrupted
+        step.compensation = Compensation.FAILED if final else Compensation.PENDING
+        step.undo_error = truncated(str(reason))
+    else:
+        effective = undone.effective or step.first_undo is Compensation.DONE
+        step.compensation = Compensation.DONE if effective else Compensation.NOOP
+    count_undo(step)
+    ledger.journal.record_undo(step, actor)
+
+
+async def check_again(ledger: Ledger, step: Step, *, waited: timedelta = timedelta(), healing: bool = False) -> None:
+    """The second check: wait until no attempt at an undone step can arrive any more, and undo what has arrived."""
+    if waited < step.tool.late_window:
+        await workflow.sleep(step.tool.late_window - waited, summary=f"late calls of step {step.no}")
+    step.first_undo, step.compensation = step.compensation, Compensation.PENDING
+    await undo_step(ledger, step, healing=healing)
+
+
+def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
+    """The steps whose undo may not begin yet, each with the later step that has to be undone first.
+
+    Undoing a transfer's debit while its credit stays would create money. Outside of this order are independent undos,
+    second checks and steps in doubt.
+    """
+    ordered = [
+        step
+        for step in steps
+        if step.compensation in {Compensation.PENDING, Compensation.FAILED}
+        and not (step.tool.independent_undo or step.first_undo or step.in_doubt)
+    ]
+    last = {step.call.execution: step for step in ordered}
+    return {
+        step: last[step.call.execution]
+        for step in ordered
+        if step is not last[step.call.execution] and step.compensation is Compensation.PENDING
+    }
+
+
+def residuals_of(steps: Sequence[Step]) -> tuple[Residual, ...]:
+    """The steps whose effects are not known to be gone."""
+    waiting = waiting_undos(steps)
+    return tuple(step.residual(waiting.get(step)) for step in steps if not step.settled)
+
+
+def rollback_state(steps: Sequence[Step]) -> SagaState:
+    """The state of a saga that has to get rid of these steps."""
+    if any(step.needs_person for step in steps):
+        return SagaState.NEEDS_ATTENTION
+    return SagaState.COMPENSATED if all(step.settled for step in steps) else SagaState.COMPENSATING

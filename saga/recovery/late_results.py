@@ -1,0 +1,84 @@
+"""Has an effect undone that its attempt reported after it was given up, unless the saga keeps the step."""
+
+from datetime import timedelta
+
+from temporalio import activity, workflow
+from temporalio.common import RetryPolicy
+from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
+
+from countermand.saga.execution.late_attempts import LATE_ATTEMPT, LateResult
+from countermand.saga.execution.residuals import ResidualsInput
+from countermand.saga.history.ledgers import all_steps, inherited_options
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.serving import served_tools
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import (
+    UNFINISHED,
+    Cause,
+    CauseKind,
+    Compensation,
+    Outcome,
+    ProbeAnswer,
+    SagaOptions,
+    SagaState,
+)
+from countermand.saga.recovery.residuals import hold
+from countermand.saga.recovery.sagas import read_recorded_saga
+
+
+@workflow.defn(name=LATE_ATTEMPT)
+class LateAttempt:
+    """Keeps a late result until its saga has ended."""
+
+    @workflow.run
+    async def run(self, late: LateResult) -> None:
+        """Hand the result to the workflow of the saga's residuals."""
+        await workflow.execute_activity(
+            hold_late_result,
+            late,
+            start_to_close_timeout=timedelta(minutes=1),
+            retry_policy=RetryPolicy(maximum_interval=timedelta(minutes=1)),
+        )
+
+
+@activity.defn(name="hold_late_result")
+async def hold_late_result(late: LateResult) -> None:
+    """Make a late effect a residual. It fails, and so is retried, while the saga may still undo the effect itself."""
+    client, saga_id = activity.client(), late.call.saga_id
+    saga = await read_recorded_saga(client, saga_id)
+    if saga is None:
+        raise ApplicationError(f"saga {saga_id} has no history: check {late.tool} at its provider", non_retryable=True)
+    if saga.state in UNFINISHED or (saga.running and saga.state is not SagaState.COMMITTED and not saga.residuals):
+        raise ApplicationError(f"saga {saga_id} has not ended", category=ApplicationErrorCategory.BENIGN)
+    for step in await all_steps(client, saga_id, late.call.execution):
+        tool = served_tools().named(late.tool)
+        if (step.no, step.tool) == (late.call.step_no, late.tool) and _is_unwanted(step, tool):
+            residuals = ResidualsInput(
+                saga_id=saga_id,
+                cause=Cause(kind=CauseKind.UNKNOWN, step_no=step.no, message=f"{late.tool} had its effect late"),
+                steps=(_landed(step, tool, late),),
+                mended=saga.residuals or saga.state or SagaState.COMPENSATED,
+                options=await inherited_options(client, saga_id, SagaOptions(visibility=saga.state is not None)),
+            )
+            await hold(client, residuals, task_queue=saga.task_queue)
+
+
+def _is_unwanted(step: RecordedStep, tool: AnyTool) -> bool:
+    """Whether the saga does not keep the step, and has not undone this very effect."""
+    if tool.undo is None:
+        return step.probe is ProbeAnswer.NOT_LANDED
+    if step.compensation is Compensation.DONE:
+        return tool.repeatable
+    return step.compensation is not Compensation.NONE
+
+
+def _landed(step: RecordedStep, tool: AnyTool, late: LateResult) -> RecordedStep:
+    changes = {
+        "outcome": Outcome.DONE,
+        "result": late.result,
+        "compensation": Compensation.PENDING if tool.undo else Compensation.NONE,
+        "first_undo": None,
+        "failed_undo": step.undo_ended if step.compensation is Compensation.NOOP else None,
+        "message": "",
+    }
+    return step.model_copy(update=changes)

@@ -1,0 +1,67 @@
+"""Simulate a range of seeds, and print how often each kind of provider needs a person.
+
+python -m tests.integration.simulation 0 100000 --keep seeds.jsonl
+
+Seeds that the file has are skipped, so a run can be stopped and resumed, and processes can share the file.
+"""
+
+import gc
+import logging
+import sys
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import cyclopts
+
+from countermand.saga.model.types import Frozen
+from tests.integration.simulation.run import left_to_a_person, simulate
+from tests.integration.simulation.tools import kind_of
+
+
+class Result(Frozen):
+    """One seed: the kinds of providers that its saga called, and those that needed a person."""
+
+    seed: int
+    called: frozenset[str] = frozenset()
+    needed_person: frozenset[str] = frozenset()
+    violation: str = ""
+
+
+def _result(seed: int) -> Result:
+    try:
+        report = simulate(seed)
+    except Exception as error:  # noqa: BLE001 - it is reported with its seed
+        return Result(seed=seed, violation=repr(error)[:300])
+    called = frozenset(kind_of(step.tool) for step in report.steps)
+    return Result(seed=seed, called=called, needed_person=frozenset(map(kind_of, left_to_a_person(report))))
+
+
+def _read(file: Path) -> dict[int, Result]:
+    return {result.seed: result for result in map(Result.model_validate_json, file.read_text().splitlines())}
+
+
+def main(first: int, end: int, *, keep: Path) -> int:
+    """Simulate the seeds from FIRST to before END; the table covers all results in the file KEEP."""
+    logging.disable()
+    gc.freeze()
+    with keep.open("a", buffering=1) as file, suppress(KeyboardInterrupt):
+        for seed in sorted(set(range(first, end)) - _read(keep).keys()):
+            file.write(_result(seed).model_dump_json() + "\n")
+    results = _read(keep).values()
+    called = Counter(kind for result in results for kind in result.called)
+    needed = Counter(kind for result in results for kind in result.needed_person)
+    violations = [f"seed {result.seed}: {result.violation}" for result in results if result.violation]
+    lines = [
+        "| provider | sagas | need a person because of it |",
+        "| --- | ---: | ---: |",
+        *(f"| {kind} | {n:,} | {needed[kind]:,} ({needed[kind] / n:.1%}) |" for kind, n in sorted(called.items())),
+        f"{len(results):,} seeds, {len(violations)} violations",
+        *violations,
+    ]
+    sys.stdout.write("\n".join(lines) + "\n")
+    return int(bool(violations))
+
+
+if __name__ == "__main__":
+    cyclopts.run(main)
