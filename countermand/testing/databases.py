@@ -9,9 +9,8 @@ from unittest.mock import patch
 from sqlalchemy import inspect, select
 
 from countermand.testing.contract import Happened
+from countermand.tools.sql.bookkeeping import BOOKKEEPING, JOURNAL
 from countermand.tools.sql.database import Database
-from countermand.tools.sql.images import BOOKKEEPING
-from countermand.tools.sql.journal import JOURNAL
 from countermand.tools.sql.rows import Rows
 
 

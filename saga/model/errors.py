@@ -5,6 +5,7 @@
     CountermandError
     ├── ToolError                    raised by tools; the type decides what follows
     │   ├── ToolRefused              the model chooses differently: the call certainly had no effect
+    │   │   ├── ToolBusy             another saga holds a lock that the call needs
     │   │   └── PolicyRefused        the saga's policy did not let the call run
     │   └── ToolUnavailable          retried; after the last attempt the outcome is unknown
     ├── ToolDeclarationError         fix the tool's declaration; raised before anything runs
@@ -37,6 +38,21 @@ class ToolRefused(ToolError):
 
         raise ToolRefused("the flight is full: choose another one")
     """
+
+
+class ToolBusy(ToolRefused):
+    """The call had no effect, because another saga holds a lock that it needs."""
+
+    @classmethod
+    def timed_out(cls, resource: str, holder: str, waited: timedelta) -> "ToolBusy":
+        """The call has waited as long as it may."""
+        seconds = waited.total_seconds()
+        return cls(f"busy: {resource} is still in use by saga {holder} after {seconds:g} s; try again later")
+
+    @classmethod
+    def deadlocked(cls, resource: str, holder: str) -> "ToolBusy":
+        """The call gives way in a deadlock."""
+        return cls(f"busy: {resource} is in use by saga {holder}, which waits for this one; roll back and try again")
 
 
 class PolicyRefused(ToolRefused):

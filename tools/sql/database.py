@@ -3,56 +3,68 @@
 import asyncio
 import os
 import random
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import KW_ONLY, dataclass, replace
+from datetime import timedelta
 from functools import cache
-from pathlib import Path
-from sqlite3 import Connection as SqliteConnection
+from itertools import count
+from threading import Lock
 from typing import TypeVar
 
 from pydantic import BaseModel
-from pydantic_core import to_json
-from sqlalchemy import Connection, Engine, create_engine, event
 from sqlalchemy.engine import make_url
-from sqlalchemy.exc import ArgumentError, DataError, DBAPIError, IntegrityError
-from sqlalchemy.pool import ConnectionPoolEntry
+from sqlalchemy.exc import ArgumentError, DBAPIError, IntegrityError, ProgrammingError
 
-from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import ToolBusy, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.types import StepContext, Undone
 from countermand.saga.model.wording import as_one_line
-from countermand.tools.sql.images import BOOKKEEPING
+from countermand.tools.sql.bookkeeping import BOOKKEEPING
+from countermand.tools.sql.dialects.base import Dialect, Harmless
+from countermand.tools.sql.dialects.mysql import MySQL
+from countermand.tools.sql.dialects.postgresql import PostgreSQL
+from countermand.tools.sql.dialects.sqlite import SQLite
+from countermand.tools.sql.failures import is_conflict, is_read_only, is_rejection
 from countermand.tools.sql.journal import Conflict, undo_once
 from countermand.tools.sql.rows import Rows
-from countermand.tools.sql.tables import Tables
+from countermand.tools.sql.tables import Definition, Tables
+from countermand.tools.sql.waiting import SWEEP_EVERY, sweep, when_free
 
 T = TypeVar("T")
 
+_DIALECTS: dict[str, type[Dialect]] = {"sqlite": SQLite, "postgresql": PostgreSQL, "mysql": MySQL, "mariadb": MySQL}
 _MAX_CONFLICTS = 20
-_CONFLICTS = {"40001", "40P01", 1020, 1205, 1213}
-"""Serialization failures and deadlocks: SQLSTATEs of PostgreSQL, error numbers of MySQL and MariaDB."""
-
-_CHECK_FAILED = {3819, 4025}
-"""A CHECK constraint in MySQL and MariaDB, whose driver does not report it as an ``IntegrityError``."""
+_UNDO_WAIT = timedelta(seconds=5)
+"""How long one attempt at an undo waits for other sagas. Only a revocation has to."""
 
 
 @dataclass(frozen=True)
 class Database:
-    """A SQLite, PostgreSQL or MySQL database. Its tables may belong to any program; they are not changed.
+    """A SQLite, PostgreSQL or MySQL database. Its tables may belong to any program; their definitions are not changed.
 
-    Two tables are added: ``countermand_journal`` and ``countermand_rows``.
+    Three tables are added: ``countermand_journal``, ``countermand_marks`` and ``countermand_waits``.
 
     Args:
         variable: The environment variable with the database's URL, in SQLAlchemy's form: ``sqlite:///shop.db``,
             ``postgresql+psycopg://user@host/shop``.
         default: The URL if the variable is not set.
+        harmless: What may remain after an undo: tables that triggers or raw SQL write to, and columns as
+            ``table.column``. ``*`` matches any characters. A call that would leave anything else is refused.
 
     Example::
 
-        SHOP = Database("SHOP_DATABASE", default="sqlite:///shop.db")
+        SHOP = Database("SHOP_DATABASE", default="sqlite:///shop.db", harmless=["audit_log", "*.updated_at"])
     """
 
     variable: str
     default: str = ""
+    _: KW_ONLY
+    harmless: Sequence[str] = ()
+
+    def __post_init__(self) -> None:
+        """Reject a single pattern: among its characters could be ``*``."""
+        if isinstance(self.harmless, str):
+            raise ToolDeclarationError(f"harmless takes a list: harmless=[{self.harmless!r}]")
 
     @property
     def url(self) -> str:
@@ -62,80 +74,100 @@ class Database:
             raise ToolRefused(f"{self.variable} is not set: set it to the database's URL, such as sqlite:///shop.db")
         return url
 
-    async def run(self, work: Callable[[Rows], T], *, key: str = "") -> T:
+    def ignoring(self, harmless: Sequence[str]) -> "Database":
+        """The same database, with more harmless tables and columns."""
+        return replace(self, harmless=harmless if isinstance(harmless, str) else (*self.harmless, *harmless))
+
+    async def run(self, read: Callable[[Rows], T]) -> T:
+        """Run a function in a read-only transaction. Raises as ``transact``."""
+
+        def work(tables: Tables) -> T:
+            rows = Rows(tables)
+            result = read(rows)
+            rows.flush()
+            return result
+
+        return await self.transact(work, writes=False)
+
+    async def write(self, work: Callable[[Tables], T], call: StepContext, lock_timeout: timedelta) -> T:
+        """Run a call's transaction once no other saga holds its rows. Raises as ``transact``, or ``ToolBusy``."""
+        if next(_pool(self.url).calls) % SWEEP_EVERY == 0:
+            await sweep(self.transact)
+        return await when_free(self.transact, work, call, lock_timeout)
+
+    async def restore_rows(self, call: StepContext, _args: BaseModel, _result: BaseModel | None) -> Undone:
+        """Restore the rows that the call changed."""
+        try:
+            return await when_free(self.transact, lambda tables: undo_once(tables, call), call, _UNDO_WAIT)
+        except ToolBusy as busy:
+            raise ToolUnavailable(str(busy)) from busy
+        except ToolRefused as conflict:
+            raise ToolRefused(f"{conflict}; nothing was restored") from conflict
+
+    async def transact(self, work: Callable[[Tables], T], *, writes: bool = True) -> T:
         """Run ``work`` in one transaction, in a thread; repeat it if it conflicts with a concurrent one.
 
-        Args:
-            work: What to do with the rows.
-            key: The idempotency key of a call that writes; empty if ``work`` only reads.
-
         Raises:
-            ToolRefused: ``work`` refuses, or the database rejects the values. Nothing was changed.
+            ToolRefused: ``work`` refuses, or the database rejects a statement. Nothing was changed.
             ToolUnavailable: The database can't be reached or is busy.
         """
+        pool, harmless = _pool(self.url), Harmless(tuple(self.harmless))
         for attempt in range(1, _MAX_CONFLICTS + 1):
             try:
-                return await asyncio.to_thread(self._transaction, work, key)
+                return await asyncio.to_thread(pool.run, work, harmless, writes=writes)
             except DBAPIError as error:
-                reason, codes = as_one_line(error.orig or error), _codes(error)
-                if isinstance(error, IntegrityError | DataError) or codes & _CHECK_FAILED:
+                reason = as_one_line(error.orig or error)
+                if not writes and is_read_only(error):
+                    raise ToolRefused('a tool with effect="read" can\'t write') from error
+                if is_rejection(error):
                     raise ToolRefused(f"the database rejects it: {reason}") from error
-                if not codes & _CONFLICTS:
+                if not is_conflict(error):
                     raise ToolUnavailable(f"the database is unavailable: {reason}") from error
             except Conflict:
                 pass
             await asyncio.sleep(random.uniform(0, 0.01 * attempt))  # noqa: S311 - spreads out the next attempts
         raise ToolUnavailable(f"the database is busy: {_MAX_CONFLICTS} conflicts with concurrent transactions")
 
-    async def restore_rows(self, call: StepContext, _args: BaseModel, _result: BaseModel | None) -> Undone:
-        """Restore the rows that the call changed."""
-        return await self.run(lambda rows: undo_once(rows, call), key=call.key)
 
-    def _transaction(self, work: Callable[[Rows], T], key: str) -> T:
-        engine, tables = _open(self.url)
-        with engine.connect().execution_options(writes=bool(key)) as connection, connection.begin():
-            return work(Rows(connection, tables, key))
+class _Pool:
+    """A process's connections to a database."""
 
+    def __init__(self, url: str) -> None:
+        try:
+            parsed = make_url(url)
+            if parsed.get_backend_name() not in _DIALECTS:
+                raise ToolRefused(f"the database's URL can't be used: it must be one of {', '.join(_DIALECTS)}")
+            self._dialect = _DIALECTS[parsed.get_backend_name()]
+            self._engine = self._dialect.engine(parsed)
+        except (ArgumentError, ImportError) as error:
+            raise ToolRefused(f"the database's URL can't be used: {as_one_line(error)}") from error
+        self.calls = count()
+        self._definitions: dict[str, Definition] = {}
+        self._has_bookkeeping = False
+        # SQLite's writers would poll for each other, and some would starve.
+        self._writing = Lock() if self._dialect is SQLite else nullcontext()
 
-@cache
-def _open(url: str) -> tuple[Engine, Tables]:
-    """Connect, and create the journal if it does not exist."""
-    try:
-        parsed = make_url(url)
-        is_sqlite = parsed.get_backend_name() == "sqlite"
-        # Reads see the latest changes; ``Rows`` locks what must not change.
-        isolation = {} if is_sqlite else {"isolation_level": "READ COMMITTED"}
-        engine = create_engine(parsed, pool_pre_ping=True, json_serializer=_to_json, **isolation)
-    except (ArgumentError, ImportError) as error:
-        raise ToolRefused(f"the database's URL can't be used: {as_one_line(error)}") from error
-    if is_sqlite:
-        file = Path(parsed.database or ":memory:")
-        if not file.exists():
-            # SQLite would create an empty database.
-            raise ToolUnavailable(f"the database {file.absolute()} does not exist")
-        event.listen(engine, "connect", _configure_sqlite)
-        event.listen(engine, "begin", _begin_sqlite)
-    with engine.connect().execution_options(writes=True) as connection, connection.begin():
-        BOOKKEEPING.create_all(connection)
-    return engine, Tables()
+    def run(self, work: Callable[[Tables], T], harmless: Harmless, *, writes: bool) -> T:
+        if not self._has_bookkeeping:
+            try:
+                self._create_bookkeeping()
+            except (IntegrityError, ProgrammingError):
+                # Another worker may have created the tables at the same time.
+                self._create_bookkeeping()
+        with self._transaction(writes=writes) as dialect:
+            return work(Tables(dialect, self._definitions, harmless))
 
+    def _create_bookkeeping(self) -> None:
+        with self._transaction(writes=True) as dialect:
+            BOOKKEEPING.create_all(dialect.connection)
+        self._has_bookkeeping = True
 
-def _to_json(value: object) -> str:
-    """JSON for a column, which may contain pydantic models."""
-    return to_json(value).decode()
-
-
-def _configure_sqlite(connection: SqliteConnection, _entry: ConnectionPoolEntry) -> None:
-    connection.isolation_level = None  # we send BEGIN ourselves
-    connection.execute("PRAGMA foreign_keys=ON")
-
-
-def _begin_sqlite(connection: Connection) -> None:
-    # SQLite locks no rows. A write takes the database's lock first, so that what it reads stays valid.
-    connection.exec_driver_sql("BEGIN IMMEDIATE" if connection.get_execution_options()["writes"] else "BEGIN")
+    @contextmanager
+    def _transaction(self, *, writes: bool) -> Generator[Dialect]:
+        with self._writing if writes else nullcontext(), self._engine.connect() as connection, connection.begin():
+            dialect = self._dialect(connection)
+            dialect.begin(writes=writes)
+            yield dialect
 
 
-def _codes(error: DBAPIError) -> set[str | int]:
-    """The SQLSTATE (PostgreSQL) and the error number (MySQL)."""
-    codes = (getattr(error.orig, "sqlstate", None), *getattr(error.orig, "args", ())[:1])
-    return {code for code in codes if isinstance(code, str | int)}
+_pool = cache(_Pool)

@@ -1,8 +1,9 @@
 """``@sql_tool`` declares a tool from a function over rows."""
 
 import inspect
-from collections.abc import Callable
-from typing import Literal, TypeVar, get_type_hints, overload
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Literal, TypeVar, get_type_hints
 
 from pydantic import BaseModel
 from typing_extensions import Unpack
@@ -11,7 +12,7 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Probed, StepContext
 from countermand.tools.decorator import compensable, read_only
-from countermand.tools.options import Cost, Guarantees, ToolOptions
+from countermand.tools.options import Cost, Execution, Guarantees, ToolOptions
 from countermand.tools.sql.database import Database
 from countermand.tools.sql.journal import find_by_key, write_once
 from countermand.tools.sql.rows import Rows
@@ -20,43 +21,26 @@ ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
 
 
-# Without a price, the types can only be inferred from the decorated function.
-@overload
-def sql_tool(
-    database: Database,
-    *,
-    effect: Literal["read", "compensable"] = ...,
-    cost: Literal["free"] | None = ...,
-    **options: Unpack[ToolOptions],
-) -> Callable[[Callable[[Rows, ArgsT], ResultT]], Tool[ArgsT, ResultT]]: ...
-
-
-@overload
-def sql_tool(
-    database: Database,
-    *,
-    cost: Cost,
-    **options: Unpack[ToolOptions],
-) -> Callable[[Callable[[Rows, ArgsT], ResultT]], Tool[ArgsT, ResultT]]: ...
-
-
 def sql_tool(
     database: Database,
     *,
     effect: Literal["read", "compensable"] = "compensable",
     cost: Cost | Literal["free"] | None = None,
+    harmless: Sequence[str] = (),
     **options: Unpack[ToolOptions],
 ) -> Callable[[Callable[[Rows, ArgsT], ResultT]], Tool[ArgsT, ResultT]]:
     """Declare a function ``(rows: Rows, args: Args) -> Result`` as a tool named after it.
 
-    Each call is one transaction, which ends without any change if the function raises. Its undo restores the rows that
-    the function wrote, unless another call or program changed one of them since: then nothing is overwritten, and the
-    saga reports the step as a residual.
+    Each call is one transaction, which ends without any change if the function raises, or if its writes could not be
+    undone exactly. If another open saga has changed the same rows, the call waits, and the function reruns. The undo
+    restores the columns that the function wrote, unless another program changed one of them since: then nothing is
+    overwritten, and the saga reports the step as a residual.
 
     Args:
         database: Where the rows are.
         effect: ``read`` if the function writes nothing.
         cost: What a write costs, or ``"free"``.
+        harmless: What may remain after an undo, in addition to the database's ``harmless``.
         options: See ``@tool``.
 
     Raises:
@@ -68,6 +52,10 @@ def sql_tool(
         def rename_item(rows: Rows, args: Rename) -> Item:
             return Item.model_validate(rows.update("items", args.item_id, name=args.name))
     """
+    database = database.ignoring(harmless)
+    execution = options.get("execution", Execution())
+    if effect != "read":
+        options["execution"] = replace(execution, timeout=execution.timeout + execution.lock_timeout)
 
     def decorate(function: Callable[[Rows, ArgsT], ResultT]) -> Tool[ArgsT, ResultT]:
         args_model, result_model = _signature(function)
@@ -75,10 +63,12 @@ def sql_tool(
         async def forward(call: StepContext, args: ArgsT) -> ResultT:
             if effect == "read":
                 return await database.run(lambda rows: function(rows, args))
-            return await database.run(lambda rows: write_once(rows, call, args, function, result_model), key=call.key)
+            return await database.write(
+                lambda tables: write_once(tables, call, args, function, result_model), call, execution.lock_timeout
+            )
 
         async def find(call: StepContext, _args: BaseModel) -> Probed[ResultT]:
-            return await database.run(lambda rows: find_by_key(rows, call, result_model))
+            return await database.transact(lambda tables: find_by_key(tables, call, result_model), writes=False)
 
         forward.__name__, forward.__doc__ = function.__name__, function.__doc__
         forward.__annotations__ = {"call": StepContext, "args": args_model, "return": result_model}

@@ -1,14 +1,18 @@
 """``Rows``: what a tool reads and writes in its transaction."""
 
-from collections.abc import Mapping
-from typing import Any, TypeVar
+from decimal import Decimal
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from pydantic import BaseModel
-from sqlalchemy import ColumnElement, Connection, Select, Table, and_, inspect, select
+from sqlalchemy import ColumnElement, Select, Table, and_, select
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.tools.sql.images import RowImage, read_image, record_change
+from countermand.tools.sql.capture import COUNTS
+from countermand.tools.sql.images import bound, number, plus, row_name
 from countermand.tools.sql.tables import Tables
+
+if TYPE_CHECKING:
+    from sqlalchemy.orm import Session
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 
@@ -26,18 +30,32 @@ class Rows:
     """The rows of a database in one transaction, by table and primary key (the value of each of its columns).
 
     Rows that a writing tool reads with ``get`` and ``find`` are locked until its transaction ends, so that nobody
-    changes them meanwhile. Write only with ``insert``, ``update`` and ``delete``: the undo restores what they changed.
+    changes them meanwhile.
 
     Attributes:
-        connection: The transaction. What you write with it directly is not undone.
+        connection: The transaction. SQLAlchemy's ``insert``, ``update`` and ``delete`` on it are undone too; a write in
+            raw SQL is refused.
         key: The call's idempotency key; unique, so it can identify a new row. Empty in a read.
-        images: What the written rows contained before, in order.
     """
 
-    def __init__(self, connection: Connection, tables: Tables, key: str = "") -> None:
-        self.connection, self.key = connection, key
-        self.images: list[RowImage] = []
+    def __init__(self, tables: Tables, key: str = "") -> None:
+        self.connection, self.key = tables.connection, key
         self._tables = tables
+        self._session: Session | None = None
+
+    @property
+    def session(self) -> "Session":
+        """An ORM session in this transaction. It is committed when the tool returns, and its writes are undone too.
+
+        Example::
+
+            rows.session.get_one(Customer, 17, with_for_update=True).orders.append(Order(total=500))
+        """
+        from sqlalchemy.orm import Session  # noqa: PLC0415 - slow to import, and only some tools use it
+
+        if self._session is None:
+            self._session = Session(self.connection, join_transaction_mode="create_savepoint")
+        return self._session
 
     def get(self, table: str, /, *key: object) -> Row:
         """Read a row. Raises ``ToolRefused`` if it does not exist."""
@@ -49,7 +67,7 @@ class Rows:
 
     def find(self, table: str, /, **equal: object) -> list[Row]:
         """Read the rows with these values; all rows without any."""
-        known = self.table(table)
+        known = self._with_columns(table, *equal)
         return self._read(known, and_(True, *(known.c[name] == value for name, value in equal.items())))
 
     def select(self, statement: Select[*tuple[Any, ...]]) -> list[Row]:
@@ -58,77 +76,76 @@ class Rows:
 
     def table(self, name: str) -> Table:
         """A table for ``select``, as the database describes it. Raises ``ToolRefused`` if it does not exist."""
-        return self._tables.get(self.connection, name)
+        return self._tables.get(name).table
 
     def insert(self, table: str, /, **values: object) -> Row:
         """Add a row, and return it with its generated values."""
-        known = self._writable(table)
-        key = self.connection.execute(known.insert().values(values)).inserted_primary_key
-        where = _is(known, *(key or ()))
-        self._record(known, None, where)
-        return self._read(known, where)[0]
+        inserted = self.connection.execute(self._with_columns(table, *values).insert().values(values))
+        return self.get(table, *(inserted.inserted_primary_key or ()))
 
     def update(self, table: str, /, *key: object, **values: object) -> Row:
-        """Change a row, and return it. Raises ``ToolRefused`` if it does not exist."""
-        known = self._writable(table)
-        if fixed := values.keys() & {column.name for column in known.primary_key}:
-            raise ToolRefused(f"{table}.{min(fixed)} is the primary key: insert a new row and delete the old one")
+        """Change a row, and return it. Raises ``ToolRefused`` if it does not exist.
+
+        Other sagas that write to the row wait until this one has ended. For a stock or a balance, use ``add``.
+        """
+        known = self._with_columns(table, *values)
+        if values:
+            self.connection.execute(known.update().where(_is(known, *key)).values(values))
+        return self.get(table, *key)
+
+    def add(self, table: str, /, *key: object, **amounts: float | Decimal) -> Row:
+        """Add to a row's counters, and return it. The undo subtracts the amounts, so many sagas can add at once.
+
+        The table's constraints hold whichever of them are undone: a call that needs what an open saga has added waits
+        until that saga has committed.
+
+        Raises:
+            ToolRefused: The row does not exist, or a value is no number.
+
+        Example::
+
+            rows.add("items", 17, stock=-2)
+        """
+        known = self._with_columns(table, *amounts)
         where = _is(known, *key)
-        before = read_image(self.connection, known, where)
-        if before is None:
-            raise _missing(table, *key)
-        self.connection.execute(known.update().where(where).values(values))
-        self._record(known, before, where)
-        return self._read(known, where)[0]
+        for before in self._tables.images(self._tables.get(table), known, where):
+            for name, amount in amounts.items():
+                if not (number(before.get(name)).is_finite() and number(amount).is_finite()):
+                    raise ToolRefused(f"can't add {amount!r} to {name} of {row_name(table, key)}: both must be numbers")
+            totals = bound({name: plus(before[name], number(amount)) for name, amount in amounts.items()})
+            counting: dict[str, Any] = {COUNTS: tuple(amounts)}
+            self.connection.execute(known.update().where(where).values(totals).execution_options(**counting))
+        return self.get(table, *key)
 
     def delete(self, table: str, /, *key: object) -> None:
-        """Delete a row. Raises ``ToolRefused`` if it does not exist, or if other rows refer to it."""
-        known = self._writable(table)
-        where = _is(known, *key)
-        before = read_image(self.connection, known, where)
-        if before is None:
+        """Delete a row, with the ``ON DELETE`` actions of its referrers. Raises ``ToolRefused`` if there is none."""
+        known = self.table(table)
+        if not self.connection.execute(known.delete().where(_is(known, *key))).rowcount:
             raise _missing(table, *key)
-        self._check_unreferenced(known, self._read(known, where)[0])
-        self.connection.execute(known.delete().where(where))
-        self._record(known, before, where)
 
-    def _check_unreferenced(self, table: Table, row: Row) -> None:
-        """Refuse if other rows refer to this one: the database might delete them too, and the undo would not know."""
-        keys = inspect(self.connection).get_multi_foreign_keys(schema=table.schema)
-        for (schema, name), foreign_keys in keys.items():
-            for foreign in foreign_keys:
-                if foreign["referred_table"] != table.name:
-                    continue
-                other = self.table(f"{schema}.{name}" if schema else name)
-                pairs = zip(foreign["constrained_columns"], foreign["referred_columns"], strict=True)
-                if self._read(other, and_(*(other.c[column] == row[referred] for column, referred in pairs))):
-                    raise ToolRefused(f"rows of {name} refer to this row of {table.name}: delete or change them first")
+    def flush(self) -> None:
+        """Write the pending changes of ``session``."""
+        if self._session is not None:
+            self._session.commit()
+
+    def _with_columns(self, table: str, *columns: str) -> Table:
+        known = self.table(table)
+        if unknown := [name for name in columns if name not in known.c]:
+            raise ToolRefused(f"{table} has no column {unknown[0]!r}; its columns: {', '.join(known.c.keys())}")
+        return known
 
     def _read(self, table: Table, where: ColumnElement[bool]) -> list[Row]:
         wanted = select(table).where(where)
-        return self.select(wanted.with_for_update() if self.key else wanted)
-
-    def _record(self, table: Table, before: Mapping[str, Any] | None, where: ColumnElement[bool]) -> None:
-        after = read_image(self.connection, table, where)
-        given = None if before is None else dict(before)
-        self.images.append(record_change(self.connection, table, given, after, self.key))
-
-    def _writable(self, name: str) -> Table:
-        table = self.table(name)
-        if not self.key:
-            raise ToolRefused(f'a tool with effect="read" can\'t write to {name}')
-        if not table.primary_key.columns:
-            raise ToolRefused(f"{name} has no primary key: an undo could not find its rows")
-        return table
+        return self.select(wanted.with_for_update(key_share=True) if self.key else wanted)
 
 
 def _is(table: Table, *key: object) -> ColumnElement[bool]:
     columns = list(table.primary_key)
-    if len(columns) != len(key):
+    if not columns or len(columns) != len(key):
         names = ", ".join(column.name for column in columns) or "none"
         raise ToolRefused(f"{key} is no key of {table.name}; its primary key: {names}")
     return and_(*(column == value for column, value in zip(columns, key, strict=True)))
 
 
 def _missing(table: str, *key: object) -> ToolRefused:
-    return ToolRefused(f"{table} {', '.join(map(str, key))} does not exist")
+    return ToolRefused(f"{row_name(table, key)} does not exist")

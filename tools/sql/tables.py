@@ -1,34 +1,171 @@
-"""The tables of a database, as the database itself describes them."""
+"""The tables of a database as it defines them now, and the images of their rows."""
 
-from threading import Lock
+import warnings
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
 
-from sqlalchemy import JSON, Connection, Date, DateTime, MetaData, Numeric, Table, Time, event, inspect
+from sqlalchemy import (
+    JSON,
+    ColumnElement,
+    Date,
+    DateTime,
+    FromClause,
+    MetaData,
+    Numeric,
+    Select,
+    Table,
+    Time,
+    UniqueConstraint,
+    and_,
+    column,
+    event,
+    inspect,
+    select,
+    type_coerce,
+)
 from sqlalchemy.engine import Inspector
 from sqlalchemy.engine.interfaces import ReflectedColumn
-from sqlalchemy.exc import NoSuchTableError
+from sqlalchemy.exc import SAWarning
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.tools.sql.images import AsStored
+from countermand.tools.sql.dialects.base import Dialect, ForeignKey, Harmless, TableVersion
+from countermand.tools.sql.images import AsStored, Image, bound, encoded
+
+
+@dataclass(frozen=True)
+class Definition:
+    """A version of a table.
+
+    Attributes:
+        parents: Its own foreign keys.
+        children: The foreign keys that refer to it.
+    """
+
+    version: TableVersion
+    table: Table
+    parents: tuple[ForeignKey, ...]
+    children: tuple[ForeignKey, ...]
+
+    @property
+    def name(self) -> str:
+        """The table's name, with its schema if it needs one."""
+        return self.version.name
+
+    @cached_property
+    def key(self) -> list[str]:
+        """The columns of the primary key."""
+        return [column.name for column in self.table.primary_key]
+
+    @cached_property
+    def stored(self) -> list[str]:
+        """The columns of an image: all that the database does not compute."""
+        return [column.name for column in self.table.columns if column.computed is None]
+
+    @cached_property
+    def unique(self) -> set[tuple[str, ...]]:
+        """The sets of columns whose values identify a row."""
+        constraints = [constraint for constraint in self.table.constraints if isinstance(constraint, UniqueConstraint)]
+        indexes = [index for index in self.table.indexes if index.unique and index.columns]
+        declared = {tuple(unique.columns.keys()) for unique in (*constraints, *indexes)}
+        return declared | {foreign_key.referred for foreign_key in self.children}
 
 
 class Tables:
-    """Reads each table's definition once per process."""
+    """The tables that one transaction uses.
 
-    def __init__(self) -> None:
-        self._known = MetaData()
-        self._lock = Lock()
-        event.listen(self._known, "column_reflect", _adjust)
+    Args:
+        dialect: The transaction.
+        cache: Definitions that earlier transactions read; each is used until a migration changes its table.
+        harmless: What the tool may leave behind.
+    """
 
-    def get(self, connection: Connection, name: str) -> Table:
+    def __init__(self, dialect: Dialect, cache: dict[str, Definition], harmless: Harmless) -> None:
+        self.dialect, self.connection, self.harmless = dialect, dialect.connection, harmless
+        self._cache = cache
+        self._current: dict[str, Definition] = {}
+
+    def get(self, name: str) -> Definition:
         """A table by name, or by ``schema.name``. Raises ``ToolRefused`` if it does not exist."""
-        schema, _, plain = name.rpartition(".")
-        with self._lock:
-            try:
-                return Table(plain, self._known, schema=schema or None, autoload_with=connection)
-            except NoSuchTableError:
-                existing = ", ".join(inspect(connection).get_table_names(schema=schema or None)) or "none"
-                where = connection.engine.url.render_as_string(hide_password=True)
-                raise ToolRefused(f"{where} has no table {name!r}; its tables: {existing}") from None
+        if name not in self._current:
+            version = self.dialect.identify(name)
+            if version is None:
+                existing = ", ".join(inspect(self.connection).get_table_names(name.rpartition(".")[0] or None))
+                where = self.connection.engine.url.render_as_string(hide_password=True)
+                raise ToolRefused(f"{where} has no table {name!r}; its tables: {existing or 'none'}")
+            definition = self._cache.get(version.name)
+            if definition is None or definition.version != version:
+                definition = self._cache[version.name] = self._reflect(version)
+            self._current[name] = definition
+        return self._current[name]
+
+    def writable(self, name: str) -> Definition:
+        """A table whose changes can be undone. Raises ``ToolRefused`` for any other."""
+        definition = self.get(name)
+        if not definition.key:
+            raise ToolRefused(f"{name} has no primary key: an undo could not find its rows")
+        if definition.version.unwritable:
+            raise ToolRefused(f"a change to {name} could not be undone: {definition.version.unwritable}")
+        return definition
+
+    def significant(self, table: str, image: Image) -> Image:
+        """An image without its harmless columns."""
+        return {name: value for name, value in image.items() if f"{table}.{name}" not in self.harmless}
+
+    def image(self, definition: Definition, key: Image, *, deleting: bool = False) -> Image | None:
+        """Lock and read a row; None if it does not exist."""
+        images = self.images(definition, definition.table, matches(definition.table, key), deleting=deleting)
+        return images[0] if images else None
+
+    def images(
+        self,
+        definition: Definition,
+        source: FromClause,
+        where: ColumnElement[bool],
+        parameters: Mapping[str, object] | None = None,
+        *,
+        deleting: bool = False,
+    ) -> list[Image]:
+        """Lock and read rows. ``source`` is the table as ``where`` knows it, which may lack some of its columns."""
+        # Only a delete has to keep new references away. Otherwise two orders for the same item would deadlock.
+        rows = self._select(definition, source).select_from(source).where(where)
+        return self._read(definition, rows.with_for_update(key_share=not deleting), parameters)
+
+    def referrers(self, foreign_key: ForeignKey, parent_key: Image) -> list[Image]:
+        """The rows that refer to a row."""
+        child, parent = self.get(foreign_key.child), self.get(foreign_key.parent).table.alias()
+        pairs = zip(foreign_key.referred, foreign_key.columns, strict=True)
+        # A join compares as the foreign key does, also where the columns differ in type or collation.
+        joined = [parent.c[referred] == child.table.c[own] for referred, own in pairs]
+        return self._read(child, self._select(child, child.table).where(matches(parent, parent_key), *joined))
+
+    def _select(self, definition: Definition, source: FromClause) -> Select[*tuple[Any, ...]]:
+        known: dict[str, ColumnElement[object]] = {column.name: column for column in source.columns}
+        columns = [known[name] if name in known else column(name, AsStored()) for name in definition.stored]
+        return select(*(type_coerce(self.dialect.exact(column), AsStored()) for column in columns))
+
+    def _read(
+        self, definition: Definition, rows: Select[*tuple[Any, ...]], parameters: Mapping[str, object] | None = None
+    ) -> list[Image]:
+        result = self.connection.execute(rows, parameters)
+        return [dict(zip(definition.stored, map(encoded, row), strict=True)) for row in result]
+
+    def _reflect(self, version: TableVersion) -> Definition:
+        metadata = MetaData()
+        event.listen(metadata, "column_reflect", _adjust)
+        schema, _, name = version.name.rpartition(".")
+        # Images do not depend on SQLAlchemy knowing a column's type or an index's expression.
+        with warnings.catch_warnings(action="ignore", category=SAWarning):
+            table = Table(name, metadata, schema=schema or None, autoload_with=self.connection, resolve_fks=False)
+        foreign_keys = self.dialect.foreign_keys(version.name)
+        parents = tuple(key for key in foreign_keys if key.child == version.name)
+        return Definition(version, table, parents, tuple(key for key in foreign_keys if key.parent == version.name))
+
+
+def matches(table: FromClause, image: Image) -> ColumnElement[bool]:
+    """The condition that a row has these stored values."""
+    return and_(*(type_coerce(table.c[name], AsStored()) == value for name, value in bound(image).items()))
 
 
 def _adjust(inspector: Inspector, _table: Table, column: ReflectedColumn) -> None:

@@ -31,7 +31,7 @@ async def street() -> str:
 
 
 @pytest.mark.usefixtures("small_shop")
-async def test_a_row_that_another_saga_changed_since_is_left_and_reported(
+async def test_another_saga_waits_until_the_first_is_undone(
     saga_env: SagaEnv, team: Team, script: Callable[..., str]
 ) -> None:
     needs_approval = team.model_copy(update={"policy": Policy(approvals={"transfer_to_human_agents": "always"})})
@@ -50,25 +50,23 @@ async def test_a_row_that_another_saga_changed_since_is_left_and_reported(
         return bool((await saga.query("countermand.status", result_type=SagaReport)).approvals)
 
     await until(waits_for_approval)
-    other = await saga_env.run_plan(second)
+    other = await saga_env.start_plan(second)
     await saga.cancel(reason="she hung up")
     result = await saga.result()
 
-    assert (result.saga.state, other.state) == (SagaState.NEEDS_ATTENTION, SagaState.COMMITTED)
-    assert [(left.step_no, left.tool) for left in result.saga.residuals] == [(2, "modify_user_address")]
-    assert f"users ada_byron_1001 was changed since by {other.steps[0].key}" in result.saga.residuals[0].message
+    assert (result.saga.state, (await other.result()).state) == (SagaState.COMPENSATED, SagaState.COMMITTED)
     assert await street() == "2 Second Street"
 
 
 async def test_a_row_that_another_writer_changed_since_is_left(saga_env: SagaEnv, small_shop: Shop) -> None:
     moved = await saga_env.run_plan(change_street_to("1 First Street"))
-    small_shop.write("UPDATE users SET email = 'new@example.com' WHERE user_id = 'ada_byron_1001'")
+    small_shop.write("UPDATE users SET address = '{}' WHERE user_id = 'ada_byron_1001'")
     before = await small_shop.snapshot()
 
     report = await revoke(saga_env.client, moved.id, by="test", actor="operator:test", reason="sent back")
 
     assert report.state is SagaState.NEEDS_ATTENTION
-    assert "was changed since by another program; nothing was restored" in report.residuals[0].message
+    assert "was changed since by another program" in report.residuals[0].message
     assert await small_shop.snapshot() == before
 
 

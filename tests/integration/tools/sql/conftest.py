@@ -1,12 +1,14 @@
 """The shop on SQLite. The system tests repeat these tests on database servers."""
 
 import sqlite3
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
 
 from countermand.testing.databases import DatabaseUnderTest
 from tests.support import sql_shop
+from tests.support.sql_calls import OtherProgram
 
 
 @pytest.fixture
@@ -22,3 +24,12 @@ def shop(url: str, monkeypatch: pytest.MonkeyPatch) -> DatabaseUnderTest:
     sql_shop.fill(url)
     monkeypatch.setenv(sql_shop.DATABASE.variable, url)
     return DatabaseUnderTest(sql_shop.DATABASE)
+
+
+@pytest.fixture
+def other(url: str, monkeypatch: pytest.MonkeyPatch) -> Generator[OtherProgram]:
+    """Another program on the tools' database, which is empty."""
+    monkeypatch.setenv(sql_shop.DATABASE.variable, url)
+    program = OtherProgram(url)
+    yield program
+    program.engine.dispose()

@@ -15,6 +15,7 @@ from countermand.saga.model.types import ProbeAnswer, StepContext
 from countermand.testing.contract import check_tool
 from countermand.testing.databases import DatabaseUnderTest
 from countermand.tools.sql import Rows, sql_tool
+from tests.support import sql_calls
 from tests.support.sql_shop import DATABASE, Nothing, Rework, Sell, Sold, fill, list_stock, rework, sell
 
 CALLS = count(1)
@@ -65,10 +66,10 @@ async def test_an_undo_restores_values_of_every_type(shop: DatabaseUnderTest) ->
 async def test_a_row_that_another_program_changed_since_is_not_overwritten(shop: DatabaseUnderTest) -> None:
     call, args = new_call(), Sell(order_no=7, item="lamp")
     await sell.forward(call, args)
-    write(shop, "UPDATE items SET visible = NULL WHERE id = 1")
+    write(shop, "UPDATE items SET stock = 7 WHERE id = 1")
     before = await shop.snapshot()
 
-    with pytest.raises(ToolRefused, match="items 1 was changed since by another program; nothing was restored"):
+    with pytest.raises(ToolRefused, match=r"items 1 was changed since by another program.*; nothing was restored"):
         await undo(sell, call, args)
 
     assert await shop.snapshot() == before
@@ -141,13 +142,14 @@ WRONG: dict[str, tuple[Callable[[Rows], object], str]] = {
     "table": (lambda rows: rows.insert("boxes", id=1), "has no table 'boxes'; its tables: .*items, order_lines"),
     "row": (lambda rows: rows.update("items", 9, stock=1), "items 9 does not exist"),
     "key": (lambda rows: rows.get("order_lines", 1), "its primary key: order_no, item_id"),
-    "new key": (lambda rows: rows.update("items", 1, id=5), "items.id is the primary key"),
+    "new key": (lambda rows: rows.update("items", 2, id=5), "items.id is the primary key"),
     "unique": (
         lambda rows: rows.insert("items", name="mug", stock=1),
         "the database rejects it: .*(?i:unique|duplicate)",
     ),
     "check": (lambda rows: rows.update("items", 1, stock=-1), "the database rejects it"),
-    "referenced": (lambda rows: rows.delete("items", 1), "rows of order_lines refer to this row of items"),
+    "column": (lambda rows: rows.update("items", 1, size=1), "items has no column 'size'"),
+    "counter": (lambda rows: rows.add("items", 2, price=1), "both must be numbers"),
 }
 
 
@@ -160,9 +162,27 @@ async def test_a_write_that_fails_is_refused_and_changes_nothing(kind: str, shop
         return WRONG[kind][0](rows)
 
     with pytest.raises(ToolRefused, match=WRONG[kind][1]):
-        await DATABASE.run(work, key="s:1")
+        await sql_calls.call(work)
 
     assert await shop.snapshot() == before
+
+
+async def test_a_column_that_was_added_while_the_worker_runs_is_restored(shop: DatabaseUnderTest) -> None:
+    await sql_calls.call(lambda rows: rows.delete("items", 2))
+    write(shop, "ALTER TABLE items ADD credit int DEFAULT 0")
+    write(shop, "UPDATE items SET credit = 500")
+
+    await (await sql_calls.call(lambda rows: rows.delete("items", 1)))()
+
+    assert await shop.database.run(lambda rows: rows.get("items", 1)["credit"]) == 500
+
+
+@pytest.mark.usefixtures("shop")
+async def test_a_later_write_of_the_same_value_is_not_undone() -> None:
+    undo_first, _ = [await sql_calls.call(lambda rows: rows.update("items", 1, visible=False)) for _ in range(2)]
+
+    with pytest.raises(ToolRefused, match="items 1 was changed since"):
+        await undo_first()
 
 
 async def test_a_read_cannot_write(shop: DatabaseUnderTest) -> None:

@@ -1,19 +1,20 @@
 """The shop on database servers."""
 
 import os
-from collections.abc import AsyncGenerator
-from pathlib import Path
+import uuid
+from collections.abc import AsyncGenerator, Generator
 
-import psycopg
 import pytest
+from sqlalchemy import make_url
 
-from tests.integration.tools.sql.conftest import shop
+from tests.integration.tools.sql.conftest import other, shop
 from tests.support.postgres import dsn, serve_postgresql
+from tests.support.sql_calls import OtherProgram
 
-__all__ = ["shop"]
+__all__ = ["other", "shop"]
 
 MYSQL = os.environ.get("COUNTERMAND_TEST_MYSQL")
-"""The URL of an empty MySQL or MariaDB database, for which there is no server in a wheel."""
+"""The URL of a MySQL or MariaDB server on which databases may be created."""
 
 
 @pytest.fixture(scope="package")
@@ -23,11 +24,12 @@ async def postgresql_port() -> AsyncGenerator[int]:
 
 
 @pytest.fixture(params=["postgresql", *(["mysql"] if MYSQL else [])])
-def url(request: pytest.FixtureRequest, postgresql_port: int, tmp_path: Path) -> str:
+def url(request: pytest.FixtureRequest, postgresql_port: int) -> Generator[str]:
     """An empty database."""
-    if request.param == "mysql":
-        return str(MYSQL)
-    name = f"shop_{tmp_path.name}".lower()
-    with psycopg.connect(dsn(postgresql_port), autocommit=True) as connection:
-        connection.execute(f'CREATE DATABASE "{name}"'.encode())
-    return dsn(postgresql_port, name).replace("postgresql://", "postgresql+psycopg://")
+    is_mysql, name = request.param == "mysql", f"shop_{uuid.uuid4().hex}"
+    address = str(MYSQL) if is_mysql else dsn(postgresql_port).replace("postgresql://", "postgresql+psycopg://")
+    server = OtherProgram(address)
+    server.run(f"CREATE DATABASE {name}")
+    yield make_url(address).set(database=name).render_as_string(hide_password=False)
+    server.run(f"DROP DATABASE {name} {'' if is_mysql else '(FORCE)'}")
+    server.engine.dispose()

@@ -1,0 +1,135 @@
+"""No saga makes another irreversible: it waits for the other's rows, and counters need no lock."""
+
+import asyncio
+
+import pytest
+from temporalio.client import WorkflowHandle
+
+from countermand import PlannedStep, SagaReport, SagaState
+from countermand.operations import Choice, Decision, decide, revoke
+from countermand.saga.planned import PlannedSaga
+from countermand.saga.recovery.recover import recover
+from countermand.testing import SagaEnv, until
+from tests.support.pauses import REFUSED, Pause
+from tests.support.sql_bank import SCHEMA, TOOLS, step
+from tests.support.sql_calls import OtherProgram
+
+SERVED = TOOLS
+Handle = WorkflowHandle[PlannedSaga, SagaReport]
+
+
+@pytest.fixture
+def bank(other: OtherProgram) -> OtherProgram:
+    other.run(SCHEMA)
+    other.run("INSERT INTO accounts VALUES (1, 100), (2, 100)")
+    return other
+
+
+def balances(bank: OtherProgram) -> list[int]:
+    return bank.column("SELECT balance FROM accounts ORDER BY id")
+
+
+async def paused_after(env: SagaEnv, first: PlannedStep, *later: PlannedStep) -> tuple[Handle, Pause]:
+    pause = Pause()
+    saga = await env.start_plan(first, pause.step, *later)
+    await pause.reached.wait()
+    return saga, pause
+
+
+async def waiting(env: SagaEnv, bank: OtherProgram, call: PlannedStep) -> Handle:
+    saga = await env.start_plan(call)
+
+    async def is_queued() -> bool:
+        return saga.id in bank.column("SELECT saga_id FROM countermand_waits")
+
+    await until(is_queued)
+    return saga
+
+
+@pytest.mark.parametrize("tool", ["add_amount", "update_balance"])
+async def test_a_swarm_on_one_row_leaves_exactly_its_committed_sales(
+    saga_env: SagaEnv, bank: OtherProgram, tool: str, full: bool
+) -> None:
+    fails = [no % 3 == 2 for no in range(20 if full else 6)]
+
+    reports = await asyncio.gather(*(saga_env.run_plan(step(tool, 1, -1), *[REFUSED] * fail) for fail in fails))
+
+    assert [report.state for report in reports] == ["compensated" if fail else "committed" for fail in fails]
+    assert balances(bank) == [100 - fails.count(False), 100]
+
+
+@pytest.mark.parametrize(("fails", "left"), [(False, 5), (True, 10)])
+async def test_an_open_sagas_credit_is_not_spent_before_it_commits(
+    saga_env: SagaEnv, bank: OtherProgram, fails: bool, left: int
+) -> None:
+    credit, pause = await paused_after(saga_env, step("add_amount", 1, 50))
+    assert (await saga_env.run_plan(step("add_amount", 1, -90))).state is SagaState.COMMITTED
+    debit = await waiting(saga_env, bank, step("add_amount", 1, -55))
+
+    pause.end(fails=fails)
+
+    assert {(await saga.result()).state for saga in (credit, debit)} == {"compensated" if fails else "committed"}
+    assert balances(bank) == [left, 100]
+
+
+async def test_no_row_refers_to_one_that_may_be_undone(saga_env: SagaEnv, bank: OtherProgram) -> None:
+    opening, pause = await paused_after(saga_env, step("insert_account", 3))
+    card = await waiting(saga_env, bank, step("insert_card", 3))
+
+    pause.end(fails=True)
+
+    assert {(await saga.result()).state for saga in (opening, card)} == {SagaState.COMPENSATED}
+    assert balances(bank) == [100, 100]
+
+
+async def test_waiters_are_served_in_order_after_a_recovery(saga_env: SagaEnv, bank: OtherProgram) -> None:
+    holder, pause = await paused_after(saga_env, step("update_balance", 1, 7))
+    await holder.terminate()
+    pause.end()
+    # In any other order, a balance would be negative or too large.
+    waiters = [await waiting(saga_env, bank, step("update_balance", 1, amount)) for amount in (9900, -10000, 9999)]
+
+    await recover(saga_env.client, holder.id)
+
+    assert {(await saga.result()).state for saga in waiters} == {SagaState.COMMITTED}
+    assert balances(bank) == [9999, 100]
+
+
+async def test_a_deadlock_has_one_loser(saga_env: SagaEnv, bank: OtherProgram) -> None:
+    sagas = [
+        await paused_after(saga_env, step("update_balance", no, -1), step("update_balance", 3 - no, 1)) for no in (1, 2)
+    ]
+
+    for _, pause in sagas:
+        pause.end()
+
+    (cause,) = [report.cause for saga, _ in sagas if (report := await saga.result()).cause]
+    assert "which waits for this one" in cause.message
+    assert sorted(balances(bank)) == [99, 101]
+
+
+async def test_a_residual_keeps_its_row_until_it_is_decided(saga_env: SagaEnv, bank: OtherProgram) -> None:
+    holder, pause = await paused_after(saga_env, step("update_balance", 1, 7))
+    bank.run("UPDATE accounts SET balance = 50")
+    pause.end(fails=True)
+    assert (await holder.result()).state is SagaState.NEEDS_ATTENTION
+
+    cause = (await saga_env.run_plan(step("set_balance_now", 1))).cause
+    assert cause is not None
+    assert f"busy: accounts 1 is still in use by saga {holder.id}" in cause.message
+
+    await decide(saga_env.client, holder.id, Decision(step_no=1, choice=Choice.DONE_BY_HAND, by="test"))
+    await saga_env.run_plan(step("update_balance", 1, 1))
+    assert balances(bank) == [51, 50]
+
+
+async def test_a_revocation_waits_for_an_open_saga(saga_env: SagaEnv, bank: OtherProgram) -> None:
+    first = await saga_env.run_plan(step("update_balance", 1, 7))
+    _, pause = await paused_after(saga_env, step("update_balance", 1, 1))
+    revoking = asyncio.create_task(revoke(saga_env.client, first.id, by="test", actor="operator:test", reason="test"))
+    await until(lambda: asyncio.to_thread(bank.column, "SELECT saga_id FROM countermand_waits"))
+
+    pause.end(fails=True)
+
+    assert (await revoking).state is SagaState.COMPENSATED
+    assert balances(bank) == [100, 100]

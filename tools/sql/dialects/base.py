@@ -1,0 +1,119 @@
+"""``Dialect``: what the SQL kit needs to know from a database, within one transaction."""
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from itertools import groupby
+from typing import ClassVar
+
+from pydantic_core import to_json
+from sqlalchemy import URL, BindParameter, ColumnElement, Connection, Engine, Table, create_engine
+
+PASSIVE = frozenset({"NO ACTION", "RESTRICT"})
+"""The actions of a foreign key that change no row."""
+
+
+@dataclass(frozen=True)
+class ForeignKey:
+    """``columns`` of the table ``child`` refer to the columns ``referred`` of the table ``parent``."""
+
+    child: str
+    columns: tuple[str, ...]
+    parent: str
+    referred: tuple[str, ...]
+    on_delete: str
+    on_update: str
+
+
+def from_column_pairs(pairs: Iterable[Sequence[str]]) -> list[ForeignKey]:
+    """Group ordered rows of (child, constraint, parent, on delete, on update, column, referred column)."""
+    keys: list[ForeignKey] = []
+    for (child, _, parent, on_delete, on_update), of_key in groupby(pairs, lambda pair: pair[:5]):
+        columns, referred = zip(*(pair[5:] for pair in of_key), strict=True)
+        keys.append(ForeignKey(child, columns, parent, referred, on_delete, on_update))
+    return keys
+
+
+@dataclass(frozen=True)
+class TableVersion:
+    """A table as it is defined now.
+
+    Attributes:
+        name: The same for every spelling, such as ``orders`` for ``public.orders``.
+        version: Changes with the table's columns, and with the foreign keys from and to it.
+        plain: Whether a statement does what it says: no trigger, rule, policy or missing privilege interferes.
+        unwritable: Why its changes can't be captured; empty if they can.
+    """
+
+    name: str
+    version: str
+    plain: bool
+    unwritable: str = ""
+
+
+@dataclass(frozen=True)
+class Harmless:
+    """Patterns of tables (``audit_log``) and columns (``*.updated_at``) whose changes may outlast an undo."""
+
+    patterns: tuple[str, ...] = ()
+
+    def __contains__(self, name: str) -> bool:
+        """Whether a pattern matches a table or a ``table.column``."""
+        return any(fnmatchcase(name, pattern) for pattern in self.patterns)
+
+
+class Dialect(ABC):
+    """One transaction's view of its database.
+
+    Attributes:
+        accounted: How many row writes are accounted for since ``watch``, by table.
+    """
+
+    names_violations: ClassVar[bool] = True
+    """Whether the error for a violated foreign key names the table."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self.accounted = Counter[str]()
+
+    @classmethod
+    def engine(cls, url: URL, **options: object) -> Engine:
+        """An engine whose JSON columns accept pydantic models."""
+        return create_engine(url, pool_pre_ping=True, json_serializer=lambda value: to_json(value).decode(), **options)
+
+    @abstractmethod
+    def begin(self, *, writes: bool) -> None:
+        """Start the transaction; the database itself rejects any write unless ``writes``."""
+
+    @abstractmethod
+    def identify(self, name: str) -> TableVersion | None:
+        """Look a table up, and keep migrations away from it until the transaction ends. None if it does not exist."""
+
+    @abstractmethod
+    def foreign_keys(self, name: str) -> list[ForeignKey]:
+        """The foreign keys from and to a table, in all schemas."""
+
+    @abstractmethod
+    def watch(self) -> None:
+        """Begin to observe writes."""
+
+    @abstractmethod
+    def stray_writes(self, harmless: Harmless) -> list[str]:
+        """The tables or columns whose writes since ``watch`` differ from those that are accounted for."""
+
+    def exact(self, column: ColumnElement[object]) -> ColumnElement[object]:
+        """A column in a form that survives a round trip."""
+        return column
+
+    def defer_constraints(self) -> None:  # noqa: B027 - only PostgreSQL has anything to do
+        """Check constraints as late as their definitions allow."""
+
+    def reinsert(self, table: Table, values: Mapping[str, BindParameter[object]]) -> None:
+        """Insert a row with all its former values, including generated keys."""
+        self.connection.execute(table.insert().values(dict(values)))
+
+    def quoted(self, name: str) -> str:
+        """``table`` or ``schema.table`` for a statement."""
+        return ".".join(map(self.connection.dialect.identifier_preparer.quote, name.split(".")))

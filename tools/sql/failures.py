@@ -1,0 +1,24 @@
+"""Classifies the errors of databases: SQLSTATEs of PostgreSQL, numbers of MySQL and MariaDB, names of SQLite."""
+
+from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, NotSupportedError, ProgrammingError
+
+
+def is_conflict(error: DBAPIError) -> bool:
+    """Whether a transaction lost against a concurrent one, and can be repeated at once."""
+    return bool(_codes(error) & {"40001", "40P01", 1020, 1205, 1213})
+
+
+def is_rejection(error: DBAPIError) -> bool:
+    """Whether the database would reject the statement again: for a constraint, a trigger, a privilege or a mistake."""
+    rejected = isinstance(error, IntegrityError | DataError | ProgrammingError | NotSupportedError)
+    return rejected or bool(_codes(error) & {"25P02", 3819, 4025, "SQLITE_ERROR"})
+
+
+def is_read_only(error: DBAPIError) -> bool:
+    """Whether a write failed because the transaction is read-only."""
+    return bool(_codes(error) & {"25006", 1792, "SQLITE_READONLY"})
+
+
+def _codes(error: DBAPIError) -> set[str | int]:
+    named = (getattr(error.orig, name, None) for name in ("sqlstate", "sqlite_errorname"))
+    return {code for code in (*named, *getattr(error.orig, "args", ())[:1]) if isinstance(code, str | int)}

@@ -1,0 +1,231 @@
+"""Marks keep other sagas from making a step irreversible while its saga is open.
+
+A changed row is marked exclusively, and so is a unique value that appears or disappears. References to such a value
+share its mark. So do additions to a counter, by the escrow method (O'Neil, 1986): an addition is allowed if the
+constraints hold whichever of the open sagas are undone.
+"""
+
+import hashlib
+import json
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from decimal import Decimal
+from itertools import product
+from typing import Any
+
+from sqlalchemy import ColumnElement, Connection, Row, select
+from sqlalchemy.exc import DBAPIError
+
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.types import StepContext
+from countermand.tools.sql.bookkeeping import MARKS, WAITS
+from countermand.tools.sql.failures import is_rejection
+from countermand.tools.sql.images import Change, Image, bound, part, plus, row_name
+from countermand.tools.sql.tables import Tables, matches
+
+_Placed = Row[*tuple[Any, ...]]
+"""A row of ``MARKS``."""
+
+_PER_QUERY = 5_000
+"""Resources in one statement; databases limit the number of parameters."""
+
+
+@dataclass(frozen=True)
+class Mark:
+    """A claim on a row, with the ``change`` to it, or on a unique value. ``resource`` is a digest of either."""
+
+    resource: str
+    name: str
+    shared: bool
+    change: Change | None = None
+
+
+@dataclass
+class Busy(Exception):
+    """A call has to wait for the steps that hold a mark, or that are ahead in its queue: their sagas, by step key."""
+
+    mark: Mark
+    holders: Mapping[str, str] = field(default_factory=dict[str, str])
+    ahead: Mapping[str, str] = field(default_factory=dict[str, str])
+
+
+def place_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) -> None:
+    """Mark what a call has changed. The database's own row locks make the check and the marking atomic.
+
+    Raises:
+        Busy: The changes conflict with those of another saga.
+        ToolRefused: They conflict with those of a later step of this saga.
+    """
+    marks = list(_marks_of(tables, changes))
+    if not marks:
+        return
+    held = _by_resource(tables.connection, marks, MARKS.c.held)
+    _check_queue(tables.connection, call, marks, held)
+    _check_order(call, marks, held)
+    _check_holders(tables, call, marks, held)
+    rows = [
+        {
+            "resource": mark.resource,
+            "shared": mark.shared,
+            "written": mark.change.written if mark.change else (),
+            "amounts": mark.change.amounts if mark.change else {},
+            "saga_id": call.saga_id,
+            "step_key": call.step_key,
+            "held": True,
+        }
+        for mark in marks
+    ]
+    tables.connection.execute(MARKS.insert(), rows)
+
+
+def check_last_writer(tables: Tables, call: StepContext, changes: Sequence[Change]) -> None:
+    """Make sure that no other saga wrote the same columns after a step; it may have written the same values.
+
+    Raises:
+        Busy: One did, and may still be undone.
+        ToolRefused: One did, and has ended.
+    """
+    own = tables.connection.execute(select(MARKS).where(MARKS.c.step_key == call.step_key).limit(1)).first()
+    if own is None or own.held:
+        return
+    marks = list(_marks_of(tables, changes))
+    later = _by_resource(tables.connection, marks, (MARKS.c.no > own.no) & (MARKS.c.saga_id != call.saga_id))
+    for mark in marks:
+        for other in later[mark.resource]:
+            if mark.change and set(mark.change.written) & set(other.written) and not (mark.shared and other.shared):
+                if other.held:
+                    raise Busy(mark, holders=_sagas([other]))
+                raise ToolRefused(f"{mark.name} was changed since by {other.step_key}")
+
+
+def remove_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) -> None:
+    """Remove the marks of a step that was just undone.
+
+    Raises:
+        Busy: Its saga had committed and released them, and the undo conflicts with an open saga.
+    """
+    own = MARKS.c.step_key == call.step_key
+    if not tables.connection.execute(MARKS.delete().where(own, MARKS.c.held)).rowcount:
+        # Again, now that the rows are locked.
+        check_last_writer(tables, call, changes)
+        marks = list(_marks_of(tables, [change.inverse() for change in changes]))
+        _check_holders(tables, call, marks, _by_resource(tables.connection, marks, MARKS.c.held))
+        tables.connection.execute(MARKS.delete().where(own))
+
+
+def _marks_of(tables: Tables, changes: Iterable[Change]) -> Iterator[Mark]:
+    for change in changes:
+        definition = tables.get(change.table)
+        yield Mark(_digest("row", change.table, change.key), change.name, change.counted, change)
+        for columns in definition.unique:
+            yield from _value_marks(change, columns, change.table, columns, shared=False)
+        for foreign_key in definition.parents:
+            yield from _value_marks(change, foreign_key.columns, foreign_key.parent, foreign_key.referred, shared=True)
+        yield from _marks_of(tables, change.cascaded)
+
+
+def _value_marks(
+    change: Change, columns: Sequence[str], table: str, unique: Sequence[str], *, shared: bool
+) -> Iterator[Mark]:
+    """Marks on the values of ``unique`` in ``table`` that a change adds to its ``columns``, or removes from them."""
+    before, after = (list(part(row or {}, columns).values()) for row in (change.before, change.after))
+    for values in (before, after) if before != after else ():
+        if len(values) == len(unique) and None not in values:
+            yield Mark(_digest("value", table, dict(zip(unique, values, strict=True))), row_name(table, values), shared)
+
+
+def _check_queue(
+    connection: Connection, call: StepContext, marks: Sequence[Mark], held: Mapping[str, list[_Placed]]
+) -> None:
+    """Raise ``Busy`` if a conflicting call began to wait earlier; a saga does not queue for what it holds."""
+    wanted = {
+        mark.resource: mark
+        for mark in sorted(marks, key=lambda mark: not mark.shared)
+        if all(other.saga_id != call.saga_id for other in held[mark.resource])
+    }
+    busy = None
+    for wait in connection.execute(select(WAITS).where(WAITS.c.until > time.time()).order_by(WAITS.c.since)).all():
+        if wait.step_key == call.step_key:
+            break
+        mark = wanted.get(wait.resource)
+        if mark and wait.saga_id != call.saga_id and not (mark.shared and wait.shared):
+            busy = Busy(mark, ahead={wait.step_key: wait.saga_id})
+    if busy:
+        raise busy
+
+
+def _check_order(call: StepContext, marks: Sequence[Mark], held: Mapping[str, list[_Placed]]) -> None:
+    """Refuse a parallel step that was overtaken: the later step is undone first, and would find its rows changed."""
+    for mark in marks:
+        for other in held[mark.resource]:
+            execution, _, step_no = other.step_key.rpartition(":")
+            later = execution == call.step_key.rpartition(":")[0] and int(step_no) > call.step_no
+            if later and not (mark.shared and other.shared):
+                raise ToolRefused(f"the parallel step {step_no} changed {mark.name} first: call this tool again")
+
+
+def _check_holders(tables: Tables, call: StepContext, marks: Sequence[Mark], held: Mapping[str, list[_Placed]]) -> None:
+    for mark in marks:
+        others = [other for other in held[mark.resource] if other.saga_id != call.saga_id]
+        blocking = [other for other in others if not (mark.shared and other.shared)]
+        if others and not blocking and mark.change:
+            blocking = _endangered(tables, mark.change, others)
+        if blocking:
+            raise Busy(mark, holders=_sagas(blocking))
+
+
+def _endangered(tables: Tables, change: Change, additions: Sequence[_Placed]) -> list[_Placed]:
+    """Open additions to a row that could not all be undone after this one; empty if its constraints allow any undo."""
+    amounts = [(other, name, Decimal(amount)) for other in additions for name, amount in other.amounts.items()]
+    definition = tables.get(change.table)
+    columns = sorted({*change.amounts, *(name for _, name, _ in amounts)} & {*definition.stored})
+    # Each counter at its lowest or its highest. A single counter has moved away from one of its bounds.
+    extremes = product((True, False), repeat=len(columns))
+    if len(columns) == len(change.amounts) == 1:
+        extremes = [(change.amounts[columns[0]] < 0,)]
+    for extreme in extremes:
+        lowest = dict(zip(columns, extreme, strict=True))
+        undone = [(other, name, amount) for other, name, amount in amounts if (amount > 0) == lowest.get(name)]
+        if undone and not _accepts_without(tables, change, [(name, amount) for _, name, amount in undone]):
+            return [other for other, _, _ in undone]
+    return []
+
+
+def _accepts_without(tables: Tables, change: Change, amounts: Sequence[tuple[str, Decimal]]) -> bool:
+    """Ask the database whether a row would be valid without some amounts."""
+    definition = tables.get(change.table)
+    values = part(tables.image(definition, change.key) or {}, dict(amounts))
+    if not values:
+        return False
+    for name, amount in amounts:
+        values[name] = plus(values[name], amount.copy_negate())
+    try:
+        with tables.connection.begin_nested() as savepoint:
+            update = definition.table.update().where(matches(definition.table, change.key))
+            tables.connection.execute(update.values(bound(values)))
+            savepoint.rollback()
+    except DBAPIError as error:
+        if is_rejection(error):
+            return False
+        raise
+    return True
+
+
+def _by_resource(connection: Connection, marks: Sequence[Mark], where: ColumnElement[bool]) -> dict[str, list[_Placed]]:
+    placed: dict[str, list[_Placed]] = {mark.resource: [] for mark in marks}
+    resources = list(placed)
+    for start in range(0, len(resources), _PER_QUERY):
+        chosen = MARKS.c.resource.in_(resources[start : start + _PER_QUERY])
+        for row in connection.execute(select(MARKS).where(where, chosen)):
+            placed[row.resource].append(row)
+    return placed
+
+
+def _sagas(marks: Iterable[_Placed]) -> dict[str, str]:
+    return {mark.step_key: mark.saga_id for mark in marks}
+
+
+def _digest(kind: str, table: str, values: Image) -> str:
+    texts = sorted((name, str(value)) for name, value in values.items())
+    return hashlib.sha256(json.dumps([kind, table, texts]).encode()).hexdigest()
