@@ -171,6 +171,7 @@ EVERYWHERE = {
     "raw commit": Case(
         T, lambda rows: (UPDATE.write(rows), rows.connection.exec_driver_sql("COMMIT")), refused="must not end"
     ),
+    "refusal in a session": Case(T, lambda rows: (rows.session.get(Parent, 1), rows.get("t", 9)), refused="not exist"),
     "swallowed refusal": Case(T, swallow_refusal, refused="primary key"),
     "no key": Case(T, lambda rows: rows.insert("log", n=1), refused="log has no primary key"),
     "other column": replace(

@@ -16,7 +16,7 @@ from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContex
 from countermand.tools.sql.bookkeeping import JOURNAL
 from countermand.tools.sql.capture import Capture
 from countermand.tools.sql.images import Change
-from countermand.tools.sql.marks import check_last_writer, place_marks, remove_marks
+from countermand.tools.sql.marks import check_last_writer, check_refusal, place_marks, remove_marks
 from countermand.tools.sql.restore import rehearse, restore
 from countermand.tools.sql.rows import Rows
 from countermand.tools.sql.tables import Tables
@@ -54,9 +54,14 @@ def write_once(
     # Written first, so that a concurrent undo of this call waits for this transaction.
     _note(tables.connection, call.key, "do", effective=True)
     rows, capture = Rows(tables, call.key), Capture(tables)
-    with capture.listening():
-        result = write(rows, args)
-        rows.flush()
+    try:
+        with tables.connection.begin_nested(), capture.listening():
+            result = write(rows, args)
+            rows.flush()
+    except (ToolRefused, IntegrityError):
+        if not tables.connection.invalidated:
+            check_refusal(tables, call)
+        raise
     if not capture.plain:
         rehearse(tables, capture.changes)
     place_marks(tables, call, capture.changes)

@@ -18,6 +18,7 @@ from sqlalchemy import ColumnElement, Connection, Row, select
 from sqlalchemy.exc import DBAPIError
 
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.types import StepContext
 from countermand.tools.sql.bookkeeping import MARKS, WAITS
 from countermand.tools.sql.failures import is_rejection
@@ -77,6 +78,17 @@ def place_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) ->
         for mark in marks
     ]
     tables.connection.execute(MARKS.insert(), rows)
+
+
+def check_refusal(tables: Tables, call: StepContext) -> None:
+    """Raise ``Busy`` if a refused call saw rows that an open saga has changed: its reason may yet be undone."""
+    marks = [
+        Mark(_digest("row", table, key), row_name(table, key.values()), shared=False) for table, key in tables.locked
+    ]
+    held = _by_resource(tables.connection, marks, MARKS.c.held)
+    _check_queue(tables.connection, call, marks, held)
+    exclusive = {resource: [other for other in others if not other.shared] for resource, others in held.items()}
+    _check_holders(tables, call, marks, exclusive)
 
 
 def check_last_writer(tables: Tables, call: StepContext, changes: Sequence[Change]) -> None:
@@ -159,10 +171,10 @@ def _check_order(call: StepContext, marks: Sequence[Mark], held: Mapping[str, li
     """Refuse a parallel step that was overtaken: the later step is undone first, and would find its rows changed."""
     for mark in marks:
         for other in held[mark.resource]:
-            execution, _, step_no = other.step_key.rpartition(":")
-            later = execution == call.step_key.rpartition(":")[0] and int(step_no) > call.step_no
+            step = parse_key(other.step_key)
+            later = step and step[:2] == (call.saga_id, call.execution) and step.step_no > call.step_no
             if later and not (mark.shared and other.shared):
-                raise ToolRefused(f"the parallel step {step_no} changed {mark.name} first: call this tool again")
+                raise ToolRefused(f"a parallel call changed {mark.name} first: call this tool again")
 
 
 def _check_holders(tables: Tables, call: StepContext, marks: Sequence[Mark], held: Mapping[str, list[_Placed]]) -> None:

@@ -8,7 +8,7 @@ from sqlalchemy import ColumnElement, Select, Table, and_, select
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.tools.sql.capture import COUNTS
-from countermand.tools.sql.images import bound, number, plus, row_name
+from countermand.tools.sql.images import bound, encoded, number, plus, row_name
 from countermand.tools.sql.tables import Tables
 
 if TYPE_CHECKING:
@@ -136,7 +136,12 @@ class Rows:
 
     def _read(self, table: Table, where: ColumnElement[bool]) -> list[Row]:
         wanted = select(table).where(where)
-        return self.select(wanted.with_for_update(key_share=True) if self.key else wanted)
+        if not self.key:
+            return self.select(wanted)
+        rows = self.select(wanted.with_for_update(key_share=True))
+        key = table.primary_key.columns.keys()
+        self._tables.locked += [(table.fullname, {name: encoded(row[name]) for name in key}) for row in rows]
+        return rows
 
 
 def _is(table: Table, *key: object) -> ColumnElement[bool]:

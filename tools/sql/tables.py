@@ -31,7 +31,7 @@ from sqlalchemy.exc import SAWarning
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.tools.sql.dialects.base import Dialect, ForeignKey, Harmless, TableVersion
-from countermand.tools.sql.images import AsStored, Image, bound, encoded
+from countermand.tools.sql.images import AsStored, Image, bound, encoded, part
 
 
 @dataclass(frozen=True)
@@ -79,10 +79,14 @@ class Tables:
         dialect: The transaction.
         cache: Definitions that earlier transactions read; each is used until a migration changes its table.
         harmless: What the tool may leave behind.
+
+    Attributes:
+        locked: The table and key of each row that the transaction has locked.
     """
 
     def __init__(self, dialect: Dialect, cache: dict[str, Definition], harmless: Harmless) -> None:
         self.dialect, self.connection, self.harmless = dialect, dialect.connection, harmless
+        self.locked: list[tuple[str, Image]] = []
         self._cache = cache
         self._current: dict[str, Definition] = {}
 
@@ -130,7 +134,9 @@ class Tables:
         """Lock and read rows. ``source`` is the table as ``where`` knows it, which may lack some of its columns."""
         # Only a delete has to keep new references away. Otherwise two orders for the same item would deadlock.
         rows = self._select(definition, source).select_from(source).where(where)
-        return self._read(definition, rows.with_for_update(key_share=not deleting), parameters)
+        images = self._read(definition, rows.with_for_update(key_share=not deleting), parameters)
+        self.locked += [(definition.name, part(image, definition.key)) for image in images]
+        return images
 
     def referrers(self, foreign_key: ForeignKey, parent_key: Image) -> list[Image]:
         """The rows that refer to a row."""
