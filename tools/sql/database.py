@@ -82,10 +82,8 @@ class Database:
         """Run a function in a read-only transaction. Raises as ``transact``."""
 
         def work(tables: Tables) -> T:
-            rows = Rows(tables)
-            result = read(rows)
-            rows.flush()
-            return result
+            with Rows(tables) as rows:
+                return read(rows)
 
         return await self.transact(work, writes=False)
 

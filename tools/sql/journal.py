@@ -53,11 +53,10 @@ def write_once(
         return result_model.model_validate_json(entry["result"])
     # Written first, so that a concurrent undo of this call waits for this transaction.
     _note(tables.connection, call.key, "do", effective=True)
-    rows, capture = Rows(tables, call.key), Capture(tables)
+    capture = Capture(tables)
     try:
-        with tables.connection.begin_nested(), capture.listening():
+        with tables.connection.begin_nested(), capture.listening(), Rows(tables, call.key) as rows:
             result = write(rows, args)
-            rows.flush()
     except (ToolRefused, IntegrityError):
         if not tables.connection.invalidated:
             check_refusal(tables, call)

@@ -1,7 +1,7 @@
 """``Rows``: what a tool reads and writes in its transaction."""
 
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from pydantic import BaseModel
 from sqlalchemy import ColumnElement, Select, Table, and_, select
@@ -54,7 +54,7 @@ class Rows:
         from sqlalchemy.orm import Session  # noqa: PLC0415 - slow to import, and only some tools use it
 
         if self._session is None:
-            self._session = Session(self.connection, join_transaction_mode="create_savepoint")
+            self._session = Session(self.connection, join_transaction_mode="create_savepoint", expire_on_commit=False)
         return self._session
 
     def get(self, table: str, /, *key: object) -> Row:
@@ -123,10 +123,16 @@ class Rows:
         if not self.connection.execute(known.delete().where(_is(known, *key))).rowcount:
             raise _missing(table, *key)
 
-    def flush(self) -> None:
-        """Write the pending changes of ``session``."""
+    def __enter__(self) -> Self:
+        """Begin a tool's use of the rows."""
+        return self
+
+    def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
+        """Write the pending changes of ``session``, unless the tool has failed."""
         if self._session is not None:
-            self._session.commit()
+            with self._session:
+                if failure is None:
+                    self._session.commit()
 
     def _with_columns(self, table: str, *columns: str) -> Table:
         known = self.table(table)
