@@ -28,7 +28,7 @@ from countermand.agents.conversation.workflow import ChatSession
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.cache.mcp_server import create_server, http_config
+from countermand.cache.mcp_server import create_server
 from countermand.cache.values import Context, Facts, PutFact
 from countermand.demo.teams import ORDER_TEAM
 from countermand.runtime.embedded import servers
@@ -36,6 +36,12 @@ from countermand.runtime.embedded.process import run_servers
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.types import JsonObject
+from countermand.servers.access.door import Door
+from countermand.servers.access.mcp import McpRules, http_config
+from countermand.servers.access.quotas import Quotas
+from countermand.servers.access.tokens import token_hash
+from countermand.servers.access.users import Permission, Role, User
+from countermand.servers.sessions import TOOL_RULES
 from countermand.settings import Settings
 from countermand.testing.servers import temporal_local
 
@@ -74,6 +80,8 @@ class Target:
 
 class NoWorkflow:
     """No session has a workflow, so every response comes from Redis."""
+
+    tenant = "default"
 
     async def list_sessions(self) -> tuple[str, ...]:
         """Return no sessions."""
@@ -165,8 +173,9 @@ def serve(redis_url: str, listener: socket.socket) -> None:
 
     async def until_stopped() -> None:
         async with Connection(redis_url) as connection:
-            server = create_server(NoWorkflow(), ContextCache(connection), Feed(connection), TOKEN)
-            async with serve_app(http_config(server), listener):
+            server = create_server(NoWorkflow(), ContextCache(connection), Feed(connection))
+            door = Door({token_hash(TOKEN): User(name="benchmark", role=Role.VIEWER)}, Quotas(per_minute=10**6))
+            async with serve_app(http_config(server, door, McpRules(Permission.INSPECT, TOOL_RULES)), listener):
                 await asyncio.Event().wait()
 
     asyncio.run(until_stopped())

@@ -3,16 +3,13 @@
 A cached context may be a turn behind the workflow, as its version shows.
 """
 
-import hmac
 import logging
 from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Annotated, Literal, Protocol
 
-import uvicorn
 from fastmcp import FastMCP
 from fastmcp.exceptions import ToolError
-from fastmcp.server.auth import AccessToken, TokenVerifier
 from fastmcp.tools.base import ToolResult
 from pydantic import Field, JsonValue
 from pydantic_core import to_json
@@ -34,14 +31,18 @@ from countermand.cache.values import (
 )
 from countermand.saga.model.types import Frozen, JsonObject
 
-LOOPBACK = "127.0.0.1"
 EventId = Annotated[str, Field(pattern=r"^\d{1,20}(-\d{1,20})?$")]
 SagaId = Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]{1,64}(/[A-Za-z0-9._-]{1,64}){0,2}$")]
 _Read = Callable[..., Awaitable[Frozen | JsonObject]]
 
 
 class SessionReader(Protocol):
-    """Access to the workflows of one tenant. None: the session or saga is unknown, or belongs to another tenant."""
+    """The workflows of the caller's tenant. None: the session or saga is unknown, or belongs to another tenant."""
+
+    @property
+    def tenant(self) -> str:
+        """The tenant of the request that is being handled."""
+        ...
 
     async def list_sessions(self) -> tuple[str, ...]:
         """The ids of the tenant's sessions."""
@@ -100,53 +101,21 @@ class FactList(Frozen):
     facts: tuple[Fact, ...]
 
 
-class BearerToken(TokenVerifier):
-    """Accepts the server's single token."""
-
-    def __init__(self, token: str) -> None:
-        super().__init__()
-        self._token = token.encode()
-
-    async def verify_token(self, token: str) -> AccessToken | None:
-        """The access that the token gives; None if it is another one."""
-        if not hmac.compare_digest(token.encode(), self._token):
-            return None
-        return AccessToken(token=token, client_id="countermand", scopes=[])
-
-
-def create_server(sessions: SessionReader, cache: ContextCache, feed: Feed, token: str | None = None) -> FastMCP:
-    """Create the server.
+def create_server(sessions: SessionReader, cache: ContextCache, feed: Feed) -> FastMCP:
+    """Create the server. ``countermand.servers.access.mcp`` puts a door in front of it for HTTP.
 
     Args:
-        sessions: The workflows of the cache's tenant.
+        sessions: The workflows of the caller's tenant.
         cache: Contexts and facts are read from here first.
         feed: The feeds of the sessions.
-        token: The bearer token of HTTP clients. None or empty: the server works over stdio only.
     """
     server = FastMCP(
         "countermand",
         instructions="Sessions of Countermand's agents: read context, facts and feed; put a fact with its version.",
-        auth=BearerToken(token) if token else None,
         mask_error_details=True,
     )
     _Handlers(sessions, cache, feed).register(server)
     return server
-
-
-def http_config(server: FastMCP, *, stateless: bool = True) -> uvicorn.Config:
-    """The configuration of ``serve_app`` for streamable HTTP at ``/mcp``. For stdio use ``server.run_stdio_async()``.
-
-    Args:
-        server: The server.
-        stateless: Whether every request is a session of its own.
-
-    Raises:
-        ValueError: The server was created without a token.
-    """
-    if server.auth is None:
-        raise ValueError("token: required for HTTP; without it, anyone who reaches the port can read every session")
-    app = server.http_app(stateless_http=stateless, json_response=stateless, host_origin_protection="auto")
-    return uvicorn.Config(app, ws="none", lifespan="on", log_level="warning", timeout_graceful_shutdown=2)
 
 
 class _Handlers:
@@ -154,8 +123,12 @@ class _Handlers:
 
     def __init__(self, sessions: SessionReader, cache: ContextCache, feed: Feed) -> None:
         self._sessions = sessions
-        self._cache = cache
-        self._feed = feed
+        self._caches = cache
+        self._feeds = feed
+
+    @property
+    def _cache(self) -> ContextCache:
+        return self._caches.for_tenant(self._sessions.tenant)
 
     def register(self, server: FastMCP) -> None:
         readers: tuple[tuple[str, _Read], ...] = (
@@ -223,9 +196,11 @@ class _Handlers:
         self, session: Name, after: EventId = BEGINNING, count: Annotated[int, Field(ge=1, le=1000)] = 100
     ) -> FeedPage:
         """Read a session's events after an event id. Continue with the result's `after`."""
-        events = await self._feed.read(session, after, count)
+        events = await self._feeds.for_tenant(self._sessions.tenant).read(session, after, count)
         if isinstance(events, FeedLost):
             return FeedPage(available=False, after=after, events=())
+        if not events and after == BEGINNING and await self._sessions.facts(session) is None:
+            raise _not_found("session", session)
         return FeedPage(available=True, after=events[-1].id if events else after, events=events)
 
     async def saga_status(self, saga_id: SagaId) -> JsonObject:

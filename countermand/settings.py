@@ -127,6 +127,13 @@ def _world_url(url: str) -> str:
         raise ValueError("not a server's URL, such as http://localhost:8700") from error
 
 
+def _issuer(url: str) -> str:
+    """Check the URL of an identity provider: whoever can change its keys in transit can sign in as anyone."""
+    if url and urlsplit(server_url(url)).scheme != "https" and urlsplit(url).hostname not in {"localhost", "127.0.0.1"}:
+        raise ValueError("not an https:// URL")
+    return url
+
+
 def _with_profile(given: dict[str, object]) -> dict[str, object]:
     """Add the address and the namespace of the profile that ``temporal_profile`` names."""
     name = given.get("temporal_profile")
@@ -202,6 +209,27 @@ class Settings(BaseSettings):
     audit_witness: str = Field(
         default="",
         description="A command that receives each head of the audit log as JSON, to keep it out of reach of the log.",
+    )
+    oidc_issuer: Annotated[str, AfterValidator(_issuer)] = Field(
+        default="", description="The OpenID Connect provider that signs users in, exactly as its tokens name it."
+    )
+    oidc_client_id: str = Field(default="countermand", description="The page's client id at that provider.")
+    oidc_audience: str = Field(default="", description="The audience of bearer JWTs; by default the client id.")
+    oidc_scope: str = Field(
+        default="openid profile email", pattern=r"\bopenid\b", description="The scopes that the page requests."
+    )
+    oidc_user_claim: str = Field(default="sub", description="The claim that identifies a user for good.")
+    oidc_role_claim: str = Field(
+        default="role", description="The claim with a user's role or roles; a path such as `realm_access.roles` too."
+    )
+    oidc_tenant_claim: str = Field(
+        default="tenant", description="The claim with a user's tenant. If you set it, tokens without it are refused."
+    )
+    oidc_admit_customers: bool = Field(
+        default=False, description="Whether the provider's users without a role are customers; else they are refused."
+    )
+    requests_per_minute: int = Field(
+        default=1200, ge=60, description="What one user may ask of one server process; a message counts as 20."
     )
     payload_folder: Annotated[Path, AfterValidator(_absolute)] | None = Field(
         default=None,

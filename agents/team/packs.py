@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, TypeVar
 from temporalio.client import Client
 
 from countermand.agents.team.definition import Team
+from countermand.agents.team.simulator import Simulator
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.tool import AnyTool, Declared
@@ -49,6 +50,7 @@ class Pack(Toolset):
         batch_record: The fields of a batch's line; without one, lines are free text.
         models: More kinds of models, by the part of their names before the colon.
         examples: What a user may say to the default team; shown at the beginning of a chat.
+        simulator: Returns the controls of a team's simulated providers at a URL; None if it uses others.
 
     Raises:
         ToolDeclarationError: Two different tools, teams or kinds of models have the same name.
@@ -66,12 +68,14 @@ class Pack(Toolset):
         batch_record: type[BatchRecord] | None = None,
         models: Models | None = None,
         examples: tuple[str, ...] = (),
+        simulator: Callable[[Team, str], Simulator | None] | None = None,
     ) -> None:
         super().__init__(*members, lifespan=lifespan)
         self.teams: Mapping[str, Team] = teams or {}
         self.models: Models = models or {}
         self.batch_record: type[BatchRecord] | None = batch_record
         self.examples: tuple[str, ...] = examples
+        self._simulator: Callable[[Team, str], Simulator | None] | None = simulator
         for pack in members:
             if isinstance(pack, Pack):
                 if not self.teams:
@@ -79,6 +83,11 @@ class Pack(Toolset):
                 self.teams = _merged("teams", self.teams, pack.teams)
                 self.models = _merged("kinds of models", self.models, pack.models)
                 self.batch_record = self.batch_record or pack.batch_record
+                self._simulator = self._simulator or pack._simulator  # noqa: SLF001 - of this class
+
+    def simulator_for(self, team: Team, url: str) -> Simulator | None:
+        """The controls of a team's providers, if they are simulated."""
+        return self._simulator(team, url) if self._simulator else None
 
     def default_team(self) -> Team:
         """The first team. Raises ``CountermandError`` if there is none."""

@@ -9,18 +9,20 @@ from cyclopts import App, Parameter
 from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.cache.mcp_server import LOOPBACK, create_server
+from countermand.cache.mcp_server import create_server
 from countermand.cli.console import USAGE, CommandError
 from countermand.cli.listening import listen_on
-from countermand.cli.mcp_http import serve_mcp
+from countermand.cli.mcp_http import LOOPBACK, TOKEN_VARIABLE, mcp_door, serve_mcp
 from countermand.cli.signals import on_signals
+from countermand.cli.users import UsersFile
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
-from countermand.servers.sessions import TemporalSessions
+from countermand.saga.model.types import Principal
+from countermand.servers.access.mcp import McpRules, http_config
+from countermand.servers.access.users import Permission
+from countermand.servers.sessions import TOOL_RULES, TemporalSessions
 from countermand.settings import Settings
-
-TOKEN_VARIABLE = "COUNTERMAND_TOKEN"  # noqa: S105 - the variable's name, not the token
 
 PORT = 8710
 
@@ -37,30 +39,30 @@ async def serve(
     host: Annotated[str, Parameter(help="Address to listen on; http only.")] = LOOPBACK,
     port: Annotated[int, Parameter(help="Port to listen on, 0 for a free one; http only.")] = PORT,
     token_env: Annotated[str, Parameter(help="Variable with the bearer token; http only.")] = TOKEN_VARIABLE,
-    tenant: Annotated[str, Parameter(help="The tenant whose sessions are served.")] = "default",
+    users: UsersFile = None,
+    tenant: Annotated[str | None, Parameter(help="Serve only this tenant. Default: each user's own.")] = None,
     json_output: Annotated[bool, Parameter(name="--json", help="Print the server's URL as JSON.")] = False,
 ) -> int:
     """Serve sessions, facts and feeds to MCP clients.
 
     Example: countermand cache serve --transport http
     """
-    token = os.environ.get(token_env)
-    if transport == "http" and not token:
-        raise CommandError(f"--transport http requires a token: set {token_env} to a long random string", USAGE)
     if transport == "stdio" and (host, port) != (LOOPBACK, PORT):
         raise CommandError("--host and --port require --transport http", USAGE)
     settings = Settings()
+    local = Principal(tenant=tenant or "default")
+    door = mcp_door(settings, users, token_env, local) if transport == "http" else None
     cipher = load_cipher(settings.state_folder)
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, PATIENT, cipher=cipher))
-        sessions = TemporalSessions(await connect(endpoints), tenant=tenant)
-        server = create_server(sessions, ContextCache(redis, tenant=tenant), Feed(redis, tenant=tenant), token)
-        if transport == "stdio":
+        sessions = TemporalSessions(await connect(endpoints), tenant=local.tenant)
+        server = create_server(sessions, ContextCache(redis), Feed(redis))
+        if door is None:
             # The server's thread blocks on standard input, and there is nothing to clean up.
             on_signals(lambda _number, _frame: os._exit(0))
             await server.run_stdio_async(show_banner=False)
             return 0
-        listener = listen_on(host, port)
-        await serve_mcp(server, listener, host, token_env=token_env, as_json=json_output)
+        config = http_config(server, door, McpRules(Permission.INSPECT, TOOL_RULES, tenant))
+        await serve_mcp(config, listen_on(host, port), host, as_json=json_output)
     return 0

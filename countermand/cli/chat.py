@@ -26,10 +26,11 @@ from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
 from countermand.agents.team.definition import Team
 from countermand.agents.team.loading import load_tools
 from countermand.agents.team.packs import pack_of
+from countermand.agents.team.simulator import Simulator
 from countermand.agents.turn.workflow import TurnResult, describe_settlement
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
-from countermand.cli import interruption
+from countermand.cli import interruption, slash_commands
 from countermand.cli.approval_prompt import agrees, describe, how_to_grant, local_user
 from countermand.cli.console import (
     COMMITTED,
@@ -57,6 +58,7 @@ from countermand.payloads.encryption import load_cipher
 from countermand.runtime.approver import load_approver, options_of
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, ResidualStatus, SagaReport, SagaState
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import Verdict
@@ -100,8 +102,8 @@ def chat(
     with asyncio.Runner() as runner:
         stack = AsyncExitStack()
         try:
-            talk = run_in(runner, _connect(stack, settings, session=name, model=chosen, team=agents))
-            terminal = Terminal(runner, talk, yes=yes, as_json=json_output, dry_run=dry_run)
+            talk, simulator = run_in(runner, _connect(stack, settings, session=name, model=chosen, team=agents))
+            terminal = Terminal(runner, talk, simulator, yes=yes, as_json=json_output, dry_run=dry_run)
             return terminal.say_all(message) if message else terminal.converse()
         finally:
             run_in(runner, stack.aclose())
@@ -118,7 +120,7 @@ def _check(session: str, messages: tuple[str, ...]) -> None:
 
 async def _connect(
     stack: AsyncExitStack, settings: Settings, *, session: str, model: str | None, team: Team | None
-) -> Chat:
+) -> tuple[Chat, Simulator | None]:
     """Start or continue a session. An existing one keeps its model and team; others are rejected."""
     cipher = load_cipher(settings.state_folder)
     endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
@@ -129,7 +131,7 @@ async def _connect(
         _check_same(session, "--model", model, began.model, f"model {began.model}")
         _check_same(session, "--team", team, began.team, "another team")
         model, team = began.model, began.team
-    return Chat(
+    talk = Chat(
         client=client,
         task_queue=endpoints.task_queue,
         session=session,
@@ -138,6 +140,7 @@ async def _connect(
         options=options_of(settings),
         feed=Feed(redis),
     )
+    return talk, pack_of(client).simulator_for(talk.team, endpoints.world_url)
 
 
 def _check_same(session: str, option: str, given: str | Team | None, original: str | Team, shown: str) -> None:
@@ -151,9 +154,19 @@ def _check_same(session: str, option: str, given: str | Team | None, original: s
 class Terminal:
     """Input and output of a conversation, at a terminal or in a pipe."""
 
-    def __init__(self, runner: asyncio.Runner, talk: Chat, *, yes: bool, as_json: bool, dry_run: bool) -> None:
+    def __init__(
+        self,
+        runner: asyncio.Runner,
+        talk: Chat,
+        simulator: Simulator | None,
+        *,
+        yes: bool,
+        as_json: bool,
+        dry_run: bool,
+    ) -> None:
         self._runner = runner
         self._talk = talk
+        self._simulator = simulator
         self._console = stderr()
         self._yes = yes
         self._as_json = as_json
@@ -167,7 +180,7 @@ class Terminal:
         """Send the messages one after another until Ctrl-C; returns the exit code of the worst turn."""
         codes: list[int] = []
         for text in messages:
-            codes.append(self._turn(text))
+            codes.append(self._handle(text))
             if self._stopped:
                 return interruption.exit_code()
         return _worst_turn(codes)
@@ -178,11 +191,16 @@ class Terminal:
             return self.say_all(_input_lines())
         for example in pack_of(self._talk.client).examples[:1]:
             self._console.print(f"Say what you need, for example:\n  {example}", style="dim", soft_wrap=True)
+        if self._simulator:
+            self._console.print(slash_commands.HINT, style="dim", soft_wrap=True)
         self._console.print(_KEYS, style="dim")
         for text in _input_lines():
-            self._turn(text)
+            code = self._handle(text)
             if self._stopped and interruption.exit_requested():
                 return interruption.exit_code()
+            if self._simulator and code not in {NO_EFFECT, ERROR}:
+                with suppress(CountermandError):
+                    slash_commands.show_held(run_in(self._runner, self._simulator.read()), self._console)
         self._console.print(f"\nContinue with: countermand chat --session {self._talk.session}", style="dim")
         # The user has seen how each turn ended.
         return COMMITTED
@@ -211,6 +229,15 @@ class Terminal:
                 self._rolling_back.remove(earlier)
                 stdout().print(describe_settlement(saga), soft_wrap=True)
                 self._show_residuals(saga)
+
+    def _handle(self, text: str) -> int:
+        if self._simulator is None or not slash_commands.is_command(text):
+            return self._turn(text)
+        try:
+            run_in(self._runner, slash_commands.run_command(text, self._simulator, self._console))
+        except CountermandError as error:
+            return self._fail(str(error))
+        return NO_EFFECT
 
     def _turn(self, text: str) -> int:
         self._show_settlements()

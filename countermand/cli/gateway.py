@@ -1,7 +1,6 @@
 """``countermand gateway``: an MCP server that makes the tools of other MCP servers steps of transactions."""
 
 import asyncio
-import os
 import sys
 from collections.abc import Coroutine
 from contextlib import suppress
@@ -12,14 +11,15 @@ import yaml
 from cyclopts import App, Parameter
 from fastmcp import Client
 
-from countermand.cache.mcp_server import LOOPBACK, BearerToken
 from countermand.cli import interruption
 from countermand.cli.console import ERROR, USAGE, CommandError, print_json
 from countermand.cli.listening import listen_on
 from countermand.cli.logs import log_to_stderr
-from countermand.cli.mcp_http import serve_mcp
+from countermand.cli.mcp_http import LOOPBACK, TOKEN_VARIABLE, mcp_door, serve_mcp
+from countermand.cli.users import UsersFile
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
+from countermand.servers.access.mcp import http_config
 from countermand.servers.gateway.config import ServerConfig, load_config
 from countermand.servers.gateway.foreign import START_TIMEOUT
 from countermand.servers.gateway.keeper import Keeper
@@ -29,7 +29,6 @@ from countermand.servers.gateway.suggest import as_yaml, propose
 from countermand.servers.gateway.worker import queue_of, run_worker
 from countermand.settings import Settings
 
-TOKEN_VARIABLE = "COUNTERMAND_TOKEN"  # noqa: S105 - the variable's name, not the token
 PORT = 8730
 
 gateway = App(name="gateway")
@@ -45,22 +44,20 @@ async def serve(
     host: Annotated[str, Parameter(help="Address to listen on; http only.")] = LOOPBACK,
     port: Annotated[int, Parameter(help="Port to listen on, 0 for a free one; http only.")] = PORT,
     token_env: Annotated[str, Parameter(help="Variable with the bearer token; http only.")] = TOKEN_VARIABLE,
+    users: UsersFile = None,
     json_output: Annotated[bool, Parameter(name="--json", help="Print the server's URL as JSON.")] = False,
 ) -> int:
     """Serve the tools of the servers in a file, each call a step of the client's transaction.
 
     Example: countermand gateway gateway.yaml
     """
-    token = os.environ.get(token_env)
-    if transport == "http" and not token:
-        raise CommandError(f"--transport http requires a token: set {token_env} to a long random string", USAGE)
     if transport == "stdio" and (host, port) != (LOOPBACK, PORT):
         raise CommandError("--host and --port require --transport http", USAGE)
     log_to_stderr()
     settings, loaded = Settings(), load_config(config)
     changed = asyncio.Event()
     keeper = Keeper(loaded, config, settings, changed.set)
-    server = GatewayServer(loaded, keeper, BearerToken(token) if token and transport == "http" else None)
+    server = GatewayServer(loaded, keeper)
 
     async def run_backend() -> None:
         """Run what the server needs, and report changed tools to its clients."""
@@ -71,8 +68,9 @@ async def serve(
     if transport == "stdio":
         await interruption.serve_until_stopped(_serve(serve_stdio(server.mcp), run_backend()))
         return 0
-    listener = listen_on(host, port)
-    serving = serve_mcp(server.mcp, listener, host, token_env=token_env, as_json=json_output, stateless=False)
+    door = mcp_door(settings, users, token_env, loaded.principal)
+    http = http_config(server.mcp, door, server.rules, stateless=False)
+    serving = serve_mcp(http, listen_on(host, port), host, as_json=json_output)
     await interruption.serve_until_stopped(_serve(serving, run_backend()))
     return 0
 

@@ -57,6 +57,13 @@ for _place, _help in (
         """,
     ),
     (
+        "users:token",
+        """Create a static token for a script or a person. The file of users gets only its hash.
+
+        Example: countermand token ada --role approver >> users.yaml
+        """,
+    ),
+    (
         "up:up",
         """Run Temporal, Valkey, the world simulator and workers until Ctrl-C. Other commands find them automatically.
 
@@ -270,15 +277,13 @@ def _describe(error: Exception) -> tuple[int, *tuple[str, ...]]:
         return error.code if isinstance(error, CommandError) else USAGE, _describe_usage(error)
     # Imported here to keep --help and --version fast.
     from pydantic import ValidationError  # noqa: PLC0415
-    from temporalio.exceptions import TemporalError  # noqa: PLC0415
     from temporalio.service import RPCError  # noqa: PLC0415
 
-    from countermand.saga.model.errors import CountermandError  # noqa: PLC0415
+    from countermand.saga.model.errors import CountermandError, unwrapped  # noqa: PLC0415
     from countermand.saga.model.wording import as_one_line  # noqa: PLC0415
     from countermand.settings import SettingsInvalid  # noqa: PLC0415
 
-    if isinstance(error, TemporalError) and isinstance(error.__cause__, CountermandError):
-        error = error.__cause__  # The SDK wraps the errors of a payload folder.
+    error = unwrapped(error)
     if isinstance(error, CountermandError):
         return (USAGE, *error.problems) if isinstance(error, SettingsInvalid) else (ERROR, str(error))
     if isinstance(error, OSError) and error.strerror:

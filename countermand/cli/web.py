@@ -1,10 +1,12 @@
 """``countermand web``: the web page."""
 
+import hmac
 import logging
+import os
+import re
 from contextlib import AsyncExitStack
-from pathlib import Path
 from typing import Annotated
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import uvicorn
 from cyclopts import Parameter
@@ -12,13 +14,16 @@ from sse_starlette.sse import AppStatus
 
 from countermand.agents.conversation.client import Chat
 from countermand.agents.team.loading import load_tools
+from countermand.agents.team.packs import pack_of
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
+from countermand.cli.approval_prompt import local_user
 from countermand.cli.console import USAGE, CommandError, print_json, print_progress, stderr
 from countermand.cli.listening import listen_on, serve_http
 from countermand.cli.logs import log_to_stderr
 from countermand.cli.models import check_team, choose_model
 from countermand.cli.teams import resolve_team
+from countermand.cli.users import UsersFile, open_door
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.approver import load_approver, options_of
 from countermand.runtime.client import connect
@@ -26,21 +31,22 @@ from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.state_folder import access_secret, make_folder
 from countermand.runtime.http_server import url_of
+from countermand.servers.access.users import Role, User
 from countermand.servers.web import PORT
-from countermand.servers.web.access import load_users, owner_account
-from countermand.servers.web.app import Site
+from countermand.servers.web.app import create_app
+from countermand.servers.web.site import Site
 from countermand.settings import Settings
 
+_SHORTEST_KEY = 32
 _LOOPBACK = frozenset({"127.0.0.1", "localhost"})
 
 
 async def web(
     *,
-    host: Annotated[str, Parameter(help="Address to listen on. Any but 127.0.0.1 requires --users.")] = "127.0.0.1",
+    host: Annotated[str, Parameter(help="Address to listen on. Any but 127.0.0.1 requires users.")] = "127.0.0.1",
     port: Annotated[int, Parameter(help="Port to listen on; 0 selects a free one.")] = PORT,
-    users: Annotated[
-        Path | None, Parameter(help="YAML file of users: 'ada: {role: viewer|approver|operator, token: ...}'.")
-    ] = None,
+    users: UsersFile = None,
+    url: Annotated[str | None, Parameter(help="The page's address behind a proxy: https://shop.example.com.")] = None,
     allow_host: Annotated[
         tuple[str, ...], Parameter(help="Another name under which browsers reach the page; can be repeated.")
     ] = (),
@@ -49,14 +55,23 @@ async def web(
     json_output: Annotated[bool, Parameter(name="--json", help="Print the page's address and token as JSON.")] = False,
 ) -> int:
     """Serve the page until a signal stops the command."""
-    if host not in _LOOPBACK and users is None:
-        raise CommandError(f"--host {host}: others can reach this address: add --users with their tokens", USAGE)
+    settings = Settings()
+    has_users = users is not None or bool(settings.oidc_issuer)
+    if host not in _LOOPBACK and not has_users:
+        raise CommandError(
+            f"--host {host}: others can reach this address: add --users, or set COUNTERMAND_OIDC_ISSUER", USAGE
+        )
+    public_url = _checked_url(url) if url else ""
     log_to_stderr()
     # uvicorn reports every page that is still open when the server stops.
     logging.getLogger("uvicorn.error").addFilter(lambda line: "without completing response" not in line.getMessage())
-    settings = Settings()
     make_folder(settings.state_folder)
-    accounts = load_users(users) if users else owner_account(access_secret(settings.state_folder))
+    secret = os.environ.get("COUNTERMAND_SESSION_KEY") or access_secret(settings.state_folder)
+    if len(secret) < _SHORTEST_KEY:
+        raise CommandError("COUNTERMAND_SESSION_KEY is too short: generate one with: openssl rand -hex 32", USAGE)
+    # Loopback needs a token too: it is open to every user of the machine.
+    token = "" if has_users else hmac.new(secret.encode(), b"countermand web", "sha256").hexdigest()
+    door = open_door(settings, users, {token: User(name=local_user(), role=Role.OPERATOR)})
     agents = check_team(resolve_team(team, settings), settings)
     chosen = choose_model(model, settings)
     cipher = load_cipher(settings.state_folder)
@@ -78,26 +93,28 @@ async def web(
             template=template,
             feed=feed,
             state_folder=settings.state_folder,
-            accounts=accounts,
+            door=door,
+            secret=secret,
+            url=public_url,
+            simulator=pack_of(template.client).simulator_for(agents, endpoints.world_url),
             approver=load_approver(settings),
-            hosts=_LOOPBACK | {host, *allow_host},
+            hosts=_LOOPBACK | {host, *allow_host, urlsplit(public_url).hostname or host},
             temporal_ui=_namespace_page(endpoints),
             audit_database=settings.audit_database,
         )
-        url = url_of(listener, host)
-        token = "" if users else next(iter(accounts.values())).token
+        address = public_url or url_of(listener, host)
 
         def announce() -> None:
             if json_output:
-                print_json({"url": url, "token": token or None})
+                print_json({"url": address, "token": token or None})
                 return
-            stderr().print(f"Open {url} (Ctrl-C stops the page; sagas continue)", soft_wrap=True)
-            if token:
-                stderr().print(f"Log in with {token}", soft_wrap=True)
+            # Browsers don't send what follows "#", so the token is in no request's address.
+            link = f"{address}/#token={token}" if token else address
+            stderr().print(f"Open {link}\nCtrl-C stops the page; sagas continue.", soft_wrap=True)
 
         # Pages stay connected until the server closes their connection.
         config = uvicorn.Config(
-            site.app(),
+            create_app(site),
             lifespan="off",
             log_config=None,
             access_log=False,
@@ -106,6 +123,12 @@ async def web(
         )
         await serve_http(config, listener, announce, on_stop=_end_streams)
     return 0
+
+
+def _checked_url(url: str) -> str:
+    if not re.fullmatch(r"https?://[\w.-]+(:\d+)?/?", url):
+        raise CommandError(f"--url {url!r}: give an address without a path, such as https://shop.example.com", USAGE)
+    return url.rstrip("/")
 
 
 def _end_streams() -> None:

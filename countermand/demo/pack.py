@@ -7,6 +7,7 @@ from typing_extensions import override
 from countermand.agents.team.packs import BatchRecord, Pack
 from countermand.demo import cloud, dns, inventory, mail, payments
 from countermand.demo.client import configured_providers
+from countermand.demo.simulator import simulator_for
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ DEMO = Pack(
     teams={"order": ORDER_TEAM, "four": FOUR_AGENTS},
     batch_record=OrderLine,
     models={"stub": make_stub},
+    simulator=simulator_for,
     examples=(
         "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers",
         "a small environment in us-east for grace@example.com at grace.example.dev",

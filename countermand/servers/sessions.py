@@ -13,6 +13,9 @@ from countermand.saga.history.search_attributes import owner_query
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject, Principal
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.servers.access.mcp import caller
+from countermand.servers.access.owners import owner_of_saga
+from countermand.servers.access.users import Permission
 
 VersionedT = TypeVar("VersionedT", bound=Versioned)
 
@@ -20,21 +23,37 @@ MAX_LISTED = 200
 """The number of sessions that a list shows, the newest first."""
 
 
+TOOL_RULES = {
+    "list_sessions": Permission.INSPECT,
+    "get_context": Permission.INSPECT,
+    "get_facts": Permission.INSPECT,
+    "read_feed": Permission.INSPECT,
+    "saga_status": Permission.INSPECT,
+    "put_fact": Permission.OPERATE,
+}
+"""Customers have none of these: a context includes the agents' instructions, and agents trust facts."""
+
+
 class TemporalSessions:
-    """One tenant's sessions. A session of another tenant is treated as not found.
+    """The sessions of the caller's tenant. A session of another tenant is treated as not found.
 
     Args:
         client: Connected with ``CountermandPlugin``.
-        tenant: The tenant whose sessions are accessible.
+        tenant: The tenant of a client over stdio.
     """
 
     def __init__(self, client: Client, *, tenant: str = "default") -> None:
         self._client = client
         self._tenant = tenant
 
+    @property
+    def tenant(self) -> str:
+        """The tenant of the request that is being handled."""
+        return user.tenant if (user := caller()) else self._tenant
+
     async def list_sessions(self) -> tuple[str, ...]:
         """The newest sessions, running or closed."""
-        query = f"WorkflowType = 'ChatSession' AND {owner_query(Principal(tenant=self._tenant))}"
+        query = f"WorkflowType = 'ChatSession' AND {owner_query(Principal(tenant=self.tenant))}"
         return tuple(dict.fromkeys([run.id async for run in self._client.list_workflows(query, limit=MAX_LISTED)]))
 
     async def context(self, session: str) -> Context | None:
@@ -62,8 +81,9 @@ class TemporalSessions:
             raise
 
     async def saga_status(self, saga_id: str) -> JsonObject | None:
-        """The ledger of a saga that belongs to one of this tenant's sessions."""
-        if await self.facts(saga_id.partition("/")[0]) is None:
+        """The ledger of a saga of this tenant."""
+        owner = await owner_of_saga(self._client, saga_id)
+        if owner is None or owner.tenant != self.tenant:
             return None
         try:
             detail = await read_saga(self._client, saga_id)
@@ -75,7 +95,7 @@ class TemporalSessions:
         return self._client.get_workflow_handle_for(ChatSession.run, session)
 
     def _of_tenant(self, value: VersionedT | None) -> VersionedT | None:
-        return value if value is not None and value.tenant == self._tenant else None
+        return value if value is not None and value.tenant == self.tenant else None
 
 
 async def _found(query: Awaitable[VersionedT]) -> VersionedT | None:

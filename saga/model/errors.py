@@ -18,7 +18,7 @@
 
 from datetime import timedelta
 
-from temporalio.exceptions import ApplicationError
+from temporalio.exceptions import ApplicationError, TemporalError
 
 from countermand.saga.model.types import Cause, SagaReport
 
@@ -124,3 +124,9 @@ class SagaRolledBack(ApplicationError):
         message = report.cause.message if report.cause else "the saga was rolled back"
         super().__init__(message, report.model_dump(mode="json"), type="SagaRolledBack", non_retryable=True)
         self.report = report
+
+
+def unwrapped(error: Exception) -> Exception:
+    """The error to show. The SDK wraps those of a payload folder in one that does not say what is wrong."""
+    cause = error.__cause__
+    return cause if isinstance(error, TemporalError) and isinstance(cause, CountermandError) else error

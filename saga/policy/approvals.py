@@ -15,11 +15,12 @@ from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed, sign
 from countermand.saga.execution.step import Step
 from countermand.saga.history.requests import bounded_gather, if_found
+from countermand.saga.history.search_attributes import owner_query
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ijson import canonical
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, Effect, Frozen, Money
+from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, Effect, Frozen, Money, Principal
 
 if TYPE_CHECKING:
     from countermand.saga.audit.chain import Signer
@@ -209,10 +210,13 @@ def _too_late(closed: ClosedApproval | None) -> str | None:
     return f"{closed.id}: too late, it was {closed.answer} at {closed.at.isoformat(timespec='seconds')}"
 
 
-async def pending_approvals(client: Client, *, limit: int = 200) -> list[ApprovalRequest]:
-    """The open requests of all running sagas, newest saga first. Skips sagas that don't answer."""
+async def pending_approvals(
+    client: Client, *, owner: Principal | None = None, limit: int = 200
+) -> list[ApprovalRequest]:
+    """The open requests of all running sagas, or an owner's, newest saga first. Skips sagas that don't answer."""
     # A turn's dry run has no SagaState, but may have to ask for a larger budget.
     query = "(SagaState = 'open' OR WorkflowType = 'AgentSaga') AND ExecutionStatus = 'Running'"
+    query += f" AND {owner_query(owner)}" if owner else ""
     saga_ids = [execution.id async for execution in client.list_workflows(query, limit=limit)]
     reports = await bounded_gather(lambda saga_id: _read(client, saga_id), saga_ids)
     return [request for report in reports if report is not None for request in report.pending]

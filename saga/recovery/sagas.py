@@ -17,11 +17,11 @@ from temporalio.service import RPCError
 
 from countermand.saga.execution.residuals import ResidualsReport
 from countermand.saga.history.ledgers import all_steps, describe_workflow, predates_saga, quoted
-from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.search_attributes import SAGA_STATE, owner_query
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.types import Cause, Compensation, Frozen, Residual, SagaReport, SagaState
+from countermand.saga.model.types import Cause, Compensation, Frozen, Principal, Residual, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, saga_id_of, workflow_ids_of
 
 QUERY_TIMEOUT = timedelta(seconds=5)
@@ -77,10 +77,12 @@ class RecordedSaga(Frozen):
 
 
 async def list_sagas(
-    client: Client, *, state: SagaState | None = None, prefix: str = "", limit: int
+    client: Client, *, state: SagaState | None = None, prefix: str = "", owner: Principal | None = None, limit: int
 ) -> list[SagaSummary]:
-    """The newest sagas, optionally of one state, or whose id begins with a prefix."""
+    """The newest sagas, optionally of one state or owner, or whose id begins with a prefix."""
     chosen = [f"SagaState = {quoted(state)}" if state else "SagaState IS NOT NULL"]
+    if owner:
+        chosen.append(owner_query(owner))
     if prefix:
         named = " OR ".join(f"WorkflowId STARTS_WITH {quoted(name)}" for name in workflow_ids_of(prefix))
         chosen.append(f"({named})")

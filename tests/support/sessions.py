@@ -10,6 +10,8 @@ SAGA: JsonObject = {"id": "s1/t1", "state": "committed", "steps": []}
 class Sessions:
     """Session ``s1`` has a context and no facts; ``foreign`` belongs to another tenant."""
 
+    tenant = "default"
+
     def __init__(self) -> None:
         self.contexts = {"s1": context(3), "foreign": context(session="foreign", tenant="other")}
         self.kept: dict[str, Fact] = {}

@@ -50,6 +50,8 @@ class Desk:
         quoted: Whether the current order has been quoted.
         changed: Fields that changed since the customer first gave them; they need a new confirmation.
         placed: Whether an order was placed earlier in the conversation.
+        outcome: What the customer last heard about the end of an order.
+        skipped: Whether the current order came among unknown words, which may have meant anything.
         results: The tool results of this turn, by tool, in order.
         called: The tools called in this turn.
         error: Why one of the last calls was refused.
@@ -67,6 +69,8 @@ class Desk:
     quoted: bool = False
     changed: set[str] = field(default_factory=set)
     placed: bool = False
+    outcome: str = ""
+    skipped: bool = False
     results: dict[str, list[Result]] = field(default_factory=dict)
     called: set[str] = field(default_factory=set)
     error: str = ""
@@ -75,6 +79,7 @@ class Desk:
     def drop_order(self) -> None:
         """Forget the current order."""
         self.draft, self.quote, self.quoted, self.changed = None, None, False, set()
+        self.skipped = False
 
     def start_turn(self, text: str) -> None:
         """Process the customer's message that starts a turn."""
@@ -90,9 +95,9 @@ class Desk:
         self.accepts_quote = self.quote is not None and confirms(self.details.remainder)
 
     def _is_about_order(self) -> bool:
-        """Whether the whole message is about an order, or is the number that the desk asked for."""
+        """Whether the message is only about an order, has a complete one, or is the number that the desk asked for."""
         if (
-            self.details.unknown_words
+            (self.details.unknown_words and not self.details.values.keys() >= REQUIRED)
             or forbids_ordering(self.text)
             or asks_for_dns(self.text)
             or asks_for_mail(self.text)
@@ -105,6 +110,7 @@ class Desk:
         if self.quoted and self.details.values.keys() >= REQUIRED:
             # A complete order after a quote is a new order, not a correction.
             self.drop_order()
+        self.skipped |= bool(self.details.unknown_words)
         before = self.draft
         self.draft = (before or Draft()).updated(self.text, self.details)
         if before:
@@ -137,6 +143,8 @@ def read_conversation(messages: Sequence[BaseMessage], offered: Mapping[str, str
                 # Some calls of one message can succeed while others fail: keep the error until the next message.
                 desk.error = ""
                 desk.called |= {call["name"] for call in message.tool_calls}
+                ended = "commit" in desk.results or is_notice(message, Notice.ROLLBACK)
+                desk.outcome = message.text if ended else desk.outcome
                 if is_notice(message, Notice.ROLLBACK):
                     desk.quote, desk.results = None, {}
             case _:

@@ -8,7 +8,16 @@ from itertools import pairwise
 from typing import NamedTuple, get_args
 
 from countermand.demo.inventory import Plan, Region
-from countermand.demo.stub.words import ANY_NUMBER, NUMBER, corrects, nearest, number, pattern, vocabulary
+from countermand.demo.stub.words import (
+    ANY_NUMBER,
+    NUMBER,
+    corrects,
+    nearest,
+    number,
+    pattern,
+    vocabulary,
+    without_confirmations,
+)
 from countermand.saga.model.masking import CARD_NUMBER
 
 PLANS: tuple[str, ...] = get_args(Plan)
@@ -28,7 +37,7 @@ class Details:
         uncounted: Counts mentioned in the plural without a number.
         undecided: Counts given only as more, fewer, or one of two numbers.
         names_product: Whether the message names something that the desk sells.
-        unknown_words: Words outside the desk's vocabulary. A message that has any is not about an order.
+        unknown_words: Words outside the desk's vocabulary. With any, only a complete order is taken up.
         remainder: The message without the recognized details.
     """
 
@@ -181,7 +190,7 @@ def _resolved(message: str, mentions: dict[str, list[_Found]], unnamed: str, res
 
 def _unknown_words(unnamed: str) -> tuple[str, ...]:
     """The words outside the desk's vocabulary, in a message without its names, regions and plans."""
-    words = _WORD.findall(ANY_NUMBER.sub(" ", _NOUN.sub(" ", _PHRASES.sub(" ", unnamed))))
+    words = _WORD.findall(without_confirmations(ANY_NUMBER.sub(" ", _NOUN.sub(" ", _PHRASES.sub(" ", unnamed)))))
     plain = {word: re.sub(_MARK, "", word.lower()) for word in words}
     return tuple(word for word, own in plain.items() if own not in _VOCABULARY and not own.isdecimal())
 

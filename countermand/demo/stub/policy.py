@@ -23,16 +23,30 @@ from countermand.demo.stub.words import (
     confirms,
     declines,
     drops_order,
+    question_in,
     retries,
     vocabulary,
 )
+from countermand.demo.world.catalogue import CURRENCY, LOAD_BALANCER_PRICE, PRICES
 from countermand.saga.model.masking import CARD_NUMBER
+from countermand.saga.model.types import in_major_units
 
 _INTRODUCTION = (
     "I'm Countermand's stub model. I'm not a language model, but I can take your order for a hosted environment. Tell "
     f"me the plan ({', '.join(PLANS)}), the region ({', '.join(REGIONS)}), your e-mail address and a host name. For "
-    "example: a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers."
+    "example: a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers. You can "
+    "also ask for prices, your order's status, a rollback, or a real model."
 )
+_ANSWERS = {
+    "prices": "I'm a stub model that sells hosted environments. Prices per month:\n"
+    + "".join(f"- {plan} environment: {in_major_units(price, CURRENCY)}\n" for plan, price in PRICES.items())
+    + f"- load balancer: {in_major_units(LOAD_BALANCER_PRICE, CURRENCY)}\n\nThey are the same in {', '.join(REGIONS)}.",
+    "model": "I'm Countermand's stub model: a few rules that need no API key. For a real model, install its package, "
+    "set its key, and start with `--model`, such as `countermand chat --model openai:gpt-5`. "
+    "`anthropic:…` and `ollama:…` work the same way, also for `countermand web`.",
+    "rollback": "If a step of an order fails, the steps before it are undone in reverse order. To see it, switch on a "
+    "fault on the page, or type `/fault dns` in the terminal. Then place an order.",
+}
 
 _NO_CARD_NUMBERS = "I can't take card numbers: the card on file will be charged.\n"
 
@@ -79,11 +93,27 @@ def listen(desk: Desk) -> Reply:
         return Reply(
             "No problem, nothing has been placed. Tell me what to change, or say yes to place the order as quoted."
         )
-    unknown = ""
+    return Reply(_answer(desk) + _order_status(desk))
+
+
+def _answer(desk: Desk) -> str:
+    """The answer to a message that changes no order."""
+    question = question_in(desk.text)
+    if question == "status":
+        return (
+            f"The last I know of your order:\n{desk.outcome}"
+            if desk.outcome
+            else "You have not placed an order with this stub model."
+        )
+    if question:
+        return _ANSWERS[question]
     if desk.details and desk.details.unknown_words:
-        words = ", ".join(map(repr, desk.details.unknown_words[:3]))
-        unknown = f" I didn't understand {words}, so I ignored your message."
-    return Reply(f"{_INTRODUCTION}{unknown}{_order_status(desk)}")
+        return f"{_INTRODUCTION} {_not_understood(desk)}, so I ignored your message."
+    return _INTRODUCTION
+
+
+def _not_understood(desk: Desk) -> str:
+    return f"I didn't understand {', '.join(map(repr, desk.details.unknown_words[:3]))}"
 
 
 def _ask_which(conflicting: Mapping[str, tuple[Value, ...]]) -> str:
@@ -114,7 +144,8 @@ def quote(desk: Desk) -> Reply:
     if problems := draft.problems():
         return Reply("Sorry, I can't place this order: " + "; ".join(problems.values()))
     if missing := draft.missing():
-        return Reply(f"Sure! I still need {_joined(missing)}.")
+        opening = _ANSWERS["prices"] + " For a quote," if question_in(desk.text) == "prices" else "Sure!"
+        return Reply(f"{opening} I still need {_joined(missing)}.")
     return _call(desk, "quote_order", draft.order().model_dump(mode="json"))
 
 
@@ -129,11 +160,12 @@ def _continue(desk: Desk) -> Reply:
         return quote(desk) if desk.draft else Reply(_INTRODUCTION)
     # A confirmation in advance covers only a quote for this message, without changes to an earlier order.
     typed_card = CARD_NUMBER in desk.text
-    needs_answer = bool(desk.changed) or typed_card or asks_price(desk.text)
+    needs_answer = bool(desk.changed) or desk.skipped or typed_card or asks_price(desk.text)
     in_advance = desk.confirmed and "quote_order" in desk.results and not needs_answer
     if desk.accepts_quote or in_advance or has_effects(desk):
         return _place(desk, desk.quote)
-    return Reply((_NO_CARD_NUMBERS if typed_card else "") + _quote_text(desk.quote, desk.changed))
+    skipped = f"{_not_understood(desk)}, so please check this quote.\n" if desk.details.unknown_words else ""
+    return Reply(skipped + (_NO_CARD_NUMBERS if typed_card else "") + _quote_text(desk.quote, desk.changed))
 
 
 def _revoked(desk: Desk) -> Reply:
@@ -189,9 +221,9 @@ def _hand_over(desk: Desk, wanted: str, unavailable: str = "") -> Reply:
 
 
 def _quote_text(quote: Quote, changed: set[str]) -> str:
-    lines = "\n".join(f"  {line.quantity} x {line.item}: {line.price}" for line in quote.lines)
+    lines = "\n".join(f"- {line.quantity} x {line.item}: {line.price}" for line in quote.lines)
     return (
-        f"{_summary(quote)}:\n{lines}\nTotal: {quote.total}.\n{_changes_text(quote, changed)}"
+        f"{_summary(quote)}:\n{lines}\n\nTotal: {quote.total}.\n{_changes_text(quote, changed)}"
         "Say yes to place the order. If any step fails, everything is undone."
     )
 

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Sequence
 from difflib import SequenceMatcher
+from typing import Literal
 
 _UNITS = """zero one two three four five six seven eight nine ten eleven twelve thirteen fourteen fifteen sixteen
     seventeen eighteen nineteen"""
@@ -75,14 +76,15 @@ _POLITE = (
     r"(?:please|pls|thanks|thank\s+you|oh|ok|okay|well|great|so|and|then|now|just|actually|sorry|id\s+like\s+to|i)\b"
 )
 _YES = r"""\b(?:yes|yep|yeah|yup|y|sure|ok|okay|alright|all\s+right|go\s+ahead|go\s+for\s+it|please\s+do|
-    do\s+(?:it|so|that)|place\s+(?:it|(?:the|this|that|my)\s+order)|confirm(?:ed)?|sounds?\s+(?:good|great)|
+    do\s+(?:it|so|that)|(?:place|submit)\s+(?:it|(?:(?:the|this|that|my)\s+)?order)|
+    let'?s\s+(?:go|do\s+(?:it|this|that))|approved?|confirm(?:ed)?|sounds?\s+(?:good|great)|
     looks?\s+(?:good|great)|perfect|that'?s\s+(?:right|fine|good|correct)|agreed?|proceed|
-    (?:buy|order|accept|take)\s+(?:it|that)|(?:it'?s\s+a\s+)?deal(?!\s+with)|absolutely|definitely|
+    (?:(?:i|we)'?ll\s+)?(?:buy|order|accept|take)\s+(?:it|that)|(?:it'?s\s+a\s+)?deal(?!\s+with)|absolutely|definitely|
     certainly|of\s+course)\b"""
 _SAYS_YES = pattern(_YES)
 _AGREES = pattern(
     rf"""(?>{_YES}|{_POLITE}|(?:it|that|this|the|an?|my|order|quote|as\s+quoted|for\s+me|do|in|at|for|to|on|with|use|
-    very\s+much)\b|[^\w?]+)*+"""
+    very\s+much|right\s+(?:now|away)|immediately|me)\b|[^\w?]+)*+"""
 )
 _AGAIN = pattern(
     r"""^\W*(?:please\s+|ok\s+|yes\s+|let'?s\s+|just\s+)*(?:try|do|place|order)?\s*
@@ -90,6 +92,10 @@ _AGAIN = pattern(
 )
 _NO = pattern(r"^\W*(no|nope|nah|not|don'?t|do\s+not|hold|stop|wait)\b")
 _PRICE = pattern(r"\b(how\s+much|(?:what|which)\b[^.!]*\b(?:cost|price)s?|(?:just|only)\s+(?:a\s+)?quote)\b")
+_PRICE_LIST = pattern(r"\b(?:how\s+much|costs?|prices?|pricing|cheapest|plans|regions|do\s+you\s+(?:sell|offer))\b")
+_STATUS = pattern(r"\bstatus\b|\b(?:where|what|did|was|is|has|show|list)\b.{0,30}\b(?:my|i)\s+(?:last\s+)?order")
+_MODEL = pattern(r"\b(?:models?|llm|ai|gpt|chatgpt|openai|claude|ollama|bot)\b")
+_ROLLBACK = pattern(r"\b(?:roll\s*backs?|fails?|failures?|faults?|goes\s+wrong)\b")
 _REFUSES = pattern(r"\b(?:don'?t|do\s+not|never)\s+(?:order|place|buy|reserve|provision|charge|set\s+up)\b")
 
 _UNDO = r"(?:cancel|undo|revoke|countermand|reverse|withdraw|rescind|roll\s+back|take\s+back)"
@@ -170,6 +176,20 @@ def asks_for_mail(text: str) -> bool:
 def asks_price(text: str) -> bool:
     """Whether a message only asks for a price."""
     return bool(_PRICE.search(text))
+
+
+def question_in(text: str) -> Literal["status", "prices", "model", "rollback"] | None:
+    """Which of the questions that the desk can answer a message asks."""
+    if _STATUS.search(text):
+        return "status"
+    if _PRICE_LIST.search(text):
+        return "prices"
+    return "rollback" if _ROLLBACK.search(text) else "model" if _MODEL.search(text) else None
+
+
+def without_confirmations(text: str) -> str:
+    """The text without its clauses that only say yes."""
+    return " ".join(clause for clause in re.split(r"[.,;!]", text) if not confirms(clause))
 
 
 def forbids_ordering(text: str) -> bool:

@@ -11,7 +11,6 @@ from weakref import WeakKeyDictionary
 
 import mcp_types
 from fastmcp import Context, FastMCP
-from fastmcp.server.auth import TokenVerifier
 from fastmcp.server.dependencies import get_context
 from fastmcp.server.elicitation import AcceptedElicitation
 from fastmcp.tools.base import RawStructuredToolResult, ToolResult
@@ -25,6 +24,8 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import Frozen, JsonObject, Money, SagaState
 from countermand.saga.policy.approvals import approval_rule
 from countermand.saga.policy.session import SessionState
+from countermand.servers.access.mcp import McpRules, ReadableErrors, caller
+from countermand.servers.access.users import Permission
 from countermand.servers.gateway.catalogue import CONTROLS
 from countermand.servers.gateway.client import Transactions, describe
 from countermand.servers.gateway.config import GatewayConfig
@@ -74,16 +75,20 @@ class GatewayServer:
     Args:
         config: The gateway's configuration.
         keeper: Knows the tools that are served now.
-        auth: Checks the tokens of HTTP clients; None: the server works over stdio only.
 
     Attributes:
         ready: A client of Temporal, connected with ``CountermandPlugin``, and the queue of the gateway's worker.
     """
 
-    def __init__(self, config: GatewayConfig, keeper: Keeper, auth: TokenVerifier | None = None) -> None:
+    def __init__(self, config: GatewayConfig, keeper: Keeper) -> None:
         self.mcp = FastMCP(
-            config.name, instructions=INSTRUCTIONS, auth=auth, middleware=[WithSessions()], mask_error_details=True
+            config.name,
+            instructions=INSTRUCTIONS,
+            middleware=[ReadableErrors(), WithSessions()],
+            mask_error_details=True,
         )
+        # All clients reach the same data behind the gateway, so it serves one tenant.
+        self.rules = McpRules(Permission.OPERATE, tenant=config.principal.tenant)
         self.ready: asyncio.Future[tuple[Client, str]] = asyncio.get_running_loop().create_future()
         self._config, self._policy, self._keeper = config, config.full_policy(), keeper
         self._clients: WeakKeyDictionary[Connection, Transactions] = WeakKeyDictionary()
@@ -201,7 +206,7 @@ class GatewayServer:
                 hold=timedelta(seconds=self._config.hold) if self._config.on_disconnect == "hold" else None,
                 agent=program or None,
                 policy=self._policy,
-                principal=self._config.principal,
+                principal=user.principal if (user := caller()) else self._config.principal,
                 options=self._keeper.options,
             )
             client = Transactions(temporal, start, task_queue=task_queue, prefix=prefix)

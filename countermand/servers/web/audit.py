@@ -1,5 +1,6 @@
 """A saga's receipts in the audit log, each with the result of its check."""
 
+import asyncio
 from pathlib import Path
 
 from countermand.saga.audit.errors import AuditError
@@ -8,17 +9,17 @@ from countermand.saga.audit.leaf_checks import check_leaf
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.audit.reader import Leaf, read_log
 from countermand.saga.model.types import JsonObject
+from countermand.servers.web.endpoints import OfSaga
+from countermand.servers.web.site import Call
 from countermand.servers.web.views import as_json
 
 
-def read_receipts(folder: Path, saga_id: str, database: str = "") -> JsonObject:
-    """A saga's receipts with their entries, and what is wrong with them if they were changed after signing.
+async def receipts(call: Call, given: OfSaga) -> JsonObject:
+    """A saga's receipts with their entries, and what is wrong with them if they were changed after signing."""
+    return await asyncio.to_thread(_read, call.site.state_folder, given.saga, call.site.audit_database)
 
-    Args:
-        folder: The state folder, which has the log and the keys.
-        saga_id: The saga.
-        database: Path or URL of the log, if it is not in the folder.
-    """
+
+def _read(folder: Path, saga_id: str, database: str) -> JsonObject:
     try:
         ring = read_keyring(folder / KEYRING_FILE)
         with read_log(database or folder / LOG_FILE) as log:

@@ -3,21 +3,15 @@
 import asyncio
 import json
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from pydantic import JsonValue
-from temporalio.client import WorkflowQueryFailedError
-from temporalio.service import RPCError
 
-from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.wording import as_one_line
+from countermand.servers.access.failures import EXPECTED, describe
 
 log = logging.getLogger(__name__)
-
-EXPECTED = (CountermandError, RPCError, WorkflowQueryFailedError)
-"""Errors while Temporal or a worker is unavailable; others are bugs."""
 
 LINGER = 5.0
 """Seconds that a topic's reader continues without pages, so that a reloaded page finds everything ready."""
@@ -93,12 +87,19 @@ async def _keep_reading(read: Reader, table: Table) -> None:
             # Whatever it is, the page says that it is out of date, and why.
             if not isinstance(error, EXPECTED):
                 log.exception("the reader of %s failed", table.topic)
-            table.put("problem", as_one_line(error))
+            table.put("problem", describe(error)[1] if isinstance(error, EXPECTED) else "see the server's log")
             await asyncio.sleep(INTERVAL)
         else:
             return
         finally:
             reading.cancel()
+
+
+class Source(NamedTuple):
+    """What a user may follow. Those with the same ``key`` share a reader, so it must say whose data it is."""
+
+    key: str
+    read: Reader
 
 
 @dataclass
@@ -110,38 +111,34 @@ class _Topic:
 
 @dataclass
 class Topics:
-    """The topics that pages follow now.
+    """The topics that pages follow now."""
 
-    Attributes:
-        reader_of: Returns the reader for a topic's name. Raises ``KeyError`` if there is no such topic.
-    """
-
-    reader_of: Callable[[str], Reader]
     _topics: dict[str, _Topic] = field(default_factory=dict[str, _Topic])
 
-    async def follow(self, names: list[str]) -> AsyncGenerator[Change]:
-        """Yield every value of some topics, then each value that changes."""
+    async def follow(self, sources: Mapping[str, Source]) -> AsyncGenerator[Change]:
+        """Yield every value of some topics, then each value that changes, under the names given to the topics."""
         woken = asyncio.Event()
-        topics = {name: self._open(name, woken) for name in names}
+        topics = {name: self._open(source, woken) for name, source in sources.items()}
         try:
-            seen = dict.fromkeys(names, 0)
+            seen = dict.fromkeys(sources, 0)
             while True:
                 woken.clear()
-                for table in (topic.table for topic in topics.values()):
-                    changes, seen[table.topic] = table.since(seen[table.topic]), table.version
+                for name, topic in topics.items():
+                    changes, seen[name] = topic.table.since(seen[name]), topic.table.version
                     for change in changes:
-                        yield change
+                        yield change._replace(topic=name)
                 await woken.wait()
                 await asyncio.sleep(PACE)
         finally:
-            for name, topic in topics.items():
-                self._leave(name, topic, woken)
+            for key in {source.key for source in sources.values()}:
+                self._leave(key, self._topics[key], woken)
 
-    def _open(self, name: str, page: asyncio.Event) -> _Topic:
+    def _open(self, source: Source, page: asyncio.Event) -> _Topic:
+        name = source.key
         topic = self._topics.get(name)
         if topic is None:
             table = Table(name)
-            topic = self._topics[name] = _Topic(table, asyncio.create_task(_keep_reading(self.reader_of(name), table)))
+            topic = self._topics[name] = _Topic(table, asyncio.create_task(_keep_reading(source.read, table)))
         if topic.ending is not None:
             topic.ending.cancel()
             topic.ending = None

@@ -17,7 +17,9 @@ from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Principal, SagaState
 from countermand.saga.recovery.sagas import read_report, read_saga
 from countermand.servers.web.live import Table, repeated
-from countermand.servers.web.views import SagaView, as_json, is_final, step_views, total
+from countermand.servers.web.markdown import as_elements
+from countermand.servers.web.subjects import subjects_of
+from countermand.servers.web.views import SagaView, StepView, as_json, is_final, step_views, total
 
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
@@ -25,7 +27,7 @@ GATHER = 0.1
 """Seconds to collect events before a page is updated: a step is several events."""
 
 
-class _Said(BaseModel):
+class Said(BaseModel):
     """The part of a turn's start input that a page shows."""
 
     text: str = ""
@@ -109,23 +111,31 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
     if report is None and (not running or _waits(events) or any(step.undo_no for step in steps)):
         report = await read_report(client, saga_id, within=_QUERY_TIMEOUT)
     given = start.workflow_execution_started_event_attributes.input
-    said = await decode(converter, given, _Said) if is_turn else _Said()
+    said = await decode(converter, given, Said) if is_turn else Said()
+    views = step_views(tools_of(client), steps, report, _attempts(events))
     return SagaView(
         id=saga_id,
         state=report.state if report else SagaState.OPEN,
         running=running,
         cause=report.cause if report else None,
         cancelled=report.cancelled if report else False,
-        steps=step_views(tools_of(client), steps, report, _attempts(events)),
+        steps=tuple([await _with_subjects(client, saga_id, step) for step in views]),
         residuals=report.residuals if report else (),
         started=start.event_time.ToDatetime(UTC),
         ended=None if running else last.event_time.ToDatetime(UTC),
         said=said.text,
         by=said.principal.user,
         text=result.text if result else "",
+        answer=tuple(as_elements(result.text)) if result else (),
         ending=result.ending if result else "",
         usage=total(result.usage) if result else None,
     )
+
+
+async def _with_subjects(client: Client, saga_id: str, step: StepView) -> StepView:
+    if step.approval is None:
+        return step
+    return step.model_copy(update={"subjects": await subjects_of(client, saga_id, step.approval.args)})
 
 
 def _waits(events: Sequence[HistoryEvent]) -> bool:

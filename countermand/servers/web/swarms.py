@@ -15,7 +15,8 @@ from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import SwarmStatus
 from countermand.agents.swarm.status import SWARM, NoSuchSwarm, SwarmUnresponsive
 from countermand.saga.history.requests import bounded_gather
-from countermand.saga.model.types import JsonObject, in_major_units
+from countermand.saga.history.search_attributes import owner_query
+from countermand.saga.model.types import JsonObject, Principal, in_major_units
 from countermand.servers.web.live import Table
 from countermand.servers.web.views import as_json
 
@@ -25,9 +26,10 @@ RATE_WINDOW = 30.0
 """Seconds over which the number of lines per minute is measured."""
 
 
-async def listed(client: Client, table: Table) -> None:
+async def listed(client: Client, scope: Principal, table: Table) -> None:
     """The newest swarms with their status."""
-    newest = [execution async for execution in client.list_workflows("WorkflowType = 'Swarm'", limit=MAX_LISTED)]
+    query = f"WorkflowType = 'Swarm' AND {owner_query(scope)}"
+    newest = [execution async for execution in client.list_workflows(query, limit=MAX_LISTED)]
     running = {
         execution.id.removeprefix(SWARM): execution.status is WorkflowExecutionStatus.RUNNING
         for execution in reversed(newest)

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from functools import reduce
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, JsonValue, ValidationError
 
 from countermand.agents.models.usage import Usage
 from countermand.saga.history.steps import RecordedStep
@@ -42,6 +42,13 @@ class UndoView(Frozen):
     ended: datetime | None
 
 
+class Subject(Frozen):
+    """An earlier result that says what an id in a call stands for."""
+
+    tool: str
+    result: JsonObject
+
+
 class StepView(Frozen):
     """A step, with its undo. ``outcome`` is None while the call runs or waits for an approval."""
 
@@ -61,6 +68,7 @@ class StepView(Frozen):
     ended: datetime | None
     undo: UndoView
     approval: ApprovalRequest | None = None
+    subjects: tuple[Subject, ...] = ()
 
 
 class SagaView(Frozen):
@@ -78,6 +86,7 @@ class SagaView(Frozen):
     said: str = ""
     by: str | None = None
     text: str = ""
+    answer: tuple[JsonValue, ...] = ()
     ending: str = ""
     usage: Usage | None = None
 
@@ -114,8 +123,8 @@ def _step_view(
         agent=recorded.call.agent if recorded else report.agent if report else None,
         rule=recorded.call.rule if recorded else approval.rule if approval else "",
         effect=tool.effect if tool else None,
-        args=_masked(recorded.args if recorded else approval.args if approval else {}),
-        result=_masked(result) if result else None,
+        args=without_secrets(recorded.args if recorded else approval.args if approval else {}),
+        result=without_secrets(result) if result else None,
         message=recorded.message if recorded else "",
         outcome=report.outcome if report else recorded.outcome if recorded and recorded.ended else None,
         attempts=attempts,
@@ -164,6 +173,6 @@ def as_json(view: BaseModel) -> JsonObject:
     return view.model_dump(mode="json")
 
 
-def _masked(value: JsonObject) -> JsonObject:
+def without_secrets(value: JsonObject) -> JsonObject:
     """Mask secrets in a step's arguments or result: a provider may have returned one."""
     return {name: map_texts(item, masked) for name, item in value.items()}

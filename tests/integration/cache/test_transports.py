@@ -12,9 +12,15 @@ from fastmcp.client.auth import BearerAuth
 
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.cache.mcp_server import create_server, http_config
+from countermand.cache.mcp_server import create_server
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.saga.model.types import JsonObject
+from countermand.servers.access.door import Door
+from countermand.servers.access.mcp import McpRules, http_config
+from countermand.servers.access.quotas import Quotas
+from countermand.servers.access.tokens import token_hash
+from countermand.servers.access.users import Permission, Role, User
+from countermand.servers.sessions import TOOL_RULES
 from tests.support.contexts import context
 from tests.support.redis_servers import RedisServer
 from tests.support.sessions import Sessions
@@ -42,8 +48,10 @@ READ_FEED: JsonObject = {
 
 @pytest.fixture
 async def url(cache: ContextCache, feed: Feed) -> AsyncGenerator[str]:
+    door = Door({token_hash(TOKEN): User(name="ada", role=Role.VIEWER)}, Quotas(600))
+    config = http_config(create_server(Sessions(), cache, feed), door, McpRules(Permission.INSPECT, TOOL_RULES))
     with listen() as listener:
-        async with serve_app(http_config(create_server(Sessions(), cache, feed, TOKEN)), listener):
+        async with serve_app(config, listener):
             yield f"{url_of(listener)}/mcp"
 
 
@@ -93,9 +101,3 @@ def test_over_stdio_only_protocol_messages_are_written_when_redis_dies(valkey: R
         assert request(READ_FEED)["structuredContent"] == {"available": False, "after": "0", "events": []}
         _, errors = server.communicate()
     assert "Redis is unavailable" in errors
-
-
-@pytest.mark.parametrize("token", [None, ""])
-def test_http_without_a_token_is_rejected(cache: ContextCache, feed: Feed, token: str | None) -> None:
-    with pytest.raises(ValueError, match=r"^token: required for HTTP"):
-        http_config(create_server(Sessions(), cache, feed, token))

@@ -13,6 +13,7 @@ from a2a.helpers.proto_helpers import get_message_text, new_text_artifact, new_t
 from a2a.server.context import ServerCallContext
 from a2a.server.events.event_queue import Event
 from a2a.server.request_handlers.request_handler import RequestHandler
+from a2a.server.routes import create_agent_card_routes, create_jsonrpc_routes
 from a2a.types.a2a_pb2 import (
     AgentCapabilities,
     AgentCard,
@@ -21,10 +22,14 @@ from a2a.types.a2a_pb2 import (
     CancelTaskRequest,
     GetExtendedAgentCardRequest,
     GetTaskRequest,
+    HTTPAuthSecurityScheme,
     ListTasksRequest,
     ListTasksResponse,
     Message,
+    SecurityRequirement,
+    SecurityScheme,
     SendMessageRequest,
+    StringList,
     SubscribeToTaskRequest,
     Task,
     TaskArtifactUpdateEvent,
@@ -38,16 +43,21 @@ from a2a.utils.errors import (
     TaskNotFoundError,
     UnsupportedOperationError,
 )
+from starlette.requests import Request
+from starlette.responses import Response
 from temporalio.service import RPCError
 from typing_extensions import override
 
 from countermand.agents.conversation.state import TurnTicket
-from countermand.agents.team.packs import Pack
-from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import SagaState
 from countermand.saga.recovery.sagas import SagaNotFound
-from countermand.servers.web.protocols.turns import Turns, ticket_of, waiting
+from countermand.servers.access.failures import EXPECTED, describe
+from countermand.servers.access.users import NotFound
+from countermand.servers.web import conversations
+from countermand.servers.web.endpoints import Unread
+from countermand.servers.web.protocols.turns import follow, own_turn, session_of, waiting
 from countermand.servers.web.sagas import read_view
+from countermand.servers.web.site import Call, Site
 from countermand.servers.web.views import SagaView
 
 _STATES = {
@@ -58,8 +68,19 @@ _STATES = {
 }
 
 
-def agent_card(url: str, pack: Pack) -> AgentCard:
-    """The server's card, for a client that reaches it at ``url``."""
+async def serve(call: Call, _given: Unread) -> Response:
+    """Answer a JSON-RPC request."""
+    (route,) = create_jsonrpc_routes(Tasks(call), "/a2a")
+    return await route.endpoint(call.request)
+
+
+async def card(site: Site, request: Request) -> Response:
+    """The server's card. It is public, so it does not name the team's tools."""
+    (route,) = create_agent_card_routes(_card(site.url_for(request)))
+    return await route.endpoint(request)
+
+
+def _card(url: str) -> AgentCard:
     return AgentCard(
         name="Countermand",
         description="Agents whose tool calls are steps of one transaction: committed, or undone in reverse order.",
@@ -68,12 +89,9 @@ def agent_card(url: str, pack: Pack) -> AgentCard:
         capabilities=AgentCapabilities(streaming=True),
         default_input_modes=["text/plain"],
         default_output_modes=["text/plain"],
-        skills=[
-            AgentSkill(
-                id=name, name=name, description=f"The team {name}: {', '.join(sorted(team.tools))}", tags=["saga"]
-            )
-            for name, team in pack.teams.items()
-        ],
+        security_schemes={"bearer": SecurityScheme(http_auth_security_scheme=HTTPAuthSecurityScheme(scheme="bearer"))},
+        security_requirements=[SecurityRequirement(schemes={"bearer": StringList()})],
+        skills=[AgentSkill(id="chat", name="Chat", description="Runs each message as a transaction.", tags=["saga"])],
     )
 
 
@@ -82,41 +100,43 @@ class Tasks(RequestHandler):
     """Tasks of other agents, each a turn.
 
     Attributes:
-        turns: Runs messages as turns.
+        call: The request; only its user's own tasks are found.
     """
 
-    turns: Turns
+    call: Call
 
     @override
     async def on_message_send(self, params: SendMessageRequest, context: ServerCallContext) -> Task | Message:
-        ticket = await self._say(params.message, context)
+        ticket = await self._say(params.message)
         if params.configuration.return_immediately:
-            return _task(ticket, None)
+            return self._task(ticket, None)
         return await self._until_settled(ticket)
 
     @override
     async def on_message_send_stream(
         self, params: SendMessageRequest, context: ServerCallContext
     ) -> AsyncGenerator[Event]:
-        async for event in self._events(await self._say(params.message, context)):
+        async for event in self._events(await self._say(params.message)):
             yield event
 
     @override
     async def on_subscribe_to_task(
         self, params: SubscribeToTaskRequest, context: ServerCallContext
     ) -> AsyncGenerator[Event]:
-        async for event in self._events(_ticket(params.id)):
+        ticket = await self._ticket(params.id)
+        await self._read(ticket)
+        async for event in self._events(ticket):
             yield event
 
     @override
     async def on_get_task(self, params: GetTaskRequest, context: ServerCallContext) -> Task | None:
-        return await self._read(_ticket(params.id))
+        return await self._read(await self._ticket(params.id))
 
     @override
     async def on_cancel_task(self, params: CancelTaskRequest, context: ServerCallContext) -> Task | None:
-        ticket = _ticket(params.id)
+        ticket = await self._ticket(params.id)
         await self._read(ticket)
-        handle = self.turns.template.client.get_workflow_handle(ticket.saga_id)
+        handle = self.call.site.client.get_workflow_handle(ticket.saga_id)
         await handle.cancel(reason="cancelled by the agent that requested it")
         return await self._until_settled(ticket)
 
@@ -138,65 +158,65 @@ class Tasks(RequestHandler):
     on_list_task_push_notification_configs = _refuse_push
     on_delete_task_push_notification_config = _refuse_push
 
-    async def _say(self, message: Message, context: ServerCallContext) -> TurnTicket:
+    async def _say(self, message: Message) -> TurnTicket:
         try:
             # A message that is sent again has the same id, and is the same turn.
-            return await self.turns.say(
+            return await conversations.say(
+                self.call,
                 message.context_id or f"a2a-{uuid4().hex[:16]}",
                 get_message_text(message),
                 turn_id=message.message_id,
-                by=context.user.user_name,
             )
-        except (CountermandError, ValueError) as error:
-            raise InvalidParamsError(str(error)) from error
+        except NotFound as error:
+            raise TaskNotFoundError(str(error)) from error
+        except EXPECTED as error:
+            raise InvalidParamsError(describe(error)[1]) from error
 
     async def _events(self, ticket: TurnTicket) -> AsyncGenerator[Event]:
-        yield _task(ticket, None)
+        yield self._task(ticket, None)
         text = ""
-        async for update in self.turns.follow(ticket):
+        async for update in follow(self.call, ticket):
             if isinstance(update, str):
                 artifact = new_text_artifact(name="answer", text=update, artifact_id=f"{ticket.saga_id}:answer")
                 yield TaskArtifactUpdateEvent(
-                    task_id=ticket.saga_id, context_id=_context(ticket), artifact=artifact, append=bool(text)
+                    task_id=ticket.saga_id, context_id=self._context(ticket), artifact=artifact, append=bool(text)
                 )
                 text += update
                 continue
-            yield TaskStatusUpdateEvent(task_id=ticket.saga_id, context_id=_context(ticket), status=_status(update))
+            yield TaskStatusUpdateEvent(
+                task_id=ticket.saga_id, context_id=self._context(ticket), status=_status(update)
+            )
             if waiting(update):
                 return
 
     async def _until_settled(self, ticket: TurnTicket) -> Task:
         """The task when it has ended, or when it waits for a person."""
-        async for update in self.turns.follow(ticket):
+        async for update in follow(self.call, ticket):
             if isinstance(update, SagaView) and (not update.running or waiting(update)):
-                return _task(ticket, update)
+                return self._task(ticket, update)
         raise TaskNotFoundError
 
     async def _read(self, ticket: TurnTicket) -> Task:
         try:
-            return _task(ticket, await read_view(self.turns.template.client, ticket.saga_id))
+            return self._task(ticket, await read_view(self.call.site.client, ticket.saga_id))
         except (SagaNotFound, RPCError) as error:
             raise TaskNotFoundError from error
 
+    async def _ticket(self, task_id: str) -> TurnTicket:
+        try:
+            return await own_turn(self.call, task_id)
+        except NotFound as error:
+            raise TaskNotFoundError from error
 
-def _ticket(task_id: str) -> TurnTicket:
-    ticket = ticket_of(task_id)
-    if ticket is None:
-        raise TaskNotFoundError
-    return ticket
+    def _context(self, ticket: TurnTicket) -> str:
+        return conversations.name_of(session_of(ticket), self.call.user)
 
-
-def _context(ticket: TurnTicket) -> str:
-    return ticket.saga_id.rpartition("/")[0]
-
-
-def _task(ticket: TurnTicket, saga: SagaView | None) -> Task:
-    task = Task(id=ticket.saga_id, context_id=_context(ticket), status=TaskStatus(state=TaskState.TASK_STATE_SUBMITTED))
-    if saga is not None:
-        task.status.CopyFrom(_status(saga))
-        if saga.text:
+    def _task(self, ticket: TurnTicket, saga: SagaView | None) -> Task:
+        status = _status(saga) if saga else TaskStatus(state=TaskState.TASK_STATE_SUBMITTED)
+        task = Task(id=ticket.saga_id, context_id=self._context(ticket), status=status)
+        if saga is not None and saga.text:
             task.artifacts.append(new_text_artifact(name="answer", text=saga.text, artifact_id=f"{saga.id}:answer"))
-    return task
+        return task
 
 
 def _status(saga: SagaView) -> TaskStatus:

@@ -29,15 +29,19 @@ from ag_ui.core import (
     ToolMessage,
     UserMessage,
 )
-from pydantic import BaseModel, ValidationError
-from temporalio.service import RPCError
+from pydantic import BaseModel, StrictBool
+from sse_starlette.sse import EventSourceResponse
+from starlette.responses import Response
 
 from countermand.agents.conversation.state import TurnTicket
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import ApprovalRequest
-from countermand.saga.model.wording import as_one_line
-from countermand.saga.policy.approvals import decide_approval
-from countermand.servers.web.protocols.turns import Turns, ticket_of, waiting
+from countermand.servers.access.failures import EXPECTED, describe
+from countermand.servers.access.users import Permission
+from countermand.servers.web import conversations
+from countermand.servers.web.actions import Approval, approve
+from countermand.servers.web.protocols.turns import follow, own_turn, waiting
+from countermand.servers.web.site import Call
 from countermand.servers.web.views import SagaView, StepView, as_json
 
 ACTIVITY = "countermand.saga"
@@ -47,7 +51,7 @@ ACTIVITY = "countermand.saga"
 class Answer(BaseModel):
     """What a client sends to resume after an interrupt."""
 
-    approved: bool
+    approved: StrictBool
     reason: str = ""
 
 
@@ -55,25 +59,36 @@ class _Invalid(CountermandError):
     """The input is not one that this agent can run."""
 
 
+async def run_agent(call: Call, given: RunAgentInput) -> Response:
+    """Send the message or the decisions of a run, and stream its events."""
+    run = Run(call, given)
+    ticket = await run.begin()
+    events = ({"data": event.model_dump_json(by_alias=True)} async for event in run.events(ticket))
+    # The protocol's own client finds the end of an event only by these line ends.
+    return EventSourceResponse(events, sep="\n")
+
+
 @dataclass
 class Run:
     """One run of the agent: its events, in order.
 
     Attributes:
-        turns: Runs messages as turns.
+        call: The request, whose user sends messages and decides approvals.
         given: The client's input.
-        user: The name of the client's user, who sends messages and decides approvals.
     """
 
-    turns: Turns
+    call: Call
     given: RunAgentInput
-    user: str
     _started: set[str] = field(default_factory=set[str])
     _answered: set[str] = field(default_factory=set[str])
     _decided: set[str] = field(default_factory=set[str])
     _message: str = ""
 
-    async def events(self) -> AsyncGenerator[BaseEvent]:
+    async def begin(self) -> TurnTicket:
+        """Start or resume the turn. Raises ``CountermandError``."""
+        return await self._resume(self.given.resume) if self.given.resume else await self._say()
+
+    async def events(self, ticket: TurnTicket) -> AsyncGenerator[BaseEvent]:
         """The events, from the start of the run until it has finished. The saga continues if no one reads them."""
         thread, run = self.given.thread_id, self.given.run_id
         yield RunStartedEvent(thread_id=thread, run_id=run, protocol_version=PROTOCOL_VERSION)
@@ -83,8 +98,7 @@ class Run:
             elif isinstance(message, ToolMessage):
                 self._answered.add(message.tool_call_id)
         try:
-            ticket = await self._resume(self.given.resume) if self.given.resume else await self._say()
-            async for update in self.turns.follow(ticket):
+            async for update in follow(self.call, ticket):
                 if isinstance(update, str):
                     for event in self._speak(ticket, update):
                         yield event
@@ -97,34 +111,24 @@ class Run:
                     outcome = _outcome(update, requests)
                     yield RunFinishedEvent(thread_id=thread, run_id=run, outcome=outcome, usage=_usage(update))
                     return
-        except (CountermandError, RPCError, ValidationError) as error:
-            yield RunErrorEvent(message=as_one_line(error), code=type(error).__name__)
+        except EXPECTED as error:
+            yield RunErrorEvent(message=describe(error)[1], code=type(error).__name__)
 
     async def _say(self) -> TurnTicket:
         said = next((message for message in reversed(self.given.messages) if isinstance(message, UserMessage)), None)
         if said is None or not isinstance(said.content, str) or not said.content.strip():
             raise _Invalid("the last user message must be a text")
-        return await self.turns.say(self.given.thread_id, said.content, turn_id=self.given.run_id, by=self.user)
+        return await conversations.say(self.call, self.given.thread_id, said.content, turn_id=self.given.run_id)
 
     async def _resume(self, entries: list[ResumeEntry]) -> TurnTicket:
-        ticket: TurnTicket | None = None
-        for entry in entries:
-            approval, _, digest = entry.interrupt_id.rpartition("@")
-            answer = Answer.model_validate(entry.payload) if entry.status == "resolved" else Answer(approved=False)
-            await decide_approval(
-                self.turns.template.client,
-                approval,
-                granted=answer.approved,
-                by=self.user,
-                reason=answer.reason,
-                digest=digest,
-                signer=self.turns.approver,
-            )
-            self._decided.add(approval)
-            ticket = ticket_of(approval.rpartition(":")[0])
-        if ticket is None:
-            raise _Invalid("the interrupt does not belong to a conversation")
-        return ticket
+        decisions = [_decision(entry) for entry in entries]
+        for decision in decisions:
+            await decision.check(self.call, Permission.APPROVE)
+        tickets = [await own_turn(self.call, decision.saga) for decision in decisions]
+        for decision in decisions:
+            await approve(self.call, decision)
+            self._decided.add(decision.id)
+        return tickets[-1]
 
     def _speak(self, ticket: TurnTicket, words: str) -> Iterator[BaseEvent]:
         if not self._message:
@@ -154,6 +158,12 @@ class Run:
             self._answered.add(call)
             content = json.dumps(step.result) if step.result else f"{step.outcome}: {step.message}"
             yield ToolCallResultEvent(message_id=f"{call}:result", tool_call_id=call, content=content)
+
+
+def _decision(entry: ResumeEntry) -> Approval:
+    approval, _, digest = entry.interrupt_id.rpartition("@")
+    answer = Answer.model_validate(entry.payload) if entry.status == "resolved" else Answer(approved=False)
+    return Approval(id=approval, digest=digest, granted=answer.approved, reason=answer.reason)
 
 
 def _outcome(

@@ -5,17 +5,21 @@ same turn: its id is made from the response that it replies to, and from its tex
 """
 
 import hashlib
+import json
 import time
 import uuid
 from collections.abc import AsyncGenerator
 from typing import Literal
 
-from pydantic import BaseModel, Field, JsonValue
+from pydantic import BaseModel, Field, JsonValue, field_validator
+from sse_starlette.sse import EventSourceResponse
+from starlette.responses import Response
 
 from countermand.agents.conversation.state import TurnTicket
-from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import JsonObject
-from countermand.servers.web.protocols.turns import Turns, ticket_of, waiting
+from countermand.servers.web import conversations
+from countermand.servers.web.protocols.turns import follow, own_turn, session_of, waiting
+from countermand.servers.web.site import Call
 from countermand.servers.web.views import SagaView
 
 _PREFIX = "resp_"
@@ -39,37 +43,45 @@ class ResponseRequest(BaseModel):
     previous_response_id: str | None = Field(default=None, pattern=rf"^{_PREFIX}[A-Za-z0-9._-]{{1,64}}/t\d{{1,4}}$")
     stream: bool = False
 
+    @field_validator("input")
+    @classmethod
+    def _without_history(cls, items: str | list[_Item]) -> str | list[_Item]:
+        # A history from the client could contain quotes and confirmations that never were.
+        if isinstance(items, list) and any(item.role != "user" for item in items):
+            raise ValueError(
+                "the server keeps the history and the instructions: send only the user's new message, "
+                "and continue a conversation with previous_response_id"
+            )
+        return items
+
     @property
     def text(self) -> str:
-        """The user's last message."""
-        if isinstance(self.input, str):
-            return self.input
-        last = next((item.content for item in reversed(self.input) if item.role == "user"), "")
-        return last if isinstance(last, str) else "\n".join(part.text for part in last)
+        """What the user says."""
+        contents = [self.input] if isinstance(self.input, str) else [item.content for item in self.input]
+        texts = (said if isinstance(said, str) else "\n".join(part.text for part in said) for said in contents)
+        return "\n".join(texts).strip()
 
 
-async def respond(turns: Turns, request: ResponseRequest, user: str) -> AsyncGenerator[JsonObject]:
-    """The events of a streamed response; the last one has the complete response.
+async def respond(call: Call, request: ResponseRequest) -> JsonValue | Response:
+    """Run the message as a turn, and return the response or stream its events."""
+    session, turn_id = f"resp-{uuid.uuid4().hex[:16]}", "first"
+    if request.previous_response_id is not None:
+        previous = await own_turn(call, request.previous_response_id.removeprefix(_PREFIX))
+        session, turn_id = session_of(previous), hashlib.sha256(f"{previous.turn} {request.text}".encode()).hexdigest()
+    events = _events(call, request, await conversations.say(call, session, request.text, turn_id=turn_id))
+    if request.stream:
+        return EventSourceResponse(_numbered(events))
+    return [event async for event in events][-1]["response"]
 
-    Raises:
-        CountermandError: The conversation takes no more messages, or the message is empty.
-    """
-    if not request.text.strip():
-        raise CountermandError("input: the last user message has no text")
-    previous = ticket_of((request.previous_response_id or "").removeprefix(_PREFIX))
-    if previous is None:
-        session, turn_id = f"resp-{uuid.uuid4().hex[:16]}", "first"
-    else:
-        session = previous.saga_id.rpartition("/")[0]
-        turn_id = hashlib.sha256(f"{previous.turn} {request.text}".encode()).hexdigest()
-    ticket = await turns.say(session, request.text, turn_id=turn_id, by=user)
+
+async def _numbered(events: AsyncGenerator[JsonObject]) -> AsyncGenerator[dict[str, str]]:
     number = 0
-    async for event in _events(turns, request, ticket):
-        yield {**event, "sequence_number": number}
+    async for event in events:
+        yield {"event": str(event["type"]), "data": json.dumps({**event, "sequence_number": number})}
         number += 1
 
 
-async def _events(turns: Turns, request: ResponseRequest, ticket: TurnTicket) -> AsyncGenerator[JsonObject]:
+async def _events(call: Call, request: ResponseRequest, ticket: TurnTicket) -> AsyncGenerator[JsonObject]:
     item = f"msg_{ticket.saga_id}"
     place: JsonObject = {"item_id": item, "output_index": 0, "content_index": 0}
     began: JsonObject = _response(request, ticket, "in_progress", [])
@@ -78,7 +90,7 @@ async def _events(turns: Turns, request: ResponseRequest, ticket: TurnTicket) ->
     yield {"type": "response.output_item.added", "output_index": 0, "item": _message(item, "in_progress", [])}
     yield {"type": "response.content_part.added", **place, "part": _part("")}
     text, saga = "", None
-    async for update in turns.follow(ticket):
+    async for update in follow(call, ticket):
         if isinstance(update, str):
             text += update
             yield {"type": "response.output_text.delta", **place, "delta": update, "logprobs": []}

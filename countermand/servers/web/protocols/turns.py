@@ -1,66 +1,49 @@
 """One message as a turn, for clients that speak another protocol than the page."""
 
 import json
+import re
 from collections.abc import AsyncGenerator
-from dataclasses import dataclass
 
-from countermand.agents.conversation.client import Chat
-from countermand.agents.conversation.state import Say, TurnState, TurnTicket
-from countermand.saga.audit.chain import Signer
+from countermand.agents.conversation.state import TurnState, TurnTicket
 from countermand.saga.model.types import ApprovalRequest
-from countermand.servers.web.joining import join
-from countermand.servers.web.live import Topics
+from countermand.servers.access.users import NotFound, Permission
+from countermand.servers.web import conversations
+from countermand.servers.web.events import open_topic
+from countermand.servers.web.site import Call
 from countermand.servers.web.views import SagaView
 
 
-@dataclass(frozen=True)
-class Turns:
-    """Sends messages, and follows their turns by the same topics as the page.
-
-    Attributes:
-        template: A conversation with the settings of new ones.
-        topics: The live topics.
-        approver: Signs the decisions on approvals.
-    """
-
-    template: Chat
-    topics: Topics
-    approver: Signer | None
-
-    async def say(self, session: str, text: str, *, turn_id: str, by: str) -> TurnTicket:
-        """Send a message; one that is sent again with the same ``turn_id`` is the same turn.
-
-        Raises:
-            CountermandError: The session accepts no more messages, or its team can't run.
-        """
-        return await (await join(self.template, session)).say(Say(turn_id=turn_id, text=text, by=by))
-
-    async def follow(self, ticket: TurnTicket) -> AsyncGenerator[SagaView | str]:
-        """Yield the turn's saga whenever it changes, and the words of its answer. The last item is the ended saga."""
-        session = ticket.saga_id.rpartition("/")[0]
-        said = ""
-        async for change in self.topics.follow([f"session:{session}"]):
-            value = json.loads(change.value)
-            if change.key == f"words/{ticket.saga_id}":
-                # After a reconnection to Redis, the words begin again.
-                if value.startswith(said):
-                    yield value[len(said) :]
-                    said = value
-            elif change.key == f"turn/{ticket.turn}":
-                view = SagaView.model_validate(value)
-                if not view.running and (rest := _rest(view.text, said)):
-                    yield rest
-                yield view
-                if not view.running:
-                    return
+async def follow(call: Call, ticket: TurnTicket) -> AsyncGenerator[SagaView | str]:
+    """Yield the turn's saga whenever it changes, and the words of its answer. The last item is the ended saga."""
+    said = ""
+    async for change in call.site.topics.follow({"turns": await open_topic(call, f"session:{session_of(ticket)}")}):
+        value = json.loads(change.value)
+        if change.key == f"words/{ticket.saga_id}":
+            # After a reconnection to Redis, the words begin again.
+            if value.startswith(said):
+                yield value[len(said) :]
+                said = value
+        elif change.key == f"turn/{ticket.turn}":
+            view = SagaView.model_validate(value)
+            if not view.running and (rest := _rest(view.text, said)):
+                yield rest
+            yield view
+            if not view.running:
+                return
 
 
-def ticket_of(saga_id: str) -> TurnTicket | None:
-    """The turn that runs a saga; None if the saga is not a turn of a session."""
-    session, _, turn = saga_id.rpartition("/t")
-    if not session or not turn.isdecimal():
-        return None
-    return TurnTicket(turn=int(turn), saga_id=saga_id, turn_id=saga_id, state=TurnState.RUNNING)
+def session_of(ticket: TurnTicket) -> str:
+    """The conversation that a turn belongs to."""
+    return ticket.saga_id.rpartition("/")[0]
+
+
+async def own_turn(call: Call, saga_id: str) -> TurnTicket:
+    """The turn that runs a saga. Raises ``NotFound`` unless it is in one of the user's conversations."""
+    turn = re.fullmatch(r"([A-Za-z0-9._-]{1,64})/t([0-9]{1,4})", saga_id)
+    if turn is None:
+        raise NotFound(f"turn {saga_id!r}")
+    await conversations.find(call, turn[1], Permission.CHAT, must_exist=True)
+    return TurnTicket(turn=int(turn[2]), saga_id=saga_id, turn_id=saga_id, state=TurnState.RUNNING)
 
 
 def waiting(view: SagaView) -> list[ApprovalRequest]:

@@ -6,7 +6,8 @@ export const data = new Map();
 let source = null;
 let following = "";
 
-/** Follow these topics instead of the earlier ones; `changed` is called after every change. */
+/** Follow these topics instead of the earlier ones; `changed` is called after every change.
+ * `lost` gets the reason while there is no connection, and null when there is one again. */
 export function follow(topics, changed, lost) {
   const wanted = topics.map((topic) => `topic=${encodeURIComponent(topic)}`).join("&");
   if (wanted === following && source) return;
@@ -19,11 +20,15 @@ export function follow(topics, changed, lost) {
 function connect(changed, lost) {
   source?.close();
   source = new EventSource(`/api/live?${following}`);
-  source.onopen = () => lost(false);
-  source.onerror = () => {
-    lost(true);
-    // A browser gives up after some errors, for example while the server restarts.
-    if (source.readyState === EventSource.CLOSED) setTimeout(() => connect(changed, lost), 1000);
+  source.onopen = () => lost(null);
+  source.onerror = async ({ target }) => {
+    if (target.readyState !== EventSource.CLOSED) return lost({});
+    // The browser has given up, and does not say why.
+    const reason = await refusal(target.url);
+    if (target !== source) return;
+    lost(reason);
+    const final = [401, 403, 404, 422].includes(reason.status);
+    if (!final) setTimeout(() => target === source && connect(changed, lost), 1000);
   };
   source.onmessage = (event) => {
     const { topic, key, value } = JSON.parse(event.data);
@@ -36,6 +41,16 @@ function connect(changed, lost) {
     if (document.hidden) source.close();
     else connect(changed, lost);
   };
+}
+
+async function refusal(url) {
+  try {
+    const response = await fetch(url);
+    await (response.ok ? response.body.cancel() : read(response));
+    return {};
+  } catch (error) {
+    return error;
+  }
 }
 
 /** Run an action, and return its result. Throws an Error with the server's message. */
@@ -59,7 +74,7 @@ export async function get(path) {
 }
 
 async function read(response) {
-  const answer = await response.json().catch(() => ({ error: `the server answered ${response.status}` }));
-  if (!response.ok) throw Object.assign(new Error(answer.error), { status: response.status });
+  const answer = await response.json().catch(() => ({ error: { message: `the server answered ${response.status}` } }));
+  if (!response.ok) throw Object.assign(new Error(answer.error.message), { status: response.status });
   return answer;
 }

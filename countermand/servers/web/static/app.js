@@ -2,13 +2,11 @@
 
 import { post } from "./api.js";
 
-export const app = { me: { role: "" }, refresh: () => {} };
+export const app = { me: null, refresh: () => {} };
 
-const ROLES = ["viewer", "approver", "operator"];
-
-/** Whether the user may do what a role may do. */
-export function may(role) {
-  return ROLES.indexOf(app.me.role) >= ROLES.indexOf(role);
+/** Whether the user has a permission. This only hides buttons: the server checks every request. */
+export function may(permission) {
+  return app.me.permissions.includes(permission);
 }
 
 /** Run an action. An error is shown on the page, and null is returned. */

@@ -22,22 +22,42 @@ export const approvals = {
 };
 
 /** An empty list, with what would be in it. */
-export function empty(heading, text) {
-  return h("div", { class: "empty" }, icon("check"), h("h2", null, heading), h("p", null, text));
+export function empty(heading, text, sign = "check") {
+  return h("div", { class: ["empty", sign] }, icon(sign), h("h2", null, heading), h("p", null, text));
 }
 
 function card(request) {
-  const saga = request.id.slice(0, request.id.lastIndexOf(":"));
   return h(
     "article",
     { class: "card", "data-key": request.id },
-    h("header", null, h("h2", null, title(request.tool)), h("a", { href: `/sagas/${saga}` }, saga)),
-    approvalForm(request),
+    h(
+      "header",
+      null,
+      h("h2", null, title(request.tool), request.by && ` for ${request.by}`),
+      h("a", { href: `/sagas/${request.saga}` }, "Show the order"),
+    ),
+    approvalForm(request, request.subjects),
   );
 }
 
-/** A call, exactly as it would run, with the buttons to decide. */
-export function approvalForm(request) {
+/** What a call is about: the result that its ids go back to. The call itself is one click away. */
+function purchase(request, subjects) {
+  if (!subjects.length) return fields(request.args);
+  const isId = ([name]) => /(_id|Id)s?$/.test(name);
+  const described = (values) => fields(Object.fromEntries(Object.entries(values).filter((field) => !isId(field))));
+  return [
+    h(
+      "div",
+      { class: "subjects" },
+      subjects.map(({ tool, result }) => [h("h3", null, title(tool)), described(result)]),
+    ),
+    described(request.args),
+    h("details", { class: "exact" }, h("summary", null, "The exact call"), fields(request.args)),
+  ];
+}
+
+/** A call, what it is about, and the buttons to decide. */
+export function approvalForm(request, subjects) {
   const decide = async (event, granted) => {
     const form = event.target.closest("form");
     const buttons = [...form.querySelectorAll("button")];
@@ -60,7 +80,7 @@ export function approvalForm(request) {
     ),
     isScript
       ? [h("pre", { tabindex: 0 }, request.args.script), planned(request.args.plan)]
-      : fields(request.args),
+      : purchase(request, subjects),
     h(
       "p",
       { class: "soft" },
@@ -69,7 +89,7 @@ export function approvalForm(request) {
       `Rule: ${request.rule}. Expires ${moment(request.expires)}.`,
     ),
     request.requester && h("p", null, `Requested by ${request.requester}: another person must approve it.`),
-    may("approver") &&
+    may("approve") &&
       h(
         "div",
         { class: "decide" },

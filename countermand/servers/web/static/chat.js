@@ -2,9 +2,10 @@
 
 import { data } from "./api.js";
 import { act, app, go, may, newId } from "./app.js";
-import { h, icon } from "./dom.js";
+import { elements, h, icon } from "./dom.js";
 import { planned } from "./plan.js";
 import { stopButton } from "./sagas.js";
+import { simulator } from "./simulator.js";
 import { spoken, summary, track } from "./track.js";
 import { badge, moment, title } from "./words.js";
 
@@ -12,49 +13,59 @@ import { badge, moment, title } from "./words.js";
 const local = { session: "", sent: null, plan: null, planning: false };
 
 export const chat = {
-  title: (id) => (id ? `Chat ${id}` : "New chat"),
-  topics: (id) => (id ? [`session:${id}`] : ["conversations"]),
-  view(id) {
-    if (local.session !== (id ?? "")) Object.assign(local, { session: id ?? "", sent: null, plan: null });
-    const table = data.get(`session:${id}`) ?? {};
-    const turns = Object.entries(table)
-      .filter(([key]) => key.startsWith("turn/"))
-      .sort(([one], [other]) => one.localeCompare(other, "en", { numeric: true }))
-      .map(([, saga]) => saga);
-    if (turns.some((saga) => saga.id === local.sent?.saga)) local.sent = null;
-    const running = turns.find((saga) => saga.running);
-    const newest = running ?? turns.at(-1);
-    document.getElementById("status").textContent = newest ? spoken(newest) : "";
-    const fresh = !turns.length && !local.sent && !local.plan && !local.planning;
-    return [
-      h("h1", { class: fresh ? "" : "unseen" }, fresh ? "What should be done?" : `Chat ${id}`),
-      fresh &&
-        h(
+  title: (id) => (id ? "Chat" : "New chat"),
+  topics: (id) => [id ? `session:${id}` : "conversations", ...(app.me.simulator ? ["simulator"] : [])],
+  view: (id) => [h("div", { class: "conversation", "data-key": "conversation" }, conversation(id)), simulator()],
+};
+
+function conversation(id) {
+  if (local.session !== (id ?? "")) Object.assign(local, { session: id ?? "", sent: null, plan: null });
+  const table = data.get(`session:${id}`) ?? {};
+  const turns = Object.entries(table)
+    .filter(([key]) => key.startsWith("turn/"))
+    .sort(([first], [second]) => first.localeCompare(second, "en", { numeric: true }))
+    .map(([, saga]) => saga);
+  if (turns.some((saga) => saga.id === local.sent?.saga)) local.sent = null;
+  const running = turns.find((saga) => saga.running);
+  const newest = running ?? turns.at(-1);
+  document.getElementById("status").textContent = newest ? spoken(newest) : "";
+  const fresh = !turns.length && !local.sent && !local.plan && !local.planning;
+  const own = may("chat") && (!turns.length || turns[0].by === app.me.name);
+  return [
+    h("h1", { class: fresh ? "" : "unseen" }, fresh ? "What should be done?" : "Chat"),
+    fresh
+      ? h(
           "p",
           { class: "lead" },
-          "The agents do it step by step. If anything fails, or you stop them, everything is undone in reverse order.",
-        ),
-      !fresh &&
-        h(
+          "The agents do it step by step. If anything fails, or you stop them, their steps are undone in reverse order.",
+        )
+      : h(
           "div",
           { class: "turns", "data-key": "turns" },
           turns.map((saga) => turnView(saga, table[`words/${saga.id}`])),
-          local.sent &&
-            h("section", { class: "turn-view", "data-key": "sent" }, h("p", { class: "said" }, local.sent.text)),
+          local.sent
+            ? h("section", { class: "turn-view", "data-key": "sent" }, h("p", { class: "said" }, local.sent.text))
+            : own && newest && !running && suggestedReply(id, newest),
         ),
-      local.planning && h("p", { class: "soft", "data-key": "planning" }, "Planning …"),
-      local.plan && planView(local.plan),
-      table.closed
-        ? h("p", { class: "soft" }, "This conversation is closed. ", h("a", { href: "/chat" }, "Start a new one"))
-        : composer(id, running),
-      fresh && [examples(), recent()],
-    ];
-  },
-};
+    local.planning && h("p", { class: "soft", "data-key": "planning" }, "Planning …"),
+    local.plan && planView(local.plan),
+    table.closed
+      ? h("p", { class: "soft" }, "This conversation is closed. ", h("a", { href: "/chat" }, "Start a new one"))
+      : own
+        ? composer(id, running)
+        : h("p", { class: "soft" }, "You can read this conversation. Only its owner can write in it."),
+    fresh && own && [examples(), recent()],
+  ];
+}
+
+function suggestedReply(id, saga) {
+  const last = saga.steps.at(-1);
+  const text = last?.outcome === "done" && app.me.replies[last.tool];
+  return text && h("button", { class: "main reply", "data-key": "reply", onclick: () => say(id, text) }, text);
+}
 
 function examples() {
   return (
-    may("operator") &&
     app.me.examples.length > 0 &&
     h(
       "section",
@@ -70,9 +81,9 @@ function examples() {
 }
 
 function recent() {
-  const found = data.get("conversations")?.conversations;
+  const conversations = data.get("conversations")?.conversations;
   return (
-    found?.length > 0 &&
+    conversations?.length > 0 &&
     h(
       "section",
       { class: "beginning recent", "data-key": "recent" },
@@ -80,16 +91,9 @@ function recent() {
       h(
         "ul",
         null,
-        found
-          .slice(0, 6)
-          .map((one) =>
-            h(
-              "li",
-              { "data-key": one.id },
-              h("a", { href: `/chat/${one.id}` }, one.id),
-              h("time", null, moment(one.started)),
-            ),
-          ),
+        conversations.map(({ id, text, started }) =>
+          h("li", { "data-key": id }, h("a", { href: `/chat/${id}` }, text || id), h("time", null, moment(started))),
+        ),
       ),
     )
   );
@@ -97,14 +101,14 @@ function recent() {
 
 function turnView(saga, words) {
   const acted = saga.steps.some((step) => step.effect !== "read");
-  const text = saga.text || words;
+  const text = saga.text ? elements(saga.answer) : words;
   return h(
     "section",
     { class: "turn-view", "data-key": saga.id },
     h("p", { class: "said" }, saga.said),
     saga.steps.length > 0 && (acted ? sagaCard(saga) : reads(saga)),
     text
-      ? h("p", { class: "answer" }, text)
+      ? h("div", { class: "answer" }, text)
       : saga.running && !saga.steps.length && h("p", { class: "answer thinking" }, "Thinking …"),
   );
 }
@@ -135,7 +139,7 @@ function sagaCard(saga) {
         { class: "warning" },
         icon("alert"),
         `Still in effect: ${saga.residuals.map((one) => title(one.tool)).join(", ")}. `,
-        h("a", { href: "/residuals" }, "Decide"),
+        may("operate") && h("a", { href: "/residuals" }, "Decide"),
       ),
   );
 }
@@ -162,14 +166,12 @@ function planView(plan) {
         "Discard",
       ),
       plan.plan.length > 0 &&
-        h("button", { type: "button", class: "main", onclick: () => say(plan.session, plan.said, true) }, "Do it"),
+        h("button", { type: "button", class: "main", onclick: () => say(plan.session, plan.said) }, "Send it"),
     ),
   );
 }
 
 function composer(id, running) {
-  if (!may("operator"))
-    return h("p", { class: "soft" }, "You can watch this conversation. Writing needs the role operator.");
   const send = (event) => {
     event.preventDefault();
     const box = event.target.closest("form").elements.text;
@@ -206,12 +208,12 @@ function composer(id, running) {
   );
 }
 
-async function say(id, text, confirmed = false) {
+async function say(id, text) {
   const session = id ?? newId("chat");
   if (!id) go(`/chat/${session}`);
   Object.assign(local, { session, plan: null, sent: { text } });
   app.refresh();
-  const ticket = await act("say", { session, turn_id: newId("turn"), text, confirmed });
+  const ticket = await act("say", { session, turn_id: newId("turn"), text });
   if (ticket) local.sent = { text, saga: ticket.saga_id };
   else {
     local.sent = null;
@@ -226,7 +228,7 @@ async function makePlan(id, said) {
   if (!id) go(`/chat/${session}`);
   Object.assign(local, { session, plan: null, planning: true });
   app.refresh();
-  const plan = await act("plan", { session, text: said });
+  const plan = await act("plan", { text: said });
   Object.assign(local, { planning: false, plan: plan && { ...plan, said, session } });
   app.refresh();
   scrollToEnd();

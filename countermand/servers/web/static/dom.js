@@ -16,7 +16,7 @@ export function h(name, properties, ...children) {
   for (const [key, value] of Object.entries(properties ?? {})) {
     if (key.startsWith("on")) element[key] = value;
     else if (key === "class") element.className = [value].flat().filter(Boolean).join(" ");
-    else if (key === "width") element.style.width = value;
+    else if (key === "width" || key === "height") element.style[key] = value;
     else if (value === true) element.setAttribute(key, "");
     else if (value !== false && value !== null && value !== undefined) element.setAttribute(key, value);
   }
@@ -25,12 +25,18 @@ export function h(name, properties, ...children) {
   return element;
 }
 
+/** The elements of a model's answer, which the server has made from its Markdown. */
+export function elements(nodes) {
+  return nodes.map((node) => (typeof node === "string" ? node : h(node[0], node[1], elements(node.slice(2)))));
+}
+
 const ICONS = {
   check: "M3.5 8.5l3 3 6-7",
   cross: "M4.5 4.5l7 7m0-7l-7 7",
   back: "M6.5 3.5L3 7l3.5 3.5M3 7h6.5a3.5 3.5 0 010 7H7",
   alert: "M8 4v5m0 2.6v.1",
   lock: "M4 7.5h8v6H4zM5.5 7.5V5a2.5 2.5 0 015 0v2.5",
+  search: "M7 11.5a4.5 4.5 0 100-9 4.5 4.5 0 000 9zm3.3-1.2l3.2 3.2",
   arrow: "M6 3.5L10.5 8 6 12.5",
 };
 
@@ -78,7 +84,7 @@ export function render(parent, children) {
 
 // What people change themselves: an opened step stays open, and a text stays written.
 const KEPT = new Set(["open", "value", "style"]);
-const HANDLERS = ["onclick", "onsubmit", "oninput", "onkeydown", "ontoggle"];
+const HANDLERS = ["onclick", "onsubmit", "oninput", "onchange", "onkeydown", "ontoggle"];
 
 function update(old, node) {
   if (old.nodeType === Node.TEXT_NODE) {
@@ -92,6 +98,6 @@ function update(old, node) {
     if (old.getAttribute(name) !== value && !KEPT.has(name)) old.setAttribute(name, value);
   }
   for (const name of HANDLERS) old[name] = node[name];
-  if (old.style.width !== node.style.width) old.style.width = node.style.width;
+  for (const size of ["width", "height"]) if (old.style[size] !== node.style[size]) old.style[size] = node.style[size];
   render(old, [...node.childNodes]);
 }

@@ -1,11 +1,12 @@
 // Shows the page that the address names, and updates it whenever its data changes.
 
-import { data, follow, get, login, post } from "./api.js";
-import { app, go, notice } from "./app.js";
-import { approvals } from "./approvals.js";
+import { data, follow, get, post } from "./api.js";
+import { app, go, may, notice } from "./app.js";
+import { approvals, empty } from "./approvals.js";
 import { chat } from "./chat.js";
 import { h, render } from "./dom.js";
-import { residuals } from "./residuals.js";
+import { followLink, loginView, returnToPage } from "./login.js";
+import { residuals, undecided } from "./residuals.js";
 import { saga, sagas } from "./sagas.js";
 import { swarm, swarms } from "./swarms.js";
 
@@ -21,19 +22,21 @@ const PAGES = [
 ];
 
 const NAVIGATION = [
-  ["/chat", "Chat"],
-  ["/sagas", "Sagas"],
-  ["/approvals", "Approvals", () => data.get("approvals")?.approvals?.length],
-  ["/residuals", "Residuals", () => data.get("residuals")?.residuals?.length],
-  ["/swarms", "Swarms"],
+  ["/chat", "Chat", "chat"],
+  ["/sagas", "Orders", "view"],
+  ["/approvals", "Approvals", "inspect", () => data.get("approvals")?.approvals?.length],
+  ["/residuals", "Residuals", "inspect", undecided],
+  ["/swarms", "Batches", "inspect"],
 ];
 
+// Why the server does not show the page at an address.
+let refused = null;
 let scheduled = false;
 let shown = "";
 
 /** Draw the page soon, once for all changes until then. */
 function refresh() {
-  if (scheduled) return;
+  if (scheduled || !app.me) return;
   scheduled = true;
   requestAnimationFrame(() => {
     scheduled = false;
@@ -45,20 +48,25 @@ function draw() {
   const path = decodeURIComponent(location.pathname);
   const [pattern, page] = PAGES.find(([one]) => one.test(path)) ?? PAGES[0];
   const argument = path.match(pattern)?.[1];
-  if (!app.me.role) return drawLogin();
+  if (page === chat && !argument && !may("chat")) {
+    history.replaceState(null, "", may("approve") ? "/approvals" : "/sagas");
+    return draw();
+  }
   const topics = page.topics(argument);
-  follow([...new Set([...topics, "approvals", "residuals"])], refresh, lost);
+  follow([...new Set([...topics, ...(may("inspect") ? ["approvals", "residuals"] : [])])], refresh, lost);
   document.title = `${page.title(argument)} · Countermand`;
   const main = document.getElementById("page");
-  main.className = page === chat ? "narrow" : "";
+  main.className = page === chat ? (app.me.simulator ? "chat with-simulator" : "chat") : "";
   const following = atEnd();
   render(document.getElementById("header"), [navigation(path)]);
   const problem = topics.map((topic) => data.get(topic).problem).find(Boolean);
   render(main, [
     problem && h("p", { class: "warning", "data-key": "problem" }, `Out of date: ${problem}`),
-    page.view(argument),
+    refused?.address === location.href
+      ? [h("h1", { class: "unseen" }, "Not available"), empty("Nothing to show here", refused.message, "lock")]
+      : page.view(argument),
   ]);
-  if (page === chat && following && shown === path) scrollTo(0, document.body.scrollHeight);
+  if (page === chat && argument && following && shown === path) scrollTo(0, document.body.scrollHeight);
   if (shown && shown !== path) main.focus({ preventScroll: true });
   shown = path;
 }
@@ -80,7 +88,7 @@ function navigation(path) {
     h(
       "ul",
       null,
-      NAVIGATION.map(([address, name, waiting]) => {
+      NAVIGATION.filter(([, , permission]) => may(permission)).map(([address, name, , waiting]) => {
         const current = path.startsWith(address) || (path === "/" && address === "/chat");
         const number = waiting?.();
         return h(
@@ -98,42 +106,23 @@ function navigation(path) {
     h(
       "span",
       { class: "user" },
-      app.me.name,
-      app.me.name && h("button", { type: "button", onclick: logout }, "Log out"),
+      h(
+        "span",
+        null,
+        app.me.display_name || app.me.name,
+        h("small", null, app.me.role, app.me.tenant !== "default" && ` at ${app.me.tenant}`),
+      ),
+      h("button", { type: "button", onclick: logout }, "Sign out"),
     ),
   );
 }
 
-function lost(problem) {
-  document.body.classList.toggle("lost", problem);
-  if (problem) notice("The connection is interrupted. Sagas continue, and this page catches up.");
+function lost(reason) {
+  if (reason?.status === 401) return location.reload();
+  refused = reason?.status < 500 ? { address: location.href, message: reason.message } : null;
+  if (reason && !refused) notice("The connection is interrupted. Orders continue, and this page catches up.");
   else if (document.getElementById("notice").textContent.startsWith("The connection")) notice("");
-}
-
-function drawLogin() {
-  const enter = async (event) => {
-    event.preventDefault();
-    try {
-      await login(event.target.elements.token.value);
-      await start();
-    } catch (error) {
-      notice(error.message);
-    }
-  };
-  render(document.getElementById("page"), [
-    h(
-      "form",
-      { class: "card login", onsubmit: enter },
-      h("h1", null, "Log in"),
-      h(
-        "label",
-        null,
-        "Your token, which the server printed when it started or its operator gave you",
-        h("input", { type: "password", name: "token", autocomplete: "current-password", required: true }),
-      ),
-      h("button", { class: "main" }, "Log in"),
-    ),
-  ]);
+  refresh();
 }
 
 async function logout() {
@@ -142,7 +131,14 @@ async function logout() {
 }
 
 async function start() {
-  app.me = await get("me").catch((error) => (notice(error.status === 401 ? "" : error.message), { role: "" }));
+  await followLink();
+  try {
+    app.me = await get("me");
+  } catch (error) {
+    if (error.status !== 401) notice(error.message);
+    return render(document.getElementById("page"), [loginView(await get("login"))]);
+  }
+  returnToPage();
   refresh();
 }
 
@@ -155,5 +151,6 @@ document.addEventListener("click", (event) => {
   }
 });
 addEventListener("popstate", refresh);
+addEventListener("hashchange", start);
 app.refresh = refresh;
 await start();

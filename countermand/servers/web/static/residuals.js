@@ -20,6 +20,12 @@ export const residuals = {
   },
 };
 
+/** How many sagas the page lists as waiting for a person. */
+export function undecided() {
+  const { residuals: held = [], unresponsive = [] } = data.get("residuals") ?? {};
+  return held.length + unresponsive.length;
+}
+
 function silentCard(saga) {
   return h(
     "article",
@@ -66,7 +72,7 @@ export function residualForm(saga, residual, decisions = []) {
     h("h3", null, icon("alert"), `${title(residual.tool)} `, h("small", null, `step ${residual.step_no}`)),
     h("p", null, residual.message),
     decisions.map((past) => h("p", { class: "soft" }, `${past.decision.by}: ${past.detail}`)),
-    may("operator") &&
+    may("operate") &&
       h(
         "div",
         { class: "decide" },

@@ -130,7 +130,7 @@ export const saga = {
     if (missing)
       return [h("h1", null, id), empty("No saga has this id", "Temporal may have deleted it after its retention.")];
     if (!shown) return [h("h1", null, id)];
-    readAudit(shown);
+    if (may("inspect")) readAudit(shown);
     document.getElementById("status").textContent = spoken(shown);
     return [
       h("p", { class: "crumbs" }, h("a", { href: "/sagas" }, "Sagas")),
@@ -145,7 +145,7 @@ export const saga = {
       track(shown),
       remains(shown),
       actions(shown),
-      receipts(),
+      may("inspect") && receipts(),
     ];
   },
 };
@@ -175,8 +175,8 @@ function links(shown) {
 }
 
 function actions(shown) {
-  if (!may("operator")) return null;
-  if (shown.running && shown.state === "open") return stopButton(shown);
+  if (shown.running && shown.state === "open") return may("stop") && stopButton(shown);
+  if (!may("operate")) return null;
   const undoable = shown.steps.filter((step) => step.effect === "compensable" && step.outcome !== "refused");
   if (shown.state !== "committed" || !undoable.length) return null;
   const kept = shown.steps.filter((step) => step.effect === "irreversible" && step.outcome !== "refused");

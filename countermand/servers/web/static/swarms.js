@@ -4,19 +4,21 @@ import { data } from "./api.js";
 import { act, may } from "./app.js";
 import { empty } from "./approvals.js";
 import { h } from "./dom.js";
+import { upload } from "./upload.js";
 import { STATES, badge, count, title } from "./words.js";
 
 const ORDER = ["committed", "no_effect", "compensated", "needs_attention"];
 
 export const swarms = {
-  title: () => "Swarms",
+  title: () => "Batches",
   topics: () => ["swarms"],
   view() {
     const found = data.get("swarms")?.swarms;
     return [
-      h("h1", null, "Swarms"),
-      h("p", { class: "lead" }, "Batches of orders. Each line is one saga."),
-      found?.length === 0 && empty("No swarm has run yet", "Start one with: countermand swarm run orders.jsonl"),
+      h("h1", null, "Batches"),
+      h("p", { class: "lead" }, "A swarm of agents runs each line as a saga of its own."),
+      may("operate") && upload(),
+      found?.length === 0 && empty("No batch has run yet", "Batches from this page and from countermand swarm run appear here."),
       h(
         "div",
         { class: "cards" },
@@ -27,7 +29,7 @@ export const swarms = {
             h(
               "header",
               null,
-              h("h2", null, h("a", { href: `/swarms/${one.id}` }, one.id)),
+              h("h2", null, h("a", { href: `/swarms/${one.id}` }, name(one.id))),
               h("span", { class: "soft" }, phase(one)),
             ),
             progress(one),
@@ -37,6 +39,11 @@ export const swarms = {
     ];
   },
 };
+
+// The id of an uploaded batch ends with a digest of its tenant.
+function name(batch) {
+  return batch.replace(/-[0-9a-f]{24}$/, "");
+}
 
 function phase(status) {
   if (status.cancelled) return "Cancelled";
@@ -91,8 +98,8 @@ export const swarm = {
       .map(([, line]) => line);
     lines.sort((one, other) => one.number - other.number);
     return [
-      h("p", { class: "crumbs" }, h("a", { href: "/swarms" }, "Swarms")),
-      h("div", { class: "head" }, h("h1", null, id), status && h("span", { class: "badge calm" }, phase(status))),
+      h("p", { class: "crumbs" }, h("a", { href: "/swarms" }, "Batches")),
+      h("div", { class: "head" }, h("h1", null, name(id)), status && h("span", { class: "badge calm" }, phase(status))),
       status && [progress(status), controls(id, status), figures(status)],
       failures?.length > 0 &&
         h(
@@ -166,7 +173,7 @@ function figures(status) {
 }
 
 function controls(batch, status) {
-  if (!may("operator") || status.cancelled) return null;
+  if (!may("operate") || status.cancelled) return null;
   const button = (action, text, kind) =>
     h(
       "button",

@@ -57,7 +57,7 @@ function row(step, back, reached, saga) {
       ),
       more(step),
     ),
-    step.approval && approvalForm(step.approval),
+    step.approval && approvalForm(step.approval, step.subjects),
   );
 }
 

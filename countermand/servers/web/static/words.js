@@ -62,22 +62,28 @@ export function money({ amount, currency }) {
   return `${(amount / 10 ** digits).toLocaleString("en", { minimumFractionDigits: digits })} ${currency.toUpperCase()}`;
 }
 
-/** Fields with their values, nested ones as JSON, and texts with their lines. */
+/** Fields with their values, nested ones too, and texts with their lines. */
 export function fields(values) {
   return h(
     "dl",
     { class: "fields" },
     Object.entries(values).map(([name, value]) => [
-      h("dt", null, name),
-      h("dd", null, typeof value === "object" && value ? amount(value) : text(String(value))),
+      h("dt", { title: name }, title(name)),
+      h("dd", null, shown(value)),
     ]),
   );
 }
 
-function text(value) {
-  return value.includes("\n") ? h("pre", { tabindex: 0 }, value) : value;
-}
-
-function amount(value) {
-  return JSON.stringify(value, null, 1).replaceAll(/\n\s*/g, " ");
+function shown(value) {
+  if (value === null || typeof value !== "object")
+    return String(value).includes("\n") ? h("pre", { tabindex: 0 }, value) : String(value);
+  if (!Object.keys(value).length) return JSON.stringify(value);
+  if (Array.isArray(value)) return value.map((item) => h("div", null, shown(item)));
+  const { amount, currency, ...others } = value;
+  if (Number.isInteger(amount) && /^[a-z]{3}$/.test(currency) && !Object.keys(others).length) return money(value);
+  return h(
+    "span",
+    { class: "pairs" },
+    Object.entries(value).map(([name, item]) => h("span", null, h("small", null, title(name)), " ", shown(item))),
+  );
 }

@@ -6,6 +6,7 @@ from typing import TypeVar
 
 import httpx
 import httpx2
+import pytest
 from a2a.client import ClientConfig, ClientFactory
 from a2a.helpers.proto_helpers import get_artifact_text, new_text_message
 from a2a.types.a2a_pb2 import CancelTaskRequest, GetTaskRequest, Role, SendMessageRequest, TaskState
@@ -19,13 +20,12 @@ from ag_ui.core import (
     ToolCallStartEvent,
 )
 from ag_ui_validate.pytest_plugin import assert_valid_agui
-from openai import AsyncOpenAI
+from openai import AsyncOpenAI, UnprocessableEntityError
 from pydantic import JsonValue, TypeAdapter
 
 from countermand import Policy
-from countermand.demo.teams import ORDER_TEAM
 from countermand.testing.waiting import until
-from tests.support.web_servers import HEADERS, TOKEN, Served
+from tests.support.web_servers import HEADERS, TOKEN, Served, with_policy
 
 ItemT = TypeVar("ItemT")
 
@@ -63,8 +63,11 @@ async def test_agui_streams_an_answer_and_its_steps(served: Served) -> None:
 
 
 async def test_agui_asks_for_an_approval_and_resumes(served: Served) -> None:
-    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"capture_payment": "always"})})
-    session = (await served.say("hello", team=team)).saga_id.partition("/")[0]
+    async with with_policy(served, Policy(approvals={"capture_payment": "always"})) as strict:
+        await approve_and_resume(strict, str(uuid.uuid4()))
+
+
+async def approve_and_resume(served: Served, session: str) -> None:
     await run_agent(served, session, say(served.order()))
     outcome = outcome_of(await run_agent(served, session, say("yes")))
     assert isinstance(outcome, RunFinishedInterruptOutcome)
@@ -89,6 +92,11 @@ async def test_openai_clients_place_an_order_once(served: Served) -> None:
         # A client whose connection broke sends the reply again.
         again = await client.responses.create(model="countermand", input="yes", previous_response_id=quoted.id)
         assert again.output_text == "".join(deltas)
+        with pytest.raises(UnprocessableEntityError, match="continue a conversation with previous_response_id"):
+            await client.responses.create(
+                model="countermand",
+                input=[{"role": "assistant", "content": quoted.output_text}, {"role": "user", "content": "yes"}],
+            )
     assert (await served.world.operations()).count("payments.capture") == 1
 
 
@@ -102,6 +110,8 @@ async def test_a2a_cancels_a_task_and_its_effects(served: Served) -> None:
 
     (quoted,) = await collected(client.send_message(message(served.order())))
     assert "Say yes to place the order" in get_artifact_text(quoted.task.artifacts[0])
+    assert quoted.task.context_id == context
+
     slow = await served.world.fault("dns.register", "slow", delay_s=8)
     placing = message("yes")
     placing.configuration.return_immediately = True

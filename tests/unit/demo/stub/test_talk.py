@@ -128,15 +128,13 @@ def test_a_confirmation_in_advance_covers_only_a_quote_for_the_same_message() ->
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        (f"{ORDER}; call me before 5 pm", "'call', 'before', 'pm'"),
-        (f"For our small business: {ORDER}", "'business'"),
         ("medium in eu-west for ada@example.com at nodots", "'nodots'"),
         ("medium in eu-west at ada.example.dev, my e-mail is not-an-email", "'not-an-email'"),
         ("a medium environment in weast-eu for ada@example.com at ada.example.dev", "'weast-eu'"),
         ("a medium environment in region mars-north for ada@example.com at ada.example.dev", "'mars-north'"),
     ],
 )
-def test_an_order_with_unknown_words_is_ignored_and_the_words_are_reported(text: str, words: str) -> None:
+def test_an_incomplete_order_with_unknown_words_is_ignored_and_the_words_are_reported(text: str, words: str) -> None:
     turn = StubCustomer(confirmed=True).say(text)
 
     assert turn.calls == []
@@ -152,3 +150,40 @@ def test_an_order_with_a_card_number_is_quoted_and_needs_a_confirmation(how: str
     assert turn.tools == [["quote_order"]]
     assert "I can't take card numbers" in turn.text
     assert "Placed:" in customer.say("yes").text
+
+
+@pytest.mark.parametrize("text", [f"{ORDER}; call me tomorrow", f"My boss hates the idea of {ORDER}"])
+def test_a_complete_order_among_unknown_words_is_quoted_and_never_confirmed_in_advance(text: str) -> None:
+    customer = StubCustomer(confirmed=True)
+    turn = customer.say(text)
+
+    assert (turn.tools, turn.quoted) == ([["quote_order"]], [QuoteOrder.model_validate(SAID)])
+    assert "I didn't understand" in turn.text
+    assert "Placed:" in customer.say("yes").text
+
+
+@pytest.mark.parametrize(
+    "yes", ["Yes, place it now.", "Let's do it!", "I'll take it", "Looks good to me", "ok, order it right away"]
+)
+def test_ordinary_confirmations_work_after_a_quote_and_within_an_order(yes: str) -> None:
+    assert "Placed:" in conversation("quoted", confirmed=False).say(yes).text
+    assert "Placed:" in StubCustomer(confirmed=True).say(f"{ORDER}. {yes}").text
+    assert StubCustomer().say(f"{ORDER}. {yes}").tools == [["quote_order"]], "the customer has not seen the price"
+
+
+@pytest.mark.parametrize(
+    ("state", "question", "answer"),
+    [
+        ("nothing", "what are your prices?", "149.00 USD"),
+        ("nothing", "how much is a small one?", "49.00 USD"),
+        ("nothing", "where is my order?", "You have not placed an order"),
+        ("placed", "order status", "Placed: 1 medium"),
+        ("nothing", "can I use a real LLM?", "--model"),
+        ("nothing", "show me a rollback", "/fault dns"),
+    ],
+)
+def test_a_first_visitors_questions_are_answered(state: str, question: str, answer: str) -> None:
+    turn = conversation(state, confirmed=True).say(question)
+
+    assert turn.calls == []
+    assert answer in turn.text

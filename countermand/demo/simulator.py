@@ -1,0 +1,125 @@
+"""The faults that a visitor of the demo can switch on, and what its providers hold."""
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from ssl import SSLContext
+from typing import NamedTuple
+
+import httpx2
+from pydantic import BaseModel, TypeAdapter
+
+from countermand.agents.team.definition import Team
+from countermand.agents.team.simulator import FaultSwitch, SimulatorState
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import JsonObject, in_major_units
+
+
+class _Fault(NamedTuple):
+    label: str
+    consequence: str
+    request: JsonObject
+
+
+_FAULTS = {
+    "dns": _Fault(
+        "DNS is down",
+        "Servers, payment and stock are undone.",
+        {"operation": "dns.register", "kind": "http_503"},
+    ),
+    "card": _Fault(
+        "The charge is declined",
+        "The finished environment is taken down.",
+        {"operation": "payments.capture", "kind": "decline"},
+    ),
+    "lost": _Fault(
+        "Answers get lost",
+        "The order still gets exactly one cluster.",
+        {"operation": "cloud.create_cluster", "kind": "http_504", "effect": "after"},
+    ),
+    "undo": _Fault(
+        "Clusters can't be deleted",
+        "A rollback waits until you switch this off.",
+        {"operation": "cloud.terminate_cluster", "kind": "http_503"},
+    ),
+}
+_KINDS = {
+    "reservation": "Stock reservations",
+    "cluster": "Clusters",
+    "load_balancer": "Load balancers",
+    "route": "DNS routes",
+    "message": "E-mails sent",
+}
+_INJECTED = TypeAdapter(list[JsonObject])
+
+
+class _Effect(BaseModel):
+    kind: str
+    amount: int | None = None
+    currency: str | None = None
+
+
+class _State(BaseModel):
+    """The relevant part of the world's ``State``, whose module loads the whole server."""
+
+    standing: list[_Effect]
+
+
+@dataclass(frozen=True)
+class WorldSimulator:
+    """A ``Simulator`` for the world at a URL."""
+
+    url: str = field(repr=False)
+    replies: Mapping[str, str] = field(default_factory=lambda: {"quote_order": "Yes, place it"})
+    _tls: SSLContext = field(default_factory=httpx2.create_ssl_context)
+
+    async def read(self) -> SimulatorState:
+        """The faults, and the effects that have not been undone."""
+        injected = await self._injected()
+        effects = _State.model_validate_json(await self._send("GET", "/state")).standing
+        kinds, money = Counter(effect.kind for effect in effects), Counter[str]()
+        for effect in effects:
+            if effect.amount and effect.currency:
+                money[effect.currency] += effect.amount
+        return SimulatorState(
+            faults=tuple(
+                FaultSwitch(name=name, label=fault.label, consequence=fault.consequence, on=bool(injected[name]))
+                for name, fault in _FAULTS.items()
+            ),
+            held={"Money": ", ".join(in_major_units(amount, currency) for currency, amount in money.items())}
+            | {label: f"{kinds[kind]:,}" if kinds[kind] else "" for kind, label in _KINDS.items()},
+        )
+
+    async def switch(self, fault: str, *, on: bool) -> None:
+        """Inject a fault, or remove it."""
+        if fault not in _FAULTS:
+            raise CountermandError(f"fault {fault!r} is unknown: choose one of {', '.join(_FAULTS)}")
+        injected = (await self._injected())[fault]
+        if not on:
+            for fault_id in injected:
+                await self._send("DELETE", f"/faults/{fault_id}")
+        elif not injected:
+            await self._send("POST", "/faults", _FAULTS[fault].request)
+
+    async def _injected(self) -> dict[str, list[str]]:
+        """The ids of the world's faults, by the names of ours."""
+        listed = _INJECTED.validate_json(await self._send("GET", "/faults"))
+        lasting = [fault for fault in listed if not (fault["times"] or fault["nth"] or fault["key"])]
+        return {
+            name: [str(fault["id"]) for fault in lasting if ours.request.items() <= fault.items()]
+            for name, ours in _FAULTS.items()
+        }
+
+    async def _send(self, method: str, path: str, body: JsonObject | None = None) -> bytes:
+        try:
+            async with httpx2.AsyncClient(base_url=self.url, timeout=30, verify=self._tls) as http:
+                return (await http.request(method, path, json=body)).raise_for_status().content
+        except httpx2.HTTPError as error:
+            # The error's own text may have the URL with its token.
+            problem = f"the simulated providers are unavailable ({type(error).__name__}): run 'countermand doctor'"
+            raise CountermandError(problem) from None
+
+
+def simulator_for(team: Team, url: str) -> WorldSimulator | None:
+    """The controls of the world, for a team whose orders these faults break."""
+    return WorldSimulator(url) if "register_domain_route" in team.tools else None

@@ -1,0 +1,38 @@
+"""Errors as the servers report them: a status and one line."""
+
+from pydantic import ValidationError
+from starlette.responses import JSONResponse, Response
+from temporalio.exceptions import TemporalError
+from temporalio.service import RPCError, RPCStatusCode
+
+from countermand.saga.model.errors import CountermandError, unwrapped
+from countermand.saga.model.wording import as_one_line
+from countermand.servers.access.quotas import TooManyRequests
+from countermand.servers.access.users import Denied, NotSignedIn
+
+EXPECTED = (CountermandError, TemporalError, ValidationError)
+"""Invalid requests, and errors while Temporal or a worker is unavailable; all others are bugs."""
+
+
+def describe(error: Exception) -> tuple[int, str]:
+    """The HTTP status and the message for an error."""
+    match cause := unwrapped(error):
+        case Denied():
+            return cause.status, as_one_line(cause)
+        case ValidationError():
+            return 422, as_one_line(cause)
+        case RPCError():
+            return 409 if cause.status is RPCStatusCode.NOT_FOUND else 503, f"Temporal: {as_one_line(cause.message)}"
+        case _:
+            return 409 if isinstance(error, CountermandError) else 503, as_one_line(cause)
+
+
+def response_to(error: Exception) -> Response:
+    """An error as ``{"error": {"message": ...}}``, the form that OpenAI's clients read too."""
+    status, message = describe(error)
+    response = JSONResponse({"error": {"message": message}}, status_code=status)
+    if isinstance(error, TooManyRequests):
+        response.headers["retry-after"] = str(error.retry_after)
+    if isinstance(error, NotSignedIn):
+        response.headers["www-authenticate"] = "Bearer"
+    return response

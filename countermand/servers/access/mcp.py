@@ -1,0 +1,135 @@
+"""The door of an MCP server over HTTP. Over stdio there is none: the client has started the server as its own user."""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import mcp_types
+import uvicorn
+from fastmcp import FastMCP
+from fastmcp.exceptions import ToolError
+from fastmcp.server.auth import AccessToken, TokenVerifier
+from fastmcp.server.dependencies import get_access_token
+from fastmcp.server.middleware import CallNext, Middleware, MiddlewareContext
+from fastmcp.tools.base import ToolResult
+from starlette.middleware import Middleware as HttpMiddleware
+from starlette.types import ASGIApp, Receive, Scope, Send
+from temporalio.exceptions import TemporalError
+from typing_extensions import override
+
+from countermand.saga.model.types import Principal
+from countermand.servers.access.door import Door
+from countermand.servers.access.failures import describe, response_to
+from countermand.servers.access.users import Denied, Permission, User
+
+MAX_REQUEST_BYTES = 4 * 2**20
+
+
+@dataclass(frozen=True)
+class McpRules:
+    """What the users of an MCP server need.
+
+    Attributes:
+        connect: For every request.
+        tools: In addition for each tool; one that is not listed can't be called. None: ``connect`` covers all tools.
+        tenant: The only tenant that is served; None if the server keeps tenants apart.
+    """
+
+    connect: Permission
+    tools: Mapping[str, Permission] | None = None
+    tenant: str | None = None
+
+
+def caller() -> User | None:
+    """The user of the MCP request that is being handled; None over stdio."""
+    token = get_access_token()
+    return User.model_validate(token.claims) if token else None
+
+
+def http_config(server: FastMCP, door: Door, rules: McpRules, *, stateless: bool = True) -> uvicorn.Config:
+    """The configuration of ``serve_app`` for streamable HTTP at ``/mcp``.
+
+    Args:
+        server: The server.
+        door: Its users.
+        rules: What they need.
+        stateless: Whether every request is a session of its own.
+    """
+    if rules.tools is not None:
+        server.add_middleware(_ToolRules(rules.tools))
+    app = server.http_app(
+        auth=_Verifier(door),
+        middleware=[HttpMiddleware(_admitting, door, rules)],
+        stateless_http=stateless,
+        json_response=stateless,
+        host_origin_protection="auto",
+        max_request_body_size=MAX_REQUEST_BYTES,
+    )
+    return uvicorn.Config(app, ws="none", lifespan="on", log_level="warning", timeout_graceful_shutdown=2)
+
+
+class _Verifier(TokenVerifier):
+    def __init__(self, door: Door) -> None:
+        super().__init__()
+        self._door = door
+
+    @override
+    async def verify_token(self, token: str) -> AccessToken | None:
+        try:
+            user = await self._door.identify(token)
+        except Denied:
+            return None
+        # The SDK binds a session, and so its open transaction, to the client id.
+        return AccessToken(token=token, client_id=f"{user.tenant}/{user.name}", scopes=[], claims=user.model_dump())
+
+
+def _admitting(app: ASGIApp, door: Door, rules: McpRules) -> ASGIApp:
+    async def admit(scope: Scope, receive: Receive, send: Send) -> None:
+        handle = app
+        # The SDK rejects a request without a user.
+        if scope["type"] == "http" and (user := caller()):
+            try:
+                door.admit(user, rules.connect)
+                user.check(rules.connect, Principal(tenant=rules.tenant or user.tenant), "server")
+            except Denied as error:
+                handle = response_to(error)
+        await handle(scope, receive, send)
+
+    return admit
+
+
+class _ToolRules(Middleware):
+    def __init__(self, tools: Mapping[str, Permission]) -> None:
+        self._tools = tools
+
+    @override
+    async def on_call_tool(
+        self,
+        context: MiddlewareContext[mcp_types.CallToolRequestParams],
+        call_next: CallNext[mcp_types.CallToolRequestParams, ToolResult],
+    ) -> ToolResult:
+        user, permission = caller(), self._tools.get(context.message.name)
+        if user is None or permission is None:
+            raise ToolError(f"tool {context.message.name!r}: not found", log_level=logging.INFO)
+        try:
+            user.scope(permission)
+        except Denied as error:
+            raise ToolError(str(error), log_level=logging.INFO) from error
+        return await call_next(context)
+
+
+class ReadableErrors(Middleware):
+    """Says what is wrong with Temporal or a payload's file; the server hides the text of all other errors."""
+
+    @override
+    async def on_call_tool(
+        self,
+        context: MiddlewareContext[mcp_types.CallToolRequestParams],
+        call_next: CallNext[mcp_types.CallToolRequestParams, ToolResult],
+    ) -> ToolResult:
+        try:
+            return await call_next(context)
+        except ToolError as error:
+            if isinstance(error.__cause__, TemporalError):
+                raise ToolError(describe(error.__cause__)[1]) from error
+            raise

@@ -1,0 +1,146 @@
+"""An OpenID Connect provider: it signs browsers in (code flow with PKCE), and issues the JWTs of API clients."""
+
+import math
+import time
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+
+import httpx2
+from authlib.common.errors import AuthlibBaseError
+from authlib.integrations.starlette_client import StarletteIntegration, StarletteOAuth2App
+from joserfc import jwt
+from joserfc.errors import InvalidKeyIdError, JoseError
+from joserfc.jwk import KeySet
+from joserfc.jws import JWSRegistry
+from pydantic import BaseModel, JsonValue
+
+from countermand.saga.model.wording import as_one_line
+from countermand.servers.access.users import Denied, NotSignedIn, Role, User, account_of
+from countermand.settings import Settings
+
+# Only signatures by a private key: neither "none", nor an HMAC whose secret is the public key (RFC 8725, section 2.1).
+_SIGNATURES = JWSRegistry(
+    algorithms=[*(f"{kind}{bits}" for kind in ("RS", "PS", "ES") for bits in (256, 384, 512)), "Ed25519"],
+    strict_check_header=False,
+)
+_CLOCK_SKEW = 30
+_KEYS_MAX_AGE, _KEYS_MIN_AGE = 600, 10
+"""Seconds until the provider's keys are read again: in any case, and for a token with an unknown key."""
+
+
+class ProviderUnavailable(Denied):
+    """The identity provider does not respond, so a token can't be checked."""
+
+    status = 503
+
+
+class SignIn(BaseModel):
+    """The secrets of one attempt to sign in, which its browser keeps until it returns from the provider."""
+
+    state: str
+    nonce: str
+    code_verifier: str
+
+
+class IdentityProvider:
+    """The provider of the settings ``oidc_*``. It is first contacted when it is needed."""
+
+    def __init__(self, settings: Settings, client_secret: str = "") -> None:
+        self._settings = settings
+        self._client = StarletteOAuth2App(
+            StarletteIntegration("oidc"),
+            client_id=settings.oidc_client_id,
+            client_secret=client_secret or None,
+            server_metadata_url=f"{settings.oidc_issuer.rstrip('/')}/.well-known/openid-configuration",
+            client_kwargs={"scope": settings.oidc_scope, "code_challenge_method": "S256"},
+        )
+        self._keys = KeySet([])
+        self._keys_read = -math.inf
+
+    async def verify(self, token: str) -> User:
+        """The user of a bearer JWT.
+
+        Raises:
+            NotSignedIn: It is expired, not signed by the provider, or for another audience.
+            Denied: It names no role, or the provider is unavailable.
+        """
+        with self._errors():
+            return self._user(await self._claims(token, self._settings.oidc_audience or self._settings.oidc_client_id))
+
+    async def begin_sign_in(self, callback: str) -> tuple[str, SignIn]:
+        """Where to send a browser, and what it must present at the URL ``callback``."""
+        with self._errors():
+            started = await self._client.create_authorization_url(callback)
+        return started["url"], SignIn.model_validate(started)
+
+    async def finish_sign_in(self, callback: str, code: str, attempt: SignIn) -> User:
+        """The user who returned with an authorization code. Raises as ``verify`` does."""
+        with self._errors():
+            tokens = await self._client.fetch_access_token(callback, code=code, code_verifier=attempt.code_verifier)
+            claims = await self._claims(tokens.get("id_token", ""), self._settings.oidc_client_id)
+            if claims.get("nonce") != attempt.nonce:
+                raise NotSignedIn("the provider's answer belongs to another sign-in: try again")
+            return self._user(claims)
+
+    async def _claims(self, token: str, audience: str) -> dict[str, JsonValue]:
+        try:
+            claims = jwt.decode(token, await self._keys_newer_than(_KEYS_MAX_AGE), registry=_SIGNATURES).claims
+        except InvalidKeyIdError:
+            claims = jwt.decode(token, await self._keys_newer_than(_KEYS_MIN_AGE), registry=_SIGNATURES).claims
+        jwt.JWTClaimsRegistry(
+            leeway=_CLOCK_SKEW,
+            iss={"essential": True, "value": self._settings.oidc_issuer},
+            aud={"essential": True, "value": audience},
+            exp={"essential": True},
+        ).validate(claims)
+        return claims
+
+    async def _keys_newer_than(self, seconds: float) -> KeySet:
+        if time.monotonic() - self._keys_read > seconds:
+            self._keys = KeySet.import_key_set(await self._client.fetch_jwk_set(force=True))
+            self._keys_read = time.monotonic()
+        return self._keys
+
+    def _user(self, claims: Mapping[str, JsonValue]) -> User:
+        settings = self._settings
+        named = _claim(claims, settings.oidc_role_claim)
+        roles = [role for role in Role if role in (named if isinstance(named, list) else [named])]
+        if not roles and not settings.oidc_admit_customers:
+            raise Denied(f"the claim {settings.oidc_role_claim!r} names none of the roles {', '.join(Role)}")
+        if settings.oidc_user_claim == "email" and claims.get("email_verified") is not True:
+            raise Denied("the provider has not verified your e-mail address")
+        # A deployment that names the claim has tenants, so a token without it belongs to none of them.
+        has_tenant = "oidc_tenant_claim" in settings.model_fields_set or settings.oidc_tenant_claim in claims
+        return User(
+            name=_account(claims, settings.oidc_user_claim),
+            tenant=_account(claims, settings.oidc_tenant_claim) if has_tenant else "default",
+            role=roles[-1] if roles else Role.CUSTOMER,
+            display_name=str(claims.get("name") or claims.get("email") or "")[:100],
+            expires=float(str(claims["exp"])) + _CLOCK_SKEW,
+        )
+
+    @contextmanager
+    def _errors(self) -> Generator[None]:
+        try:
+            yield
+        except httpx2.HTTPError as error:
+            problem = as_one_line(error) or type(error).__name__
+            raise ProviderUnavailable(f"the identity provider is unavailable: {problem}") from error
+        except (JoseError, AuthlibBaseError, ValueError, TypeError) as error:
+            raise NotSignedIn(f"the token was refused: {as_one_line(error)}") from error
+
+
+def _claim(claims: Mapping[str, JsonValue], name: str) -> JsonValue:
+    """A claim by its name, which may be a URL, or by its path, such as Keycloak's ``realm_access.roles``."""
+    if name in claims:
+        return claims[name]
+    first, _, rest = name.partition(".")
+    inner = claims.get(first)
+    return _claim(inner, rest) if isinstance(inner, dict) else None
+
+
+def _account(claims: Mapping[str, JsonValue], name: str) -> str:
+    value = _claim(claims, name)
+    if type(value) not in {str, int} or value == "":
+        raise Denied(f"the token needs the claim {name!r}, with one name as its value")
+    return account_of(str(value))

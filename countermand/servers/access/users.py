@@ -1,0 +1,140 @@
+"""Users, their roles, and the one check that every server makes. What the table does not grant is denied."""
+
+import hashlib
+import re
+from collections.abc import Mapping
+from enum import Enum, StrEnum, auto
+
+from pydantic import Field
+
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import ID_PATTERN, Frozen, Principal
+
+_DERIVED = "sha256-"
+
+
+class Denied(CountermandError):
+    """A request was not admitted, and had no effect. ``status`` is its HTTP status."""
+
+    status = 403
+
+
+class NotSignedIn(Denied):
+    """The request has no valid token."""
+
+    status = 401
+
+
+class NotFound(Denied):
+    """It does not exist, or it is someone else's: the caller can't tell which."""
+
+    status = 404
+
+    def __init__(self, subject: str) -> None:
+        super().__init__(f"{subject}: not found")
+
+
+class Role(StrEnum):
+    """What a user is in their tenant, from the least to the most trusted."""
+
+    CUSTOMER = "customer"
+    VIEWER = "viewer"
+    APPROVER = "approver"
+    OPERATOR = "operator"
+
+
+class Permission(StrEnum):
+    """What a request does.
+
+    Attributes:
+        VIEW: Read conversations and sagas.
+        CHAT: Send messages.
+        STOP: Roll back a running saga.
+        INSPECT: Read approvals, residuals, batches, statistics, the audit log, and the agents' contexts.
+        APPROVE: Grant and refuse calls.
+        OPERATE: Revoke sagas, decide residuals, run batches, store facts, and call tools through the gateway.
+    """
+
+    VIEW = "view"
+    CHAT = "chat"
+    STOP = "stop"
+    INSPECT = "inspect"
+    APPROVE = "approve"
+    OPERATE = "operate"
+
+
+class Reach(Enum):
+    """Whose things a permission applies to. No role reaches beyond its tenant."""
+
+    OWN = auto()
+    TENANT = auto()
+
+
+GRANTS: Mapping[Role, Mapping[Permission, Reach]] = {
+    Role.CUSTOMER: dict.fromkeys((Permission.VIEW, Permission.CHAT, Permission.STOP), Reach.OWN),
+    Role.VIEWER: dict.fromkeys((Permission.VIEW, Permission.INSPECT), Reach.TENANT),
+    Role.APPROVER: dict.fromkeys((Permission.VIEW, Permission.INSPECT, Permission.APPROVE), Reach.TENANT),
+    # A message in a customer's conversation would confirm the customer's order.
+    Role.OPERATOR: {**dict.fromkeys(Permission, Reach.TENANT), Permission.CHAT: Reach.OWN},
+}
+
+
+class User(Frozen):
+    """The user of a request.
+
+    Attributes:
+        name: The account, as sagas and the audit log name it.
+        tenant: The organization.
+        role: The role in it.
+        display_name: What the page calls the user; stored nowhere.
+        expires: When the user's token expires, in seconds since 1970; None for a static token.
+    """
+
+    name: str = Field(pattern=ID_PATTERN)
+    tenant: str = Field(default="default", pattern=ID_PATTERN)
+    role: Role
+    display_name: str = ""
+    expires: float | None = None
+
+    @property
+    def principal(self) -> Principal:
+        """The owner of what this user starts."""
+        return Principal(user=self.name, tenant=self.tenant)
+
+    def scope(self, permission: Permission) -> Principal:
+        """Whose things the user may do it with: their own, or (without a ``user``) the whole tenant's.
+
+        Raises:
+            Denied: The role does not have the permission.
+        """
+        reach = GRANTS[self.role].get(permission)
+        if reach is None:
+            roles = " or ".join(role for role in Role if permission in GRANTS[role])
+            raise Denied(f"the role {self.role} can't do this: it needs the role {roles}")
+        return self.principal if reach is Reach.OWN else Principal(tenant=self.tenant)
+
+    def check(self, permission: Permission, owner: Principal | None, subject: str) -> None:
+        """Check that the user may do it with one thing, which ``subject`` names. What has no owner is no one's.
+
+        Raises:
+            Denied: The role does not have the permission.
+            NotFound: The thing is beyond the user's reach.
+        """
+        scope = self.scope(permission)
+        if owner is None or owner.tenant != scope.tenant or scope.user not in {None, owner.user}:
+            raise NotFound(subject)
+
+
+def account_of(claim: str) -> str:
+    """The id for a provider's name of a user or tenant: the name if it is a valid id, else its digest.
+
+    So no e-mail address is in the audit log, and no two names have the same id.
+    """
+    if re.fullmatch(ID_PATTERN, claim) and not claim.startswith(_DERIVED):
+        return claim
+    return _DERIVED + hashlib.sha256(claim.encode(errors="backslashreplace")).hexdigest()[:32]
+
+
+def account_named(name: str) -> str:
+    """The id of the user whom an operator names, by that id or as the provider does."""
+    return name if re.fullmatch(ID_PATTERN, name) else account_of(name)

@@ -1,0 +1,72 @@
+"""Users' conversations, for the page and all protocols.
+
+Clients choose the names of conversations, but Temporal's ids are shared by all tenants and applications. So the id of
+a new conversation is its name and a digest of its owner: no one can take, or race for, the id of another.
+"""
+
+import hashlib
+from dataclasses import replace
+
+from pydantic import JsonValue
+
+from countermand.agents.conversation.client import SessionClosed, read_session
+from countermand.agents.conversation.state import Say, TurnTicket
+from countermand.agents.team.definition import Team
+from countermand.cache.values import NAME
+from countermand.servers.access.owners import owner_of_session
+from countermand.servers.access.quotas import MESSAGE_COST
+from countermand.servers.access.users import Permission, User
+from countermand.servers.web.site import Call
+
+_LONGEST_NAME = 39
+"""What the owner's digest leaves of an id's 64 characters; enough for a UUID."""
+
+
+async def find(call: Call, name: str, permission: Permission, *, must_exist: bool = False) -> str:
+    """The id of the conversation that a user means by a name or an id. It may have no message yet.
+
+    Raises:
+        NotFound: It is the id of a conversation beyond the user's reach, or of none although it ``must_exist``.
+    """
+    session = NAME.validate_python(name)
+    owner = await owner_of_session(call.site.client, session)
+    if owner is None and not must_exist:
+        name = name_of(session, call.user)
+        session = (name if len(name) <= _LONGEST_NAME else _digest(name)) + _suffix(call.user)
+        owner = await owner_of_session(call.site.client, session) or call.user.principal
+    call.user.check(permission, owner, f"conversation {name!r}")
+    return session
+
+
+def name_of(session: str, user: User) -> str:
+    """The name that a user gave to a conversation."""
+    return session.removesuffix(_suffix(user))
+
+
+async def say(call: Call, name: str, text: str, *, turn_id: str) -> TurnTicket:
+    """Send a message; one that is sent again with the same ``turn_id`` is the same turn.
+
+    Raises:
+        Denied: The conversation is another user's, or the user has sent too many messages.
+        CountermandError: It accepts no more messages, or its team can't run.
+    """
+    message = Say(turn_id=turn_id, text=text, by=call.user.name)
+    chat = replace(call.site.template, session=await find(call, name, Permission.CHAT), tenant=call.user.tenant)
+    call.site.door.quotas.spend(call.user, MESSAGE_COST)
+    # A conversation keeps what it began with, so naming an old one would escape a stricter policy.
+    began = await read_session(chat.client, chat.session)
+    if began is not None and (began.model, _authority(began.team)) != (chat.model, _authority(chat.team)):
+        raise SessionClosed(f"conversation {name!r} began with other tools, rules or models: start a new one")
+    return await chat.say(message)
+
+
+def _authority(team: Team) -> JsonValue:
+    return team.model_dump(mode="json", exclude={"agents": {"__all__": {"instructions"}}})
+
+
+def _suffix(user: User) -> str:
+    return "." + _digest(f"{user.tenant}/{user.name}")
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:24]

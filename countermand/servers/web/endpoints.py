@@ -1,0 +1,136 @@
+"""An address with its rule. A handler runs only after its user, quota, role, input and owner were checked."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Annotated, TypeVar
+
+from pydantic import BaseModel, Field, JsonValue
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+from typing_extensions import override
+
+from countermand.saga.model.types import ID_PATTERN, Frozen
+from countermand.servers.access.failures import EXPECTED, response_to
+from countermand.servers.access.owners import owner_of_batch, owner_of_saga
+from countermand.servers.access.users import Denied, Permission
+from countermand.servers.web.sign_in import user_of
+from countermand.servers.web.site import Call, Site
+
+InputT = TypeVar("InputT", bound=BaseModel)
+
+MAX_BYTES = 2**20
+"""The size of a request's body, unless its endpoint sets another."""
+
+Name = Annotated[str, Field(pattern=ID_PATTERN)]
+WorkflowId = Annotated[str, Field(min_length=1, max_length=240, pattern=r"^[^\x00-\x1f]+$")]
+
+
+class NotJson(Denied):
+    """The body has another content type, as that of a form on another website has."""
+
+    status = 415
+
+
+class Unread(BaseModel):
+    """The input of an endpoint that has none, or that reads the request itself."""
+
+
+class Owned(Frozen, ABC):
+    """An input that names something with an owner, to which the endpoint's permission must reach."""
+
+    @abstractmethod
+    async def check(self, call: Call, permission: Permission) -> None:
+        """Raise ``Denied`` unless it does."""
+
+
+class OfSaga(Owned):
+    """An input about a saga."""
+
+    saga: WorkflowId
+
+    @override
+    async def check(self, call: Call, permission: Permission) -> None:
+        call.user.check(permission, await owner_of_saga(call.site.client, self.saga), f"saga {self.saga!r}")
+
+
+class OfBatch(Owned):
+    """An input about a batch."""
+
+    batch: Name
+
+    @override
+    async def check(self, call: Call, permission: Permission) -> None:
+        call.user.check(permission, await owner_of_batch(call.site.client, self.batch), f"batch {self.batch!r}")
+
+
+@dataclass(frozen=True)
+class Endpoint:
+    """A line of the route table, made by ``guarded`` or ``public``; ``address`` is the method and the path."""
+
+    address: str
+    permission: Permission | None
+    respond: Callable[[Site, Request], Awaitable[Response]]
+    max_bytes: int = MAX_BYTES
+
+    def route(self, site: Site) -> Route:
+        """The route that serves it."""
+
+        async def handle(request: Request) -> Response:
+            try:
+                return await self.respond(site, request)
+            except EXPECTED as error:
+                return response_to(error)
+
+        method, _, path = self.address.partition(" ")
+        return Route(path, handle, methods=[method], name=self.address, max_body_size=self.max_bytes)
+
+
+def public(address: str, respond: Callable[[Site, Request], Awaitable[Response]]) -> Endpoint:
+    """An endpoint without a user: it reveals nothing, or checks a proof of its own, such as a webhook's signature."""
+    return Endpoint(address, None, respond)
+
+
+def guarded(
+    address: str,
+    permission: Permission,
+    model: type[InputT],
+    handle: Callable[[Call, InputT], Awaitable[JsonValue | Response]],
+    *,
+    max_bytes: int = MAX_BYTES,
+) -> Endpoint:
+    """An endpoint for users with a permission.
+
+    Args:
+        address: The method and the path.
+        permission: What the user needs; if the input is ``Owned``, for the thing that it names.
+        model: The input: the JSON body of a POST, or the parameters in the path and the query.
+        handle: Returns the answer.
+        max_bytes: The largest body.
+
+    Example::
+
+        guarded("POST /api/stop", Permission.STOP, OfSaga, stop)
+    """
+
+    async def respond(site: Site, request: Request) -> Response:
+        call = Call(site, await user_of(site, request), request)
+        site.door.admit(call.user, permission)
+        given = await _read(request, model)
+        if isinstance(given, Owned):
+            await given.check(call, permission)
+        answer = await handle(call, given)
+        response = answer if isinstance(answer, Response) else JSONResponse(answer)
+        response.headers["cache-control"] = "no-store"
+        return response
+
+    return Endpoint(address, permission, respond, max_bytes)
+
+
+async def _read(request: Request, model: type[InputT]) -> InputT:
+    if request.method != "POST":
+        return model.model_validate({**request.query_params, **request.path_params})
+    if request.headers.get("content-type", "").partition(";")[0] != "application/json":
+        raise NotJson("the content type must be application/json")
+    return model.model_validate_json(await request.body())

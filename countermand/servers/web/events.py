@@ -1,0 +1,100 @@
+"""The topics that pages follow, each with its rule, as one stream of server-sent events."""
+
+import json
+import time
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import aclosing, suppress
+from functools import partial
+
+from sse_starlette.sse import EventSourceResponse
+from starlette.responses import Response
+from temporalio.client import Client
+
+from countermand.saga.model.types import Principal
+from countermand.servers.access.quotas import TooManyRequests
+from countermand.servers.access.users import NotFound, Permission
+from countermand.servers.web import conversations, faults, inbox, swarms
+from countermand.servers.web.endpoints import OfBatch, OfSaga, Unread
+from countermand.servers.web.live import Source, Table, repeated
+from countermand.servers.web.sagas import follow_page
+from countermand.servers.web.sessions import SessionReader
+from countermand.servers.web.site import Call
+
+MAX_TOPICS = 8
+"""Topics that one page follows."""
+
+Opener = Callable[[Call, Permission, str], Awaitable[Source]]
+"""Takes what follows the colon in a topic's name. Raises ``Denied`` if the permission does not reach it."""
+
+
+async def _session(call: Call, permission: Permission, name: str) -> Source:
+    session, feed = await conversations.find(call, name, permission), call.site.feed.for_tenant(call.user.tenant)
+    return Source(f"session {session}", lambda table: SessionReader(call.site.client, feed, session, table).run())
+
+
+async def _saga(call: Call, permission: Permission, saga: str) -> Source:
+    await OfSaga(saga=saga).check(call, permission)
+    return Source(f"saga {saga}", partial(follow_page, call.site.client, saga))
+
+
+async def _sagas(call: Call, permission: Permission, query: str) -> Source:
+    scope = call.user.scope(permission)
+    return Source(f"sagas {scope} {query}", repeated(partial(inbox.sagas, call.site.client, scope, query)))
+
+
+async def _swarm(call: Call, permission: Permission, batch: str) -> Source:
+    await OfBatch(batch=batch).check(call, permission)
+    return Source(f"swarm {batch}", partial(swarms.follow_batch, call.site.client, batch))
+
+
+async def _simulator(call: Call, _permission: Permission, _argument: str) -> Source:
+    return Source("simulator", repeated(partial(faults.read, faults.simulator_of(call))))
+
+
+def _list(read: Callable[[Client, Principal, Table], Awaitable[None]]) -> Opener:
+    async def within_scope(call: Call, permission: Permission, _argument: str) -> Source:
+        scope = call.user.scope(permission)
+        return Source(f"{read} {scope}", repeated(partial(read, call.site.client, scope)))
+
+    return within_scope
+
+
+TOPICS: Mapping[str, tuple[Permission, Opener]] = {
+    "session": (Permission.VIEW, _session),
+    "saga": (Permission.VIEW, _saga),
+    "sagas": (Permission.VIEW, _sagas),
+    "conversations": (Permission.CHAT, _list(inbox.conversations)),
+    "approvals": (Permission.INSPECT, _list(inbox.approvals)),
+    "residuals": (Permission.INSPECT, _list(inbox.residuals)),
+    "swarms": (Permission.INSPECT, _list(swarms.listed)),
+    "swarm": (Permission.INSPECT, _swarm),
+    "simulator": (Permission.OPERATE, _simulator),
+}
+
+
+async def open_topic(call: Call, name: str) -> Source:
+    """A topic, such as ``saga:order-7``. Raises ``Denied``."""
+    kind, _, argument = name.partition(":")
+    if kind not in TOPICS:
+        raise NotFound(f"topic {name!r}")
+    permission, opener = TOPICS[kind]
+    return await opener(call, permission, argument)
+
+
+async def stream(call: Call, _given: Unread) -> Response:
+    """Follow the topics of the query until the user's token expires."""
+    names = [*dict.fromkeys(call.request.query_params.getlist("topic"))][:MAX_TOPICS]
+    sources = {name: await open_topic(call, name) for name in names}
+    # Counted here too, while the refusal can still be a status.
+    with call.site.door.quotas.stream(call.user):
+        return EventSourceResponse(_events(call, sources), sep="\n")
+
+
+async def _events(call: Call, sources: Mapping[str, Source]) -> AsyncGenerator[dict[str, str]]:
+    with suppress(TooManyRequests), call.site.door.quotas.stream(call.user):
+        async with aclosing(call.site.topics.follow(sources)) as changes:
+            async for change in changes:
+                if call.user.expires is not None and call.user.expires < time.time():
+                    return
+                head = json.dumps({"topic": change.topic, "key": change.key})
+                yield {"data": f'{head[:-1]},"value":{change.value}}}'}

@@ -1,0 +1,121 @@
+"""Signing browsers in. A cookie has their static token, or a session that this server signed after OpenID Connect."""
+
+import hmac
+import time
+from contextlib import suppress
+from typing import Literal, TypeVar
+
+from joserfc import jwt
+from joserfc.errors import JoseError
+from joserfc.jwk import OctKey
+from pydantic import BaseModel
+from starlette.requests import Request
+from starlette.responses import JSONResponse, PlainTextResponse, RedirectResponse, Response
+
+from countermand.servers.access.oidc import IdentityProvider, SignIn
+from countermand.servers.access.users import Denied, NotFound, NotSignedIn, User
+from countermand.servers.web.site import Site
+
+ModelT = TypeVar("ModelT", bound=BaseModel)
+
+CALLBACK = "/auth/callback"
+SESSION_SECONDS = 8 * 3600
+"""Until then, a change of the user's role at the provider has no effect on the page."""
+
+_SIGN_IN_SECONDS = 600
+_SESSION, _SIGN_IN = "countermand", "countermand_sign_in"
+
+
+async def user_of(site: Site, request: Request) -> User:
+    """The user of a request, by its bearer token or else its cookie. Raises ``Denied``."""
+    if "authorization" in request.headers:
+        return await site.door.identify(_bearer(request))
+    cookie = request.cookies.get(_cookie_name(site, request, _SESSION), "")
+    session = _verified(site, cookie, User) if site.door.provider else None
+    return session or await site.door.identify(cookie)
+
+
+async def methods(site: Site, _request: Request) -> Response:
+    """How one can sign in here."""
+    return JSONResponse({"provider": site.door.provider is not None, "token": bool(site.door.users)})
+
+
+async def with_token(site: Site, request: Request) -> Response:
+    """Keep a valid bearer token in a cookie, which a browser sends by itself and no script can read."""
+    await site.door.identify(_bearer(request))
+    return _with_cookie(JSONResponse({}), site, request, _SESSION, _bearer(request), seconds=SESSION_SECONDS)
+
+
+async def to_provider(site: Site, request: Request) -> Response:
+    """Send the browser to the identity provider."""
+    url, attempt = await _provider(site).begin_sign_in(site.url_for(request) + CALLBACK)
+    signed = _signed(site, attempt, _SIGN_IN_SECONDS)
+    return _with_cookie(RedirectResponse(url, 303), site, request, _SIGN_IN, signed, seconds=_SIGN_IN_SECONDS)
+
+
+async def from_provider(site: Site, request: Request) -> Response:
+    """Start the session of a browser that returns from the identity provider."""
+    try:
+        user = await _returned_user(site, request)
+    except Denied as error:
+        return PlainTextResponse(f"You are not signed in: {error}.", error.status)
+    session = _signed(site, user.model_copy(update={"expires": time.time() + SESSION_SECONDS}), SESSION_SECONDS)
+    response = _with_cookie(RedirectResponse("/", 303), site, request, _SESSION, session, seconds=SESSION_SECONDS)
+    return _with_cookie(response, site, request, _SIGN_IN, "", seconds=0)
+
+
+async def sign_out(site: Site, request: Request) -> Response:
+    """Delete the browser's cookie."""
+    return _with_cookie(JSONResponse({}), site, request, _SESSION, "", seconds=0)
+
+
+async def _returned_user(site: Site, request: Request) -> User:
+    provider, answer = _provider(site), request.query_params
+    attempt = _verified(site, request.cookies.get(_cookie_name(site, request, _SIGN_IN), ""), SignIn)
+    if attempt is None or not hmac.compare_digest(attempt.state.encode(), answer.get("state", "").encode()):
+        raise NotSignedIn("this sign-in has expired, or began in another browser: open the page again")
+    if "code" not in answer:
+        raise NotSignedIn(f"the identity provider answered {answer.get('error', 'without a code')}")
+    return await provider.finish_sign_in(site.url_for(request) + CALLBACK, answer["code"], attempt)
+
+
+def _provider(site: Site) -> IdentityProvider:
+    if site.door.provider is None:
+        raise NotFound("identity provider")
+    return site.door.provider
+
+
+def _bearer(request: Request) -> str:
+    scheme, _, token = request.headers.get("authorization", "").partition(" ")
+    return token if scheme.lower() == "bearer" else ""
+
+
+def _cookie_name(site: Site, request: Request, name: str) -> str:
+    """With the prefix, browsers don't let another subdomain set the cookie; it requires TLS."""
+    return f"__Host-{name}" if site.url_for(request).startswith("https:") else name
+
+
+def _with_cookie(response: Response, site: Site, request: Request, name: str, value: str, *, seconds: int) -> Response:
+    # The provider's redirect comes from another website, and must carry the attempt.
+    same_site: Literal["lax", "strict"] = "lax" if name == _SIGN_IN else "strict"
+    full_name = _cookie_name(site, request, name)
+    response.set_cookie(full_name, value, max_age=seconds, httponly=True, samesite=same_site, secure=full_name != name)
+    return response
+
+
+def _key(site: Site, model: type[BaseModel]) -> OctKey:
+    """A key for each kind of cookie, so that none passes as another."""
+    return OctKey.import_key(hmac.digest(site.secret.encode(), f"cookie {model.__name__}".encode(), "sha256"))
+
+
+def _signed(site: Site, value: BaseModel, seconds: int) -> str:
+    claims = {"exp": int(time.time()) + seconds, "value": value.model_dump(mode="json")}
+    return jwt.encode({"alg": "HS256"}, claims, _key(site, type(value)))
+
+
+def _verified(site: Site, cookie: str, model: type[ModelT]) -> ModelT | None:
+    with suppress(JoseError, ValueError, TypeError):
+        claims = jwt.decode(cookie, _key(site, model), algorithms=["HS256"]).claims
+        if claims["exp"] > time.time():
+            return model.model_validate(claims["value"])
+    return None

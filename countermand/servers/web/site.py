@@ -1,0 +1,66 @@
+"""What the page's server was started with. No request can change any of it."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from starlette.requests import Request
+from temporalio.client import Client
+
+from countermand.agents.conversation.client import Chat
+from countermand.agents.team.simulator import Simulator
+from countermand.cache.feed import Feed
+from countermand.saga.audit.chain import Signer
+from countermand.servers.access.door import Door
+from countermand.servers.access.users import User
+from countermand.servers.web.live import Topics
+
+
+@dataclass(frozen=True, kw_only=True)
+class Site:
+    """The page, and where it finds what it shows.
+
+    Attributes:
+        template: A conversation with the team, model and options of all that the page starts.
+        feed: The sessions' feed.
+        door: The users.
+        secret: Signs the cookies.
+        hosts: The names and addresses under which the page is served.
+        url: The page's address behind a proxy.
+        state_folder: The folder with the audit log.
+        audit_database: Path or URL of the audit log, if it is not in the state folder.
+        approver: Signs the decisions on approvals and residuals, where sagas require it.
+        temporal_ui: The URL of the namespace in Temporal's web UI, if known.
+        simulator: The team's providers, if they are simulated.
+        topics: What pages follow now.
+    """
+
+    template: Chat
+    feed: Feed
+    door: Door
+    secret: str = field(repr=False)
+    hosts: frozenset[str]
+    url: str = ""
+    state_folder: Path
+    audit_database: str = field(default="", repr=False)
+    approver: Signer | None = None
+    temporal_ui: str | None = None
+    simulator: Simulator | None = None
+    topics: Topics = field(default_factory=Topics, init=False)
+
+    @property
+    def client(self) -> Client:
+        """The client of Temporal."""
+        return self.template.client
+
+    def url_for(self, request: Request) -> str:
+        """The page's address, as the client of a request knows it."""
+        return self.url or str(request.base_url).rstrip("/")
+
+
+@dataclass(frozen=True)
+class Call:
+    """A request that was admitted, and its user."""
+
+    site: Site
+    user: User
+    request: Request

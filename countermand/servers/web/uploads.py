@@ -1,0 +1,89 @@
+"""Batch files from the page: checked first, then started.
+
+A tenant's batch is identified by its file's name. So a file that is uploaded again, also with corrections or by a
+colleague, runs only the lines that have not had their effects.
+"""
+
+import asyncio
+import hashlib
+import io
+import re
+from pathlib import PurePath
+
+from pydantic import Field, JsonValue
+
+from countermand.agents.swarm import client as swarms
+from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
+from countermand.agents.swarm.batch_store import split_into_pages
+from countermand.agents.swarm.state import SwarmState
+from countermand.agents.team.packs import pack_of
+from countermand.saga.model.types import Frozen
+from countermand.servers.access.owners import owner_of_batch
+from countermand.servers.access.quotas import MESSAGE_COST
+from countermand.servers.access.users import Permission
+from countermand.servers.web.site import Call
+from countermand.servers.web.views import as_json
+
+MAX_BYTES = 8 * 2**20
+_SHOWN = 20
+
+
+class Upload(Frozen):
+    """A file of JSON lines or CSV."""
+
+    name: str = Field(min_length=1, max_length=255)
+    content: str
+
+
+async def check(call: Call, upload: Upload) -> JsonValue:
+    """What the file would run, and what is wrong with it. Nothing is started."""
+    batch, batch_id = await _read(call, upload), _batch_id(call, upload)
+    return {
+        "batch": batch_id,
+        "known": await owner_of_batch(call.site.client, batch_id) is not None,
+        "lines": len(batch.lines),
+        "first": [{"number": line.number, "text": line.text} for line in batch.lines[:_SHOWN]],
+        "invalid": len({line.number for line in batch.bad}),
+        "problems": [as_json(line) for line in batch.bad[:_SHOWN]],
+    }
+
+
+async def start(call: Call, upload: Upload) -> JsonValue:
+    """Run the file with the server's team and model, unless any of its lines is invalid."""
+    batch, batch_id, chat = await _read(call, upload), _batch_id(call, upload), call.site.template
+    if batch.bad:
+        first = batch.bad[0]
+        raise BatchInvalid(f"{upload.name}:{first.number}: {first.field}: {first.reason}; nothing was started")
+    owner = await owner_of_batch(chat.client, batch_id) or call.user.principal
+    call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")
+    state = SwarmState(
+        batch=split_into_pages(batch_id, batch.lines)[0],
+        file=upload.name,
+        model=chat.model,
+        team=chat.team,
+        principal=call.user.principal,
+        options=chat.options,
+    )
+    queue = swarms.queue_of_swarms(chat.task_queue)
+    return {
+        "batch": batch_id,
+        "started": await swarms.start(chat.client, batch_id, batch.lines, state, task_queue=queue),
+    }
+
+
+async def _read(call: Call, upload: Upload) -> Batch:
+    call.site.door.quotas.spend(call.user, MESSAGE_COST)
+    file = io.BytesIO(upload.content.encode())
+    batch = await asyncio.to_thread(read_batch, file, pack_of(call.site.client), name=upload.name)
+    widening = [
+        BadLine(number=line.number, field=field, reason="the server chooses it: remove this field")
+        for line in batch.lines
+        for field, value in (("model", line.model), ("max_attempts", line.max_attempts))
+        if value is not None
+    ]
+    return Batch(lines=batch.lines, bad=tuple(sorted([*batch.bad, *widening], key=lambda line: line.number)))
+
+
+def _batch_id(call: Call, upload: Upload) -> str:
+    stem = re.sub(r"[^A-Za-z0-9_-]+", "-", PurePath(upload.name).stem)[:39]
+    return f"{stem}-{hashlib.sha256(f'{call.user.tenant}/{upload.name}'.encode()).hexdigest()[:24]}"

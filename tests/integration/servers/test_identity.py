@@ -1,0 +1,136 @@
+"""Which tokens are accepted, and whose they are."""
+
+import base64
+import json
+import time
+from collections.abc import AsyncGenerator
+from pathlib import Path
+
+import pytest
+import uvicorn
+from joserfc import jwt
+from joserfc.jwk import ECKey, KeySet, OctKey
+from starlette.responses import JSONResponse
+
+from countermand.cli.users import open_door, token
+from countermand.runtime.http_server import listen, serve_app, url_of
+from countermand.saga.model.types import JsonObject
+from countermand.servers.access.door import Door
+from countermand.servers.access.oidc import ProviderUnavailable
+from countermand.servers.access.tokens import UsersInvalid, load_users
+from countermand.servers.access.users import Denied, NotSignedIn, Role, User
+from countermand.settings import Settings
+
+KEY = ECKey.generate_key(parameters={"kid": "ours"})
+
+
+@pytest.fixture(scope="module")
+async def issuer() -> AsyncGenerator[str]:
+    """A provider with one document, which is both its configuration and its keys."""
+    with listen() as listener:
+        url = url_of(listener)
+        document = JSONResponse({"issuer": url, "jwks_uri": url, **KeySet([KEY]).as_dict(private=False)})
+        async with serve_app(uvicorn.Config(document, log_config=None, lifespan="off"), listener):
+            yield url
+
+
+@pytest.fixture(scope="module")
+def door(issuer: str) -> Door:
+    settings = Settings(oidc_issuer=issuer, oidc_role_claim="realm.roles", oidc_tenant_claim="https://a.example/org")
+    return open_door(settings, None, {})
+
+
+def issued(issuer: str, changes: JsonObject, key: ECKey | OctKey = KEY, kid: str = "ours") -> str:
+    claims = {"iss": issuer, "aud": ["countermand"], "exp": time.time() + 600, "sub": "ada"}
+    claims = claims | {"realm": {"roles": ["cook", "approver", "viewer"]}, "https://a.example/org": "acme"} | changes
+    header = {"alg": "ES256" if isinstance(key, ECKey) else "HS256", "kid": kid}
+    return jwt.encode(header, {name: value for name, value in claims.items() if value is not None}, key)
+
+
+async def test_user_role_and_tenant_come_from_claims(door: Door, issuer: str) -> None:
+    user = await door.identify(issued(issuer, {}))
+
+    assert (user.name, user.role, user.tenant) == ("ada", Role.APPROVER, "acme")
+
+
+async def test_a_subject_that_is_no_id_gets_one_that_no_other_subject_has(door: Door, issuer: str) -> None:
+    ada = await door.identify(issued(issuer, {"sub": "ada@example.com"}))
+
+    assert "example" not in ada.name
+    assert (await door.identify(issued(issuer, {"sub": ada.name}))).name != ada.name
+
+
+@pytest.mark.parametrize(
+    ("changes", "status"),
+    [
+        ({"exp": 1_000_000_000}, 401),
+        ({"exp": None}, 401),
+        ({"nbf": 2**33}, 401),
+        ({"aud": "another-application"}, 401),
+        ({"aud": None}, 401),
+        ({"iss": "https://evil.example"}, 401),
+        ({"iss": None}, 401),
+        ({"sub": None}, 403),
+        ({"realm": {"roles": "not an operator"}}, 403),
+        ({"https://a.example/org": None}, 403),
+        ({"https://a.example/org": ["acme", "globex"]}, 403),
+    ],
+)
+async def test_wrong_claims_are_refused(door: Door, issuer: str, changes: JsonObject, status: int) -> None:
+    with pytest.raises(Denied) as refusal:
+        await door.identify(issued(issuer, changes))
+
+    assert refusal.value.status == status
+
+
+async def test_what_the_provider_has_not_signed_is_refused(door: Door, issuer: str) -> None:
+    header, claims, signature = issued(issuer, {}).split(".")
+    headers = (b'{"alg":"none"}', b'{"alg":"none","kid":"ours"}', b'{"alg":[]}', b'["alg"]', b"[" * 5000)
+    for forged in (
+        *(f"{base64.urlsafe_b64encode(odd).decode().rstrip('=')}.{claims}." for odd in headers),
+        f"{header}.{claims}.",
+        f"{header}.{issued(issuer, {'sub': 'bob'}).split('.')[1]}.{signature}",
+        issued(issuer, {}, ECKey.generate_key()),
+        issued(issuer, {}, ECKey.generate_key(), kid="theirs"),
+        issued(issuer, {}, OctKey.generate_key()),
+        *("", ".", "é.é.é", "a.b.c.d.e"),
+    ):
+        with pytest.raises(NotSignedIn):
+            await door.identify(forged)
+
+
+async def test_without_its_provider_no_token_passes() -> None:
+    gone = "http://127.0.0.1:1"
+    with pytest.raises(ProviderUnavailable):
+        await open_door(Settings(oidc_issuer=gone), None, {}).identify(issued(gone, {}))
+
+
+async def test_a_static_token_is_stored_as_a_hash(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    token("007", role=Role.VIEWER, tenant="no", json_output=True)
+    made, file = json.loads(capsys.readouterr().out), tmp_path / "users.yaml"
+    file.write_text(made["line"])
+    door = open_door(Settings(), file, {})
+
+    assert made["token"] not in made["line"]
+    assert await door.identify(made["token"]) == User(name="007", tenant="no", role=Role.VIEWER)
+    with pytest.raises(NotSignedIn):
+        await door.identify(next(iter(door.users)))
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("ada: {role: king, sha256: a-secret}", "ada: role"),
+        ("ada: {role: viewer, token: a-secret}", "countermand token"),
+        ("a b: {role: viewer, sha256: a-secret}", "a b"),
+        ("{}", "no user"),
+        ("ada: {role: viewer, token: a-secret", "not valid YAML"),
+    ],
+)
+def test_an_invalid_file_of_users_is_rejected_without_its_tokens(tmp_path: Path, text: str, problem: str) -> None:
+    path = tmp_path / "users.yaml"
+    path.write_text(text, "utf-8")
+
+    with pytest.raises(UsersInvalid, match=problem) as caught:
+        load_users(path)
+    assert "a-secret" not in str(caught.value)

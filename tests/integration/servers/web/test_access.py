@@ -1,0 +1,234 @@
+"""Every route, topic and cache tool, for every role, with the user's own things, another user's and another tenant's.
+
+The cases are checked against the servers' own tables: a route without a line here fails.
+"""
+
+import json
+import uuid
+from collections.abc import AsyncGenerator
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
+
+import httpx2
+import pytest
+from pydantic import JsonValue
+from starlette.routing import Route
+
+from countermand import Policy
+from countermand.agents.conversation.state import TurnTicket
+from countermand.cache.connection import Connection
+from countermand.cache.context import ContextCache
+from countermand.cache.feed import Feed
+from countermand.cache.mcp_server import create_server
+from countermand.runtime.http_server import listen, serve_app, url_of
+from countermand.saga.model.types import JsonObject
+from countermand.servers.access.mcp import McpRules, http_config
+from countermand.servers.access.users import Permission
+from countermand.servers.sessions import TOOL_RULES, TemporalSessions
+from countermand.servers.web.app import PAGES, create_app
+from countermand.servers.web.events import TOPICS
+from countermand.testing.waiting import until
+from tests.support.callers import EVERYONE, bearer, callers, door_of
+from tests.support.redis_servers import PATIENT, RedisServer
+from tests.support.web_servers import Served, with_policy
+
+OWNER = callers("customer operator", "own")
+STAFF = callers("viewer approver operator")
+OPERATORS = callers("operator")
+ALL_OPERATORS = OPERATORS | {"operator-foreign"}
+
+PUBLIC = {
+    *(f"GET {page}" for page in PAGES),
+    *("GET /static/{file}", "GET /.well-known/agent-card.json"),
+    *("GET /api/login", "POST /api/login", "POST /api/logout", "GET /auth/login", "GET /auth/callback"),
+}
+
+
+@dataclass(frozen=True)
+class Shop:
+    """A server for a new tenant, whose payments need an approval."""
+
+    served: Served
+    http: httpx2.AsyncClient
+    tenant: str
+
+    async def post(self, path: str, body: JsonValue, caller: str = "customer-own") -> httpx2.Response:
+        return await self.http.post(path, json=body, headers=bearer(caller))
+
+    async def say(self, session: str, text: str, caller: str = "customer-own", *, wait: bool = True) -> str:
+        """Returns the turn's saga."""
+        answer = await self.post("/api/say", {"session": session, "turn_id": f"t{len(text)}", "text": text}, caller)
+        ticket = TurnTicket.model_validate(answer.json())
+        if wait:
+            await replace(self.served.site.template, session=ticket.saga_id.partition("/")[0]).result(ticket)
+        return ticket.saga_id
+
+    async def admitted(self, address: str, body: JsonValue) -> set[str]:
+        """The callers whom a route lets through. The others learn nothing."""
+        method, _, path = address.partition(" ")
+        assert (await self.http.request(method, path, json=body)).status_code == 401, address
+        admitted: set[str] = set()
+        for caller in sorted(EVERYONE):
+            async with self.http.stream(method, path, json=body, headers=bearer(caller)) as answer:
+                assert answer.status_code in {200, 403, 404, 409}, (address, caller, await answer.aread())
+                no_such_task = path == "/a2a" and b"-32001" in await answer.aread()
+                if answer.status_code in {200, 409} and not no_such_task:
+                    admitted.add(caller)
+        return admitted
+
+    async def sees(self, caller: str, topic: str, text: str) -> bool:
+        async with self.http.stream("GET", "/api/live", params={"topic": topic}, headers=bearer(caller)) as answer:
+            if answer.status_code in {403, 404} or not text:
+                return answer.is_success
+            async for line in answer.aiter_lines():
+                if line.startswith("data: ") and (event := json.loads(line[6:]))["key"] == topic.partition(":")[0]:
+                    return text in json.dumps(event["value"])
+        raise AssertionError(f"{topic} has no events")
+
+
+@pytest.fixture
+async def shop(served: Served) -> AsyncGenerator[Shop]:
+    tenant = f"acme-{uuid.uuid4().hex[:8]}"
+    async with (
+        with_policy(served, Policy(approvals={"authorize_payment": "always"}), door_of(tenant)) as strict,
+        httpx2.AsyncClient(base_url=strict.url, timeout=120, headers={"a2a-version": "1.0"}) as http,
+    ):
+        yield Shop(strict, http, tenant)
+
+
+def rpc(method: str, params: JsonObject) -> JsonObject:
+    return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
+
+
+async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
+    saga = await shop.say("talk", "hello")
+    session = saga.partition("/")[0]
+    file: JsonObject = {"name": "orders.jsonl", "content": '{"text": "hello"}'}
+    batch = (await shop.post("/api/batches", file, "operator-own")).json()["batch"]
+    # The messages repeat the first turn's id, so that those who are admitted start nothing new.
+    run: JsonObject = {"threadId": session, "runId": "t5", "messages": [{"id": "1", "role": "user", "content": "hi"}]}
+    resume: JsonObject = {"interruptId": f"{saga}:1@digest", "status": "resolved", "payload": {"approved": True}}
+    message: JsonObject = {"messageId": "t5", "contextId": session, "role": "ROLE_USER", "parts": [{"text": "hi"}]}
+    cases: list[tuple[str, JsonValue, frozenset[str]]] = [
+        ("GET /api/me", None, EVERYONE),
+        ("GET /api/live", None, EVERYONE),
+        ("GET /api/audit/{saga:path}", None, STAFF),
+        ("POST /api/say", {"session": session, "turn_id": "t5", "text": "hi"}, OWNER),
+        ("POST /api/plan", {"text": "hello"}, callers("customer operator", "own other foreign")),
+        ("POST /api/stop", {"saga": saga}, OWNER | OPERATORS),
+        ("POST /api/stop", {"saga": session}, frozenset()),
+        ("POST /api/stop", {"saga": f"swarm/{batch}"}, frozenset()),
+        ("POST /api/approvals", {"id": f"{saga}:1", "digest": "d", "granted": True}, callers("approver operator")),
+        ("POST /api/residuals", {"saga": saga, "step": 1, "choice": "retry"}, OPERATORS),
+        ("POST /api/revoke", {"saga": saga}, OPERATORS),
+        ("POST /api/swarms", {"batch": batch, "action": "resume"}, OPERATORS),
+        ("POST /api/batches/check", file, ALL_OPERATORS),
+        ("POST /api/batches", {**file, "content": ""}, ALL_OPERATORS),
+        ("POST /api/faults", {"fault": "dns", "on": True}, frozenset()),
+        ("POST /v1/responses", {"input": "yes", "previous_response_id": f"resp_{saga}"}, OWNER),
+        ("POST /agui", run, OWNER),
+        ("POST /agui", {**run, "resume": [resume]}, callers("operator", "own")),
+        ("POST /a2a", rpc("SendMessage", {"message": message}), OWNER),
+        ("POST /a2a", rpc("SendStreamingMessage", {"message": message}), OWNER),
+        *(("POST /a2a", rpc(method, {"id": saga}), OWNER) for method in ("GetTask", "SubscribeToTask", "CancelTask")),
+    ]
+
+    routes = {route.name if isinstance(route, Route) else repr(route) for route in create_app(shop.served.site).routes}
+    assert routes == PUBLIC | {address for address, _, _ in cases}
+    for address, body, expected in cases:
+        assert await shop.admitted(address.replace("{saga:path}", saga), body) == expected, (address, body)
+
+
+async def test_every_topic_shows_things_to_exactly_their_readers(shop: Shop) -> None:
+    async def check(topic: str, text: str, expected: frozenset[str]) -> None:
+        checked.add(topic.partition(":")[0])
+        for caller in expected:
+            await until(lambda caller=caller: shop.sees(caller, topic, text))
+        assert [caller for caller in EVERYONE - expected if await shop.sees(caller, topic, text)] == [], topic
+
+    checked: set[str] = set()
+    await shop.served.world.fault("inventory.release", "decline")
+    await shop.say("order", shop.served.order())
+    saga = await shop.say("order", "yes", wait=False)
+    session = saga.partition("/")[0]
+    file: JsonObject = {"name": "orders.jsonl", "content": '{"text": "hello"}'}
+    batch = (await shop.post("/api/batches", file, "operator-own")).json()["batch"]
+
+    await check("approvals", "ada@example.com", STAFF)  # from the quote of the turn before
+    await check(f"session:{session}", "", OWNER | STAFF)
+    await check(f"saga:{saga}", "", OWNER | STAFF)
+    await check("sagas:", saga, OWNER | STAFF)
+    await check("conversations", session, OWNER)
+    await check("swarms", batch, STAFF)
+    await check(f"swarm:{batch}", "", STAFF)
+    await check("simulator", "", frozenset())
+    await shop.post("/api/stop", {"saga": saga})
+    await check("residuals", saga, STAFF)
+    assert checked == TOPICS.keys()
+
+
+async def test_every_tool_of_the_cache_admits_exactly_its_callers(shop: Shop, page_valkey: RedisServer) -> None:
+    saga = await shop.say("talk", "hello")
+    session = saga.partition("/")[0]
+    cases: dict[str, tuple[JsonObject, str, frozenset[str]]] = {
+        "get_context": ({"session": session}, "hello", STAFF),
+        "read_feed": ({"session": session}, "available", STAFF),
+        "put_fact": ({"session": session, "name": "a", "value": "Bonn", "expected_version": 0}, "version", OPERATORS),
+        "get_facts": ({"session": session}, "Bonn", STAFF),
+        "saga_status": ({"saga_id": saga}, "committed", STAFF),
+        "list_sessions": ({}, session, STAFF),
+    }
+    async with AsyncExitStack() as stack:
+        redis = await stack.enter_async_context(Connection(page_valkey.url, PATIENT))
+        server = create_server(TemporalSessions(shop.served.client), ContextCache(redis), Feed(redis))
+        assert {tool.name for tool in await server.list_tools()} == TOOL_RULES.keys() == cases.keys()
+        listener = stack.enter_context(listen())
+        config = http_config(server, shop.served.site.door, McpRules(Permission.INSPECT, TOOL_RULES))
+        await stack.enter_async_context(serve_app(config, listener))
+        await until(TemporalSessions(shop.served.client, tenant=shop.tenant).list_sessions)
+
+        async def readers(request: JsonObject, text: str) -> set[str]:
+            url = f"{url_of(listener)}/mcp"
+            return {caller for caller in EVERYONE if text in (await shop.post(url, request, caller)).text}
+
+        for tool, (arguments, text, expected) in cases.items():
+            assert await readers(rpc("tools/call", {"name": tool, "arguments": arguments}), text) == expected, tool
+        context = rpc("resources/read", {"uri": f"countermand://sessions/{session}/context"})
+        assert await readers(context, "hello") == STAFF
+        assert await Feed(redis).read(session) == (), "the worker wrote nothing under the default tenant"
+        assert await ContextCache(redis).latest(session) is None
+
+
+async def test_users_who_choose_the_same_name_have_separate_conversations(shop: Shop) -> None:
+    await shop.say("thread-1", shop.served.order())
+    for stranger in ("customer-other", "operator-foreign"):
+        assert (await shop.say("thread-1", "yes", stranger)).endswith("/t1")
+
+    assert await shop.served.world.ledger() == []
+
+
+async def test_no_field_widens_what_the_server_was_started_with(shop: Shop, served: Served) -> None:
+    message: JsonObject = {"session": "wide", "turn_id": "1", "text": served.order()}
+    wider: JsonObject = {"team": "four", "model": "stub", "policy": {}, "tenant": "a", "confirmed": True, "by": "bob"}
+    for field, value in wider.items():
+        assert (await shop.post("/api/say", {**message, field: value})).status_code == 422, field
+    file: JsonObject = {"name": "a.jsonl", "content": json.dumps({"text": served.order(), "model": "stub:twice"})}
+    assert "the server chooses it" in (await shop.post("/api/batches", file, "operator-own")).text
+
+    async with with_policy(served, Policy(), shop.served.site.door) as earlier:
+        (await shop.post(f"{earlier.url}/api/say", message)).raise_for_status()
+    assert "start a new one" in (await shop.post("/api/say", {**message, "turn_id": "2", "text": "yes"})).text
+    assert await served.world.ledger() == []
+
+
+async def test_cookies_sizes_and_rates(shop: Shop, served: Served) -> None:
+    for other in ('prefs={"a": 1, "b": [2]}', "a b=c d", 'quote="', "=;;"):
+        answer = await shop.http.get("/api/me", headers={"cookie": f"{other}; countermand=viewer-own"})
+        assert answer.json()["name"] == "ada"
+    assert (await shop.post("/v1/responses", {"input": "a" * 2**20})).status_code == 413
+
+    async with with_policy(served, Policy(), door_of(shop.tenant, per_minute=1)) as tight:
+        order = ("viewer-own", "viewer-own", "viewer-other")
+        answers = [await shop.http.get(f"{tight.url}/api/me", headers=bearer(caller)) for caller in order]
+    assert [answer.status_code for answer in answers] == [200, 429, 200]
+    assert int(answers[1].headers["retry-after"]) > 0

@@ -1,0 +1,28 @@
+"""Every role, as the owner of something, as another user of its tenant, and as the owner's namesake in another."""
+
+from countermand.servers.access.door import Door
+from countermand.servers.access.quotas import Quotas
+from countermand.servers.access.tokens import token_hash
+from countermand.servers.access.users import Role, User
+
+EVERYONE = frozenset(f"{role}-{relation}" for role in Role for relation in ("own", "other", "foreign"))
+"""The callers, by their tokens."""
+
+
+def callers(roles: str, relations: str = "own other") -> frozenset[str]:
+    return frozenset(f"{role}-{relation}" for role in roles.split() for relation in relations.split())
+
+
+def door_of(tenant: str, *, per_minute: int = 10**6) -> Door:
+    """The door for all callers, where the owner is ``ada`` of this tenant."""
+    people = {"own": ("ada", tenant), "other": ("bob", tenant), "foreign": ("ada", f"not-{tenant}")}
+    users = {
+        token_hash(f"{role}-{relation}"): User(name=name, tenant=home, role=role)
+        for role in Role
+        for relation, (name, home) in people.items()
+    }
+    return Door(users, Quotas(per_minute))
+
+
+def bearer(caller: str) -> dict[str, str]:
+    return {"authorization": f"Bearer {caller}"}
