@@ -1,15 +1,17 @@
 """Applies the options of a declaration to a tool, with the checks that hold for every kind of tool."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
 from countermand.saga.drills.plan import drill_calls
 from countermand.saga.model.errors import SagaFailed, ToolDeclarationError
+from countermand.saga.model.lock_names import FIELD
 from countermand.saga.model.plan import validate_plan
 from countermand.saga.model.retries import UNDO_ATTEMPTS, UNDO_POLICY, CallPolicy
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
-from countermand.saga.model.types import Effect
-from countermand.saga.policy.ownership import fields_of
+from countermand.saga.model.types import Effect, JsonObject
+from countermand.saga.policy.ownership import field_names, fields_of
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
 
 
@@ -33,6 +35,8 @@ def with_options(
         on_failure=execution.on_failure or ("continue" if tool.effect is Effect.READ else "rollback"),
         parallel=execution.parallel,
         after=execution.after,
+        locks=_lock_templates(tool, options.get("locks", ())),
+        lock_timeout=execution.lock_timeout,
         provider=execution.provider,
         max_bytes=execution.max_bytes,
         **vars(guarantees),
@@ -72,6 +76,30 @@ def _check(tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, opti
     for field in options.get("trust", Trust()).argument_ids:
         if not any(field in names for names in fields_of(tool.args)):
             raise ToolDeclarationError(f"{name}: argument_ids names {field!r}, which is not one of its arguments")
+
+
+def _lock_templates(tool: AnyTool, locks: str | Sequence[str]) -> tuple[str, ...]:
+    name = f"tool {tool.name!r}"
+    if callable(locks):
+        raise ToolDeclarationError(f'{name}: locks takes templates over its arguments, such as "account:{{source}}"')
+    templates = (locks,) if isinstance(locks, str) else tuple(locks)
+    if templates and tool.effect is Effect.READ:
+        raise ToolDeclarationError(f"{name} only reads, and reads take no locks: remove locks=")
+    for template in templates:
+        schema = tool.args.model_json_schema(by_alias=False)
+        if problem := lock_problem(template, schema):
+            raise ToolDeclarationError(f"{name}: {problem}")
+    return templates
+
+
+def lock_problem(template: str, schema: JsonObject) -> str:
+    """Why the template of a lock does not fit the schema of the arguments; empty if it does."""
+    arguments, nested = schema.get("properties"), set(field_names(schema))
+    for path in FIELD.findall(template):
+        first, *below = path.split(".")
+        if first not in (arguments if isinstance(arguments, dict) else nested) or not nested.issuperset(below):
+            return f"the lock {template!r} names {path!r}, which is not one of its arguments"
+    return f"the lock {template!r} has an unmatched brace" if {"{", "}"} & set(FIELD.sub("", template)) else ""
 
 
 def _check_canary(tool: AnyTool) -> None:

@@ -1,12 +1,12 @@
 """The options that all declarations of tools share."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import timedelta
 from typing import TypedDict
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.retries import FORWARD_POLICY
+from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT
 from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool import Approval, Canary, MoneyMove, OnFailure
 from countermand.saga.model.types import ListedEffect, Money
@@ -93,7 +93,7 @@ class Execution:
     """
 
     timeout: timedelta = FORWARD_POLICY.start_to_close
-    lock_timeout: timedelta = timedelta(seconds=30)
+    lock_timeout: timedelta = LOCK_TIMEOUT
     max_attempts: int | None = None
     undo_timeout: timedelta | None = None
     undo_attempts: int | None = None
@@ -155,9 +155,16 @@ class Monitoring:
 
 
 class ToolOptions(TypedDict, total=False):
-    """Keywords of all declarations. A person approves a call ``always``, ``never`` or if it is ``irreversible``."""
+    """Keywords of all declarations.
+
+    Attributes:
+        approval: A person approves a call ``always``, ``never`` or if it is ``irreversible``.
+        locks: Business keys that no other saga may change until this one has committed or the step is undone, as
+            templates over the arguments: ``["account:{source}", "sku:{items.sku}"]``.
+    """
 
     approval: Approval
+    locks: str | Sequence[str]
     execution: Execution
     trust: Trust
     monitoring: Monitoring

@@ -103,6 +103,11 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
         for step in detail.steps:
             table.add_row(*_row(step, began))
         console.print(table)
+        for step in detail.steps:
+            if step.call.locks:
+                console.print(f"locks of step {step.no}: {one_line(', '.join(step.call.locks))}", markup=False)
+        for wait in detail.lock_waits:
+            console.print(one_line(str(wait)), style="yellow", markup=False)
         for residual in detail.residuals:
             console.print(f"not undone: step {residual.step_no}, {one_line(residual.message)}", style="red")
         for model, item in used.items():

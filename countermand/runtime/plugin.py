@@ -35,6 +35,8 @@ from countermand.saga.driven.workflow import DrivenSaga
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.locks.service import LockService
+from countermand.saga.locks.workflow import LocksWorkflow
 from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.planned import PlannedSaga
@@ -79,6 +81,7 @@ class CountermandPlugin(SimplePlugin):
         cipher: Cipher | None = None,
     ) -> None:
         served = Pack(BUILTIN, tools)
+        self._locks = LockService()
         self._serving = ToolsetInterceptor(served)
         # Now, and not in the first turn: importing LangGraph takes longer than a workflow task may.
         import_module("countermand.agents.turn.graph")
@@ -99,6 +102,7 @@ class CountermandPlugin(SimplePlugin):
                 ResidualsWorkflow,
                 LateAttempt,
                 LimitsWorkflow,
+                LocksWorkflow,
                 AuditSaga,
                 Janitor,
                 UndoDrill,
@@ -115,6 +119,7 @@ class CountermandPlugin(SimplePlugin):
                 sweep_activity,
                 steps_of_all_runs,
                 newest_run,
+                self._locks.request,
                 hold_late_result,
                 *(writer.append for writer in audit_writers),
             ],
@@ -142,7 +147,7 @@ class CountermandPlugin(SimplePlugin):
     @override
     async def run_worker(self, worker: Worker, next: Callable[[Worker], Awaitable[None]]) -> None:
         # Not as ``run_context``, which would also connect a replayer.
-        async with AsyncExitStack() as stack:
+        async with AsyncExitStack() as stack, self._locks.in_use():
             try:
                 await stack.enter_async_context(self._serving.tools.connected())
             except BaseException:

@@ -17,6 +17,7 @@ from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import StepKey, execution_of
+from countermand.saga.model.lock_names import lock_names
 from countermand.saga.model.serving import why_not_served
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import (
@@ -133,6 +134,7 @@ class Executor:
             session=self._session,
             agent=agent,
             rule=rule,
+            locks=lock_names(tool.locks, args),
         )
         step = Step(tool=tool, call=call, args=args, derivable=derivable)
         self.steps.append(step)
@@ -228,7 +230,7 @@ class Executor:
                 self._ledger.fail(conflict)
             self.check_open()
             self._ledger.enter(SagaState.COMMITTED)
-            await self._close_journal()
+            await self._close()
         return self.report()
 
     async def rollback(self, cause: Cause) -> SagaReport:
@@ -248,6 +250,7 @@ class Executor:
             state=self.state,
             cause=cause,
             cancelled=cause is not None and cause.kind is CauseKind.CANCELLED,
+            lock_waits=self._ledger.locks.waits,
             steps=tuple(step.report() for step in self.steps),
             residuals=residuals_of(self.steps) if undone else (),
         )
@@ -293,9 +296,11 @@ class Executor:
         await undo(self._ledger)
         if self.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}:
             await hold_residuals(self._ledger)
-        await self._close_journal()
+        await self._close()
 
-    async def _close_journal(self) -> None:
+    async def _close(self) -> None:
+        self._ledger.locks.release(step for step in self.steps if step.settled or self.state is SagaState.COMMITTED)
         for step in self.steps:
             self.journal.record_outcome(step)
         await self.journal.close(self.report())
+        await self._ledger.locks.flush()

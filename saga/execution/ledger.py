@@ -8,6 +8,7 @@ from countermand.saga.execution.journal import Journal
 from countermand.saga.execution.local_calls import LocalCalls
 from countermand.saga.execution.metrics import measure_ending
 from countermand.saga.execution.step import Step
+from countermand.saga.execution.step_locks import StepLocks
 from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.types import UNFINISHED, Cause, Outcome, Principal, SagaOptions, SagaState
@@ -30,6 +31,7 @@ class Ledger:
         self.principal = principal
         self.journal = Journal(saga_id, principal)
         self.local_calls = LocalCalls(options)
+        self.locks = StepLocks()
         self.state = SagaState.OPEN
         self.planned_irreversible: int | None = 0
         self.failure: Cause | None = None

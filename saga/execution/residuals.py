@@ -127,6 +127,7 @@ class ResidualsWorkflow:
                 await self._publish(self._state())
             elif self._ended():
                 await self._ledger.journal.close(self.report().saga)
+                await self._ledger.locks.flush()
                 # ``reopen`` may have added residuals meanwhile.
                 if self._ended():
                     return
@@ -182,6 +183,8 @@ class ResidualsWorkflow:
             self._ledger.journal.record_residual(step, decision=decision.choice, by=actor, reason=decision.reason)
             detail = await self._carry_out(decision.choice, step, actor)
             settled = step in self._given_up or not step.may_be_in_effect
+            if step not in self._open():
+                self._ledger.locks.release([step])
             decided = Decided(decision=decision, settled=settled, detail=detail)
             self._decisions.append(decided)
         if settled:
@@ -251,6 +254,7 @@ class ResidualsWorkflow:
             cancelled=self._start.cause is not None and self._start.cause.kind is CauseKind.CANCELLED,
             steps=tuple(step.report() for step in self._steps),
             residuals=residuals_of(self._steps),
+            lock_waits=self._ledger.locks.waits,
         )
         return ResidualsReport(saga=saga, decisions=tuple(self._decisions))
 

@@ -117,7 +117,7 @@ async def _stop(steps: list[Step]) -> None:
     running = {step: step.task for step in steps if step.task is not None and not step.task.done()}
     for step, task in running.items():
         step.stopped = True
-        if not step.irreversible:
+        if not step.irreversible or step.locking:
             task.cancel()
     for task in running.values():
         await workflow.wait([task])

@@ -34,6 +34,7 @@ class Step:
     """One tool call: its arguments, its outcome, and the state of its undo.
 
     Attributes:
+        locking: It waits for its locks, so nothing was sent yet.
         stopped: The rollback has stopped the call, and undoes it next.
         undone: The result of its undo, if the activity that undid a later step included it.
         first_undo: How the first undo ended, once the second check has begun.
@@ -57,6 +58,7 @@ class Step:
     undo_no: int | None = None
     undo_error: str = ""
     undone: Undone | None = None
+    locking: bool = False
     stopped: bool = False
     failed_undo: datetime | None = None
     left_out: LeftOut | None = None

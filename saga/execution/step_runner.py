@@ -12,6 +12,8 @@ from countermand.saga.execution.resets import first_reached_after_reset, reset_c
 from countermand.saga.execution.size_limits import InFlight, too_large
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.undo import check_again, undo_step
+from countermand.saga.model.errors import ToolBusy
+from countermand.saga.model.lock_names import MAX_LOCKS
 from countermand.saga.model.types import Cause, CauseKind, Outcome
 
 PARALLEL_FAILED = "not run, because a parallel step was not done"
@@ -26,15 +28,21 @@ class StepRunner:
 
     async def run(self, step: Step) -> None:
         """Run a step to its outcome. Never raises: the outcome is in the ledger."""
-        if await self._may_run(step):
+        if await self._gets_turn(step) and await self._may_run(step):
             await self._call(step)
         self._ledger.journal.record_outcome(step)
+        if step.settled:
+            self._ledger.locks.release([step])
 
-    async def _may_run(self, step: Step) -> bool:
-        """Wait until the call may be sent; where it may never be, record why."""
+    async def _gets_turn(self, step: Step) -> bool:
+        """Wait for the steps and the sagas that come first; if the step's turn never comes, record why."""
         if step.irreversible and not await self._siblings_done(step):
             step.refuse(PARALLEL_FAILED)
             return False
+        return not step.call.locks or await self._lock(step)
+
+    async def _may_run(self, step: Step) -> bool:
+        """Wait until the call may be sent; where it may never be, record why."""
         if step.irreversible and self._cancelled_while_waiting():
             step.fail(Outcome.REFUSED, CauseKind.CANCELLED, "not run")
             return False
@@ -54,6 +62,31 @@ class StepRunner:
             step.fail(Outcome.REFUSED, CauseKind.CANCELLED, "not run")
             return False
         return True
+
+    async def _lock(self, step: Step) -> bool:
+        """Wait for a step's locks; whether it may run."""
+        if len(step.call.locks) > MAX_LOCKS:
+            step.refuse(f"not run: it needs more than {MAX_LOCKS} locks: divide it into several calls")
+            return False
+        # The saga's steps share its locks, so they have to take turns themselves.
+        sharing = [
+            other
+            for other in self._ledger.steps[: step.no - 1]
+            if other.task and not other.irreversible and set(other.call.locks) & set(step.call.locks)
+        ]
+        step.locking = True
+        try:
+            await workflow.wait_condition(lambda: all(other.outcome for other in sharing))
+            await self._ledger.locks.acquire([step], step.tool.lock_timeout)
+        except ToolBusy as busy:
+            step.refuse(str(busy))
+        except asyncio.CancelledError:
+            step.fail(Outcome.REFUSED, CauseKind.CANCELLED, "not run")
+        else:
+            if step.stopped or self._ledger.failure is not None:
+                step.fail(Outcome.REFUSED, CauseKind.CANCELLED, "not run")
+        step.locking = False
+        return step.outcome is None
 
     async def _siblings_done(self, step: Step) -> bool:
         """Wait for the steps that run in parallel with an irreversible one; whether all of them were done.

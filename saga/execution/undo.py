@@ -11,6 +11,7 @@ from countermand.saga.execution.activity_calls import call_undo
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.metrics import count_undo
 from countermand.saga.execution.step import Step
+from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import Compensation, Residual, SagaState
 
@@ -35,9 +36,13 @@ async def undo_step(
     try:
         undone, step.undone = step.undone, None
         if undone is None:
+            await _lock_again(ledger, step, heal_for if healing else timedelta())
             undone = await call_undo(step, followed_by=followed_by, heal_for=heal_for if healing else None)
             for other, result in zip(followed_by, undone.followed_by, strict=False):
                 other.undone = result
+    except ToolBusy as busy:
+        step.compensation = Compensation.FAILED if healing or not heal_for else Compensation.PENDING
+        step.undo_error = str(busy)
     except ActivityError as error:
         reason = error.cause or error
         if isinstance(reason, ActivityTimeout):
@@ -50,8 +55,17 @@ async def undo_step(
     else:
         effective = undone.effective or step.first_undo is Compensation.DONE
         step.compensation = Compensation.DONE if effective else Compensation.NOOP
+    if step.settled:
+        ledger.locks.release([step])
     count_undo(step)
     ledger.journal.record_undo(step, actor)
+
+
+async def _lock_again(ledger: Ledger, step: Step, within: timedelta) -> None:
+    """Take the locks of all outstanding undos at once. A recovery has them already; a revocation may have to wait."""
+    if step.call.locks:
+        pending = [step, *(other for other in ledger.steps if other.compensation is Compensation.PENDING)]
+        await ledger.locks.acquire((other for other in pending if other.call.execution == step.call.execution), within)
 
 
 async def check_again(ledger: Ledger, step: Step, *, waited: timedelta = timedelta(), healing: bool = False) -> None:

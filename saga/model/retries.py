@@ -23,3 +23,6 @@ UNDO_ATTEMPTS = 5
 UNDO_POLICY = CallPolicy(max_attempts=UNDO_ATTEMPTS, initial_interval=timedelta(seconds=0.5))
 """The attempts that the saga's caller waits for: 7.5 seconds, in which a provider can restart."""
 PROBE_POLICY = CallPolicy(max_attempts=3)
+
+LOCK_TIMEOUT = timedelta(seconds=30)
+"""How long a call waits for what other sagas hold."""

@@ -10,7 +10,7 @@ from pydantic import BaseModel, JsonValue
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
-from countermand.saga.model.retries import FORWARD_POLICY, UNDO_POLICY, CallPolicy
+from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT, UNDO_POLICY, CallPolicy
 from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
 from countermand.saga.model.types import Effect, ListedEffect, Money, Probed, StepContext, Undone
 
@@ -71,6 +71,8 @@ class Tool(Generic[ArgsT, ResultT]):
     approval: Approval = "irreversible"
     parallel: bool = False
     after: tuple[str, ...] = ()
+    locks: tuple[str, ...] = ()
+    lock_timeout: timedelta = LOCK_TIMEOUT
     idempotent: bool = False
     undoes_by_key: bool = False
     rejects_late_calls: bool = False
@@ -138,6 +140,7 @@ class Tool(Generic[ArgsT, ResultT]):
             and self.repeatable
             and (self.fenced or self.effect is Effect.READ)
             and self.provider is None
+            and not self.locks
         )
 
     @property

@@ -192,6 +192,7 @@ class StepContext(Frozen):
     )
     agent: str | None = Field(default=None, pattern=ID_PATTERN)
     rule: str = Field(default="allowlist", description="The guard's rule that allowed the call.")
+    locks: tuple[str, ...] = Field(default=(), exclude_if=lambda locks: not locks, description="The step's locks.")
 
     @property
     def step_key(self) -> str:
@@ -312,6 +313,16 @@ class ApprovalRequest(Frozen):
     requester: Sender = Field(default=None, description="The person who can't approve it, by the policy's four_eyes.")
 
 
+class LockWait(Frozen):
+    """A lock that a saga waits for, and the saga that holds it or gets it first."""
+
+    lock: str
+    holder: str
+
+    def __str__(self) -> str:
+        return f"waits for the lock {self.lock}, held by {self.holder}"
+
+
 class SagaReport(Frozen):
     """A saga's state, steps and residuals; the ``saga`` object of ``countermand chat --json``."""
 
@@ -324,6 +335,7 @@ class SagaReport(Frozen):
     approvals: tuple[ApprovalRequest, ...] = Field(
         default=(), description="The calls that wait for a person's approval now."
     )
+    lock_waits: tuple[LockWait, ...] = Field(default=(), exclude_if=lambda waits: not waits)
 
 
 HEAL_FOR = timedelta(hours=24)

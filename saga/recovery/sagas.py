@@ -21,7 +21,16 @@ from countermand.saga.history.search_attributes import SAGA_STATE, owner_query
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.types import Cause, Compensation, Frozen, Principal, Residual, SagaReport, SagaState
+from countermand.saga.model.types import (
+    Cause,
+    Compensation,
+    Frozen,
+    LockWait,
+    Principal,
+    Residual,
+    SagaReport,
+    SagaState,
+)
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, saga_id_of, workflow_ids_of
 
 QUERY_TIMEOUT = timedelta(seconds=5)
@@ -62,6 +71,7 @@ class SagaDetail(Frozen):
     cause: Cause | None
     cancelled: bool
     residuals: tuple[Residual, ...]
+    lock_waits: tuple[LockWait, ...] = ()
     steps: tuple[RecordedStep, ...]
 
 
@@ -166,6 +176,7 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
         cause=report.cause if report else None,
         cancelled=report.cancelled if report else False,
         residuals=report.residuals if report else (),
+        lock_waits=report.lock_waits if report else (),
         steps=tuple(steps),
     )
 

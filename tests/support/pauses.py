@@ -5,7 +5,13 @@ import uuid
 from dataclasses import dataclass, field
 from datetime import timedelta
 
-from countermand import Execution, Frozen, PlannedStep, StepContext, ToolRefused, Toolset, read_only
+from temporalio.client import WorkflowHandle
+
+from countermand import Execution, Frozen, PlannedStep, SagaReport, StepContext, ToolRefused, Toolset, read_only
+from countermand.saga.planned import PlannedSaga
+from countermand.testing import SagaEnv
+
+Handle = WorkflowHandle[PlannedSaga, SagaReport]
 
 
 class Paused(Frozen):
@@ -45,6 +51,13 @@ async def pause_saga(_call: StepContext, args: Paused) -> Paused:
     if pause is None or pause.fails:
         raise ToolRefused("the test says no")
     return args
+
+
+async def paused_after(env: SagaEnv, first: PlannedStep, *later: PlannedStep) -> tuple[Handle, Pause]:
+    pause = Pause()
+    saga = await env.start_plan(first, pause.step, *later)
+    await pause.reached.wait()
+    return saga, pause
 
 
 TOOLS = Toolset(pause_saga)

@@ -11,10 +11,12 @@ from temporalio.converter import DataConverter
 
 from countermand.saga.execution.resets import steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.execution.step_locks import LOCK
 from countermand.saga.history.local_markers import LocalMarker, local_marker
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.history.steps import RecordedStep, decode, recorded_steps, scheduled_event_id
 from countermand.saga.history.unrecorded import STEP_ID
+from countermand.saga.locks.table import Answer
 from countermand.saga.model.activity_inputs import REFUSED, ProbeOutput, StepInput, UndoInput, UndoOutput
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
@@ -102,6 +104,7 @@ class _Reader:
         self._independent: set[int] = set()
         self._blind: set[int] = set()
         self._check_failed = False
+        self._only_undoes = any(step.call for step in begun.steps)
 
     @classmethod
     async def of(cls, events: Sequence[HistoryEvent], converter: DataConverter, tools: Toolset) -> Self:
@@ -135,6 +138,7 @@ class _Reader:
         """Read the next event. Raises ``NotAPath``."""
         if (marker := local_marker(event)) is not None:
             self._read_local(marker)
+            await self._read_lock(marker)
         match event.event_type:
             case EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
                 await self._schedule(event)
@@ -207,6 +211,15 @@ class _Reader:
         for no, _ in zip(self._undone_next[scheduled_event_id(event)], output.followed_by, strict=False):
             self._trace.undoes(no)
             self._trace.undone(no, success=True)
+
+    async def _read_lock(self, marker: LocalMarker) -> None:
+        """An undo that does not get its locks has failed, without an activity."""
+        if self._only_undoes and marker.id.startswith(LOCK):
+            answers: list[Answer] = await self._converter.decode(marker.result, [Answer])
+            if not answers or answers[0].state != "granted":
+                no = int(marker.id.removeprefix(LOCK)) - 1
+                self._trace.undoes(no)
+                self._trace.undone(no, success=False, independent=self._independent, blind=self._blind)
 
     def _read_local(self, marker: LocalMarker) -> None:
         """Read a local activity. If it failed, a regular one repeats it, unless the call was refused or stopped."""

@@ -3,19 +3,16 @@
 import asyncio
 
 import pytest
-from temporalio.client import WorkflowHandle
 
-from countermand import PlannedStep, SagaReport, SagaState
+from countermand import PlannedStep, SagaState
 from countermand.operations import Choice, Decision, decide, revoke
-from countermand.saga.planned import PlannedSaga
 from countermand.saga.recovery.recover import recover
 from countermand.testing import SagaEnv, until
-from tests.support.pauses import REFUSED, Pause
+from tests.support.pauses import REFUSED, Handle, paused_after
 from tests.support.sql_bank import SCHEMA, TOOLS, step
 from tests.support.sql_calls import OtherProgram
 
 SERVED = TOOLS
-Handle = WorkflowHandle[PlannedSaga, SagaReport]
 
 
 @pytest.fixture
@@ -27,13 +24,6 @@ def bank(other: OtherProgram) -> OtherProgram:
 
 def balances(bank: OtherProgram) -> list[int]:
     return bank.column("SELECT balance FROM accounts ORDER BY id")
-
-
-async def paused_after(env: SagaEnv, first: PlannedStep, *later: PlannedStep) -> tuple[Handle, Pause]:
-    pause = Pause()
-    saga = await env.start_plan(first, pause.step, *later)
-    await pause.reached.wait()
-    return saga, pause
 
 
 async def waiting(env: SagaEnv, bank: OtherProgram, call: PlannedStep) -> Handle:

@@ -1,0 +1,162 @@
+"""Semantic locks, judged by a provider whose undo writes the old value back, which is only right under a lock."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncGenerator
+from dataclasses import replace
+from datetime import timedelta
+
+import pytest
+from temporalio.worker import Replayer
+
+from countermand import (
+    CountermandPlugin,
+    Frozen,
+    PlannedStep,
+    SagaState,
+    StepContext,
+    ToolRefused,
+    Toolset,
+    compensable,
+)
+from countermand.operations import Choice, Decision, decide, revoke, settled
+from countermand.runtime.worker import build_worker
+from countermand.saga.locks.table import LockTable
+from countermand.saga.locks.workflow import LOCKS, LocksWorkflow
+from countermand.saga.model.types import Effect, LockWait
+from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.sagas import read_saga
+from countermand.testing import SagaEnv, until
+from tests.support import pauses
+from tests.support.pauses import REFUSED, Handle, paused_after
+
+pages: dict[str, str] = defaultdict(str)
+
+
+class Text(Frozen):
+    page: str
+    text: str
+
+
+async def restore_page(text: str, result: Text) -> None:
+    if text == "!":
+        raise ToolRefused("it stays")
+    pages[result.page] = result.text
+
+
+@compensable(undo=restore_page, locks="page:{page}")
+async def append_text(_call: StepContext, args: Text) -> Text:
+    before = Text(page=args.page, text=pages[args.page])
+    pages[args.page] += args.text
+    return before
+
+
+SERVED = Toolset(
+    append_text,
+    replace(append_text, name="append_now", lock_timeout=timedelta()),
+    replace(append_text, name="engrave", effect=Effect.IRREVERSIBLE, undo=None, undo_name=None, approval="never"),
+    pauses.pause_saga,
+)
+
+
+def append(text: str, page: str = "a", tool: str = "append_text") -> PlannedStep:
+    return PlannedStep(tool=tool, args={"page": page, "text": text})
+
+
+@pytest.fixture
+async def env(saga_env: SagaEnv) -> AsyncGenerator[SagaEnv]:
+    """Afterwards, no lock remains."""
+    pages.clear()
+    yield saga_env
+    locks = saga_env.client.get_workflow_handle(LOCKS)
+
+    async def is_empty() -> bool:
+        return await locks.query(LocksWorkflow.table) == LockTable()
+
+    await until(is_empty)
+
+
+async def waiting(env: SagaEnv, step: PlannedStep, holder: Handle) -> Handle:
+    saga = await env.start_plan(step)
+
+    async def names_holder() -> bool:
+        return (await read_saga(env.client, saga.id)).lock_waits == (LockWait(lock="page:a", holder=holder.id),)
+
+    await until(names_holder)
+    return saga
+
+
+async def test_a_swarm_leaves_exactly_its_committed_writes(env: SagaEnv, full: bool) -> None:
+    letters = "ccf" * (20 if full else 3)
+
+    await asyncio.gather(*(env.run_plan(append(letter), *[REFUSED] * (letter == "f")) for letter in letters))
+
+    assert pages["a"] == letters.replace("f", "")
+    history = await env.client.get_workflow_handle(LOCKS).fetch_history()
+    await Replayer(workflows=[], plugins=[CountermandPlugin(SERVED)]).replay_workflow(history)
+
+
+async def test_waiters_of_any_queue_are_served_in_order_after_a_recovery(env: SagaEnv) -> None:
+    holder, pause = await paused_after(env, append("x"))
+    await holder.terminate()
+    pause.end()
+    elsewhere = replace(env, task_queue=f"{env.task_queue}-other")
+    async with build_worker(env.client, task_queue=elsewhere.task_queue):
+        first, gone, last = [
+            await waiting(at, append(text), holder) for at, text in [(elsewhere, "1"), (env, "2"), (env, "3")]
+        ]
+        await gone.terminate()
+        # This makes the table continue as new.
+        await env.client.get_workflow_handle(LOCKS).cancel()
+
+        await recover(env.client, holder.id)
+
+        await asyncio.gather(first.result(), last.result())
+    assert pages["a"] == "13"
+
+
+async def test_a_deadlock_has_one_loser(env: SagaEnv) -> None:
+    sagas = [await paused_after(env, append(own, own), append(own, other)) for own, other in ("ab", "ba")]
+
+    for _, pause in sagas:
+        pause.end()
+
+    (cause,) = [report.cause for saga, _ in sagas if (report := await saga.result()).cause]
+    assert "which waits for this one" in cause.message
+    assert pages["a"] == pages["b"] in {"a", "b"}
+
+
+async def test_a_residual_keeps_its_lock_until_it_is_decided(env: SagaEnv) -> None:
+    holder = await env.run_plan(append("!"), REFUSED)
+
+    cause = (await env.run_plan(append("x", tool="append_now"))).cause
+    await decide(env.client, holder.id, Decision(step_no=1, choice=Choice.GIVE_UP, by="test", reason="fine"))
+    await env.run_plan((append("y"), append("z")))
+
+    assert cause is not None
+    assert f"busy: page:a is still in use by saga {holder.id}" in cause.message
+    assert pages["a"] == "!yz"
+
+
+async def test_a_revocation_takes_the_lock_again(env: SagaEnv) -> None:
+    committed = await env.run_plan(append("1"))
+    _, pause = await paused_after(env, append("2"))
+
+    report = await revoke(env.client, committed.id, by="test", actor="operator:test", reason="test")
+    assert (report.state, pages["a"]) == (SagaState.COMPENSATING, "12")
+    pause.end(fails=True)
+
+    assert ((await settled(env.client, report)).state, pages["a"]) == (SagaState.COMPENSATED, "")
+
+
+@pytest.mark.parametrize("tool", ["append_text", "engrave"])
+async def test_a_cancelled_waiter_makes_no_call(env: SagaEnv, tool: str) -> None:
+    holder, pause = await paused_after(env, append("1"))
+    waiter = await waiting(env, append("2", tool=tool), holder)
+
+    await waiter.cancel()
+
+    assert (await waiter.result()).state is SagaState.COMPENSATED
+    pause.end()
+    await holder.result()
+    assert pages["a"] == "1"
