@@ -13,10 +13,13 @@ from countermand.agents.team.packs import Pack as Pack
 from countermand.agents.turn.dry_run import PlanLine as PlanLine
 from countermand.agents.turn.ending import Ending as Ending
 from countermand.agents.turn.workflow import TurnResult as TurnResult
+from countermand.application.block import TransactionBlock as TransactionBlock
+from countermand.application.front_door import Countermand as Countermand
 from countermand.cache.connection import Connection as Connection
 from countermand.cache.context import ContextCache as ContextCache
 from countermand.cache.encoding import Cipher as Cipher
 from countermand.cache.feed import Feed as Feed
+from countermand.runtime.client import TemporalUnreachable as TemporalUnreachable
 from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin
 from countermand.saga.audit.log import AuditLog as AuditLog
 from countermand.saga.model.errors import CountermandError as CountermandError
@@ -65,9 +68,9 @@ from countermand.saga.policy.model_budgets import Used as Used
 from countermand.saga.policy.session import SessionState as SessionState
 from countermand.saga.transaction import Saga as Saga
 from countermand.saga.transaction import transaction as transaction
-from countermand.tools.adapters.agent_sdks import tool_for as tool_for
 from countermand.tools.adapters.external_tools import ExternalResult as ExternalResult
 from countermand.tools.adapters.mcp import from_mcp as from_mcp
+from countermand.tools.agent_sdks import tool_for as tool_for
 from countermand.tools.decorator import compensable as compensable
 from countermand.tools.decorator import irreversible as irreversible
 from countermand.tools.decorator import read_only as read_only

@@ -13,6 +13,7 @@ from countermand.tools.builtin.toolset import BUILTIN
 ENTRY_POINTS = "countermand.tools"
 """The entry-point group in which an installed package names its toolset."""
 
+_VARIABLE = "COUNTERMAND_TOOLS"
 _FALLBACK = "demo"
 """The entry point that is loaded only if there is no other toolset."""
 
@@ -30,25 +31,32 @@ def load_tools(names: str = "") -> Pack:
 
         tools = load_tools("shop.tools:TOOLS")
     """
-    sources = {name.strip(): "COUNTERMAND_TOOLS" for name in names.split(",") if name.strip()}
-    if sources and str(Path.cwd()) not in sys.path:
-        # As with ``python -m``, a module can be in the current folder.
-        sys.path.append(str(Path.cwd()))
+    sources = {name.strip(): _VARIABLE for name in names.split(",") if name.strip()}
     for entry in sorted(entry_points(group=ENTRY_POINTS), key=lambda entry: entry.name == _FALLBACK):
         if entry.name != _FALLBACK or not sources:
             sources.setdefault(entry.value, f"entry point {entry.name!r}")
     return Pack(BUILTIN, *(_load(name, source) for name, source in sources.items()))
 
 
-def _load(name: str, source: str) -> Toolset:
+def import_named(name: str, source: str, *, local: bool = True) -> object:
+    """The object ``module:attribute``. Raises ``ToolDeclarationError``, which says that ``source`` has named it."""
+    if local and str(Path.cwd()) not in sys.path:
+        # As with ``python -m``, a module can be in the current folder.
+        sys.path.append(str(Path.cwd()))
     try:
-        toolset: object = pkgutil.resolve_name(name)
+        return pkgutil.resolve_name(name)
     except CountermandError:
         raise
     except Exception as error:
         # Third-party code can raise anything; report it together with the setting that named the module.
         reason = f"{error}" if isinstance(error, ImportError) else f"{type(error).__name__}: {error}"
         raise ToolDeclarationError(f"{source} names {name!r}, which can't be imported: {reason}") from error
+
+
+def _load(name: str, source: str) -> Toolset:
+    named = import_named(name, source, local=source == _VARIABLE)
+    # A ``Countermand`` stands for its tools.
+    toolset = getattr(named, "tools", named)
     if not isinstance(toolset, Toolset):
         raise ToolDeclarationError(
             f"{source} names {name!r}, which is not a Toolset: define TOOLS = Toolset(...) in the module, "

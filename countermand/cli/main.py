@@ -83,7 +83,7 @@ for _place, _help in (
         "worker:worker",
         """Run a worker for sagas, agents and tools until SIGTERM or Ctrl-C.
 
-        Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand worker
+        Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand worker app:sagas
         """,
     ),
     (

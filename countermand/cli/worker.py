@@ -2,40 +2,29 @@
 
 import asyncio
 import signal
-from contextlib import AsyncExitStack, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Annotated
 
 from cyclopts import Parameter
-from temporalio.runtime import Runtime
+from temporalio.client import Client
 
-from countermand.agents.models.files import model_grants_in
-from countermand.agents.models.usage import load_prices
 from countermand.agents.team.loading import load_tools
-from countermand.cache.connection import Connection
-from countermand.cache.context import ContextCache
-from countermand.cache.feed import Feed
 from countermand.cli.console import USAGE, CommandError, print_json, stdout
 from countermand.cli.logs import log_to_stderr
-from countermand.payloads.encryption import load_cipher
-from countermand.runtime.audit_log import open_audit_log
-from countermand.runtime.client import connect
-from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.servers import READY_PREFIX
-from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.provider_queues import providers_of
 from countermand.runtime.queues import Queues
-from countermand.runtime.worker import run_workers
+from countermand.runtime.serving import serving
 from countermand.settings import Settings, rates_in
 from countermand.telemetry.runtimes import create_runtime
-from countermand.tools.builtin.facts import publish_facts_to
-from countermand.tools.builtin.run_script import run_scripts_in
-from countermand.tools.sandbox.backends import BACKENDS
 
 _CONNECT_TIMEOUT = 30.0
 """Seconds to wait for the Temporal server, which is often started at the same time."""
 
 
 async def worker(
+    application: Annotated[str | None, Parameter(help="Serve this Countermand object, such as app:sagas.")] = None,
+    /,
     *,
     task_queue: Annotated[str | None, Parameter(help="Serve this task queue instead of the configured one.")] = None,
     queues: Annotated[Queues, Parameter(help="Serve only chats, only swarms, or all.")] = "all",
@@ -48,8 +37,16 @@ async def worker(
     json_output: Annotated[bool, Parameter(name="--json", help="Print the ready message as JSON.")] = False,
 ) -> int:
     """Serve until a signal arrives."""
-    settings = Settings()
-    known = providers_of(load_tools(settings.tools).values())
+    if application is None:
+        settings = Settings()
+        tools, queue, activities = load_tools(settings.tools), task_queue or settings.task_queue, []
+    else:
+        from countermand.application.front_door import load_application  # noqa: PLC0415 - it loads LangChain's agents
+
+        sagas = load_application(application)
+        settings, tools, queue = sagas.settings, sagas.tools, task_queue or sagas.task_queue
+        activities = [sagas.activities.recorded]
+    known = providers_of(tools.values())
     if unknown := sorted(rates_in(settings.provider_rates).keys() - set(known)):
         raise CommandError(
             f"COUNTERMAND_PROVIDER_RATES: no tool names the provider {unknown[0]!r}: "
@@ -58,51 +55,30 @@ async def worker(
         )
     log_to_stderr()
     runtime = create_runtime(metrics=metrics, forward_log=True)
-    serving = asyncio.create_task(_serve(settings, task_queue, queues, runtime, build_id, as_json=json_output))
+    workers = serving(
+        settings,
+        tools,
+        queue,
+        activities=activities,
+        queues=queues,
+        build_id=build_id,
+        runtime=runtime,
+        patience=_CONNECT_TIMEOUT,
+    )
+    task = asyncio.create_task(_serve(workers, queue, as_json=json_output))
     for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, serving.cancel)
+        asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     with suppress(asyncio.CancelledError):
-        await serving
+        await task
     return 0
 
 
-async def _serve(
-    settings: Settings,
-    task_queue: str | None,
-    queues: Queues,
-    runtime: Runtime | None,
-    build_id: str | None,
-    *,
-    as_json: bool,
-) -> None:
+async def _serve(workers: AbstractAsyncContextManager[Client], queue: str, *, as_json: bool) -> None:
     """Serve until cancelled; running tasks then get some seconds to finish."""
-    cipher = load_cipher(settings.state_folder)
-    async with AsyncExitStack() as stack:
-        endpoints = await stack.enter_async_context(use_servers(settings))
-        queue = task_queue or endpoints.task_queue
-        redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
-        audit = open_audit_log(settings)
-        stack.callback(audit.close)
-        cache = ContextCache(redis)
-        stack.enter_context(publish_facts_to(cache))
-        stack.enter_context(model_grants_in(settings.state_folder))
-        stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
-        prices = load_prices(settings.model_prices)
-        plugin = CountermandPlugin(
-            load_tools(settings.tools), cache=cache, feed=Feed(redis), audit=audit, prices=prices, cipher=cipher
-        )
-        client = await connect(endpoints, plugin, patience=_CONNECT_TIMEOUT, runtime=runtime)
-        workers = run_workers(
-            client,
-            task_queue=queue,
-            queues=queues,
-            model_rate=settings.model_rate,
-            provider_rates=rates_in(settings.provider_rates),
-            build_id=build_id,
-        )
-        async with workers:
-            if as_json:
-                print_json({"serving": queue, "temporal_host": endpoints.temporal_host})
-            else:
-                stdout().print(f"{READY_PREFIX}serving {queue} at {endpoints.temporal_host}", soft_wrap=True)
-            await asyncio.Event().wait()
+    async with workers as client:
+        host = client.service_client.config.target_host
+        if as_json:
+            print_json({"serving": queue, "temporal_host": host})
+        else:
+            stdout().print(f"{READY_PREFIX}serving {queue} at {host}", soft_wrap=True)
+        await asyncio.Event().wait()

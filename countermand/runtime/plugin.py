@@ -31,6 +31,7 @@ from countermand.saga.audit.append_activity import AuditWriter
 from countermand.saga.audit.append_workflow import AuditSaga
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.drills.workflows import UndoDrill, UndoDrills
+from countermand.saga.driven.application import ApplicationSaga
 from countermand.saga.driven.workflow import DrivenSaga
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
@@ -93,6 +94,7 @@ class CountermandPlugin(SimplePlugin):
             workflows=[
                 PlannedSaga,
                 DrivenSaga,
+                ApplicationSaga,
                 AgentSaga,
                 ChatSession,
                 Swarm,

@@ -59,7 +59,7 @@ class ProviderQueues(Interceptor):
         class Outbound(WorkflowOutboundInterceptor):
             @override
             def start_activity(self, input: StartActivityInput) -> ActivityHandle[object]:
-                if input.activity in routes:
+                if input.activity in routes and input.task_queue is None:
                     input.task_queue, input.priority = routes[input.activity]
                 return super().start_activity(input)
 

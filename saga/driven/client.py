@@ -4,15 +4,21 @@ import asyncio
 from collections.abc import Awaitable
 from contextlib import suppress
 from datetime import timedelta
+from typing import Any
 
-from temporalio.client import Client, WithStartWorkflowOperation, WorkflowUpdateRPCTimeoutOrCancelledError
+from temporalio.client import (
+    Client,
+    WithStartWorkflowOperation,
+    WorkflowHandle,
+    WorkflowUpdateRPCTimeoutOrCancelledError,
+)
 from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
 from countermand.saga.driven.workflow import HAS_ENDED, DrivenSaga
 from countermand.saga.history.requests import if_found
-from countermand.saga.model.types import SagaReport
+from countermand.saga.model.types import CauseKind, SagaReport
 from countermand.saga.transaction import STATUS
 
 _IN_FLIGHT = 8
@@ -43,7 +49,7 @@ class DrivenTransaction:
     ) -> None:
         self.id = saga_id
         self._client, self._start, self._task_queue, self._workflow = client, start, task_queue, workflow
-        self._handle = client.get_workflow_handle_for(DrivenSaga.run, saga_id)
+        self.handle: WorkflowHandle[Any, Ended] = client.get_workflow_handle_for(DrivenSaga.run, saga_id)
         self._started = False
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
 
@@ -65,33 +71,33 @@ class DrivenTransaction:
             try:
                 return await self._reply(self._send(request))
             except (asyncio.CancelledError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
-                await asyncio.shield(if_found(self._handle.signal(DrivenSaga.cancel_call, request.id)))
+                await asyncio.shield(if_found(self.handle.signal(DrivenSaga.cancel_call, request.id)))
                 # Temporal's client wraps the cancellation, which has to reach its sender unchanged.
                 raise error.__cause__ or error from None
 
     async def undo_to(self, step_no: int) -> Reply:
         """Undo the steps after one; 0 keeps none."""
         async with self._slots:
-            return await self._reply(self._handle.execute_update("countermand.undo_to", step_no, result_type=Reply))
+            return await self._reply(self.handle.execute_update("countermand.undo_to", step_no, result_type=Reply))
 
-    async def end(self, *, commit: bool, reason: str = "") -> Ended:
+    async def end(self, *, commit: bool, reason: str = "", kind: CauseKind = CauseKind.ABORTED) -> Ended:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""
-        ending = self._handle.execute_update(
-            "countermand.end", EndRequest(commit=commit, reason=reason), result_type=Ended
+        ending = self.handle.execute_update(
+            "countermand.end", EndRequest(commit=commit, reason=reason, kind=kind), result_type=Ended
         )
-        return await if_found(ending) or await self._handle.result()
+        return await if_found(ending) or await self.handle.result()
 
     async def status(self) -> SagaReport:
         """The transaction's steps, and the calls that wait for a person."""
-        return await self._handle.query(STATUS, result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)
+        return await self.handle.query(STATUS, result_type=SagaReport, rpc_timeout=_QUERY_TIMEOUT)
 
     async def renew(self) -> None:
         """Renew the lease without a call."""
-        await if_found(self._handle.signal(DrivenSaga.renew))
+        await if_found(self.handle.signal(DrivenSaga.renew))
 
     async def disconnect(self) -> None:
         """Give up the lease: the transaction is rolled back, or held for an operator."""
-        await if_found(self._handle.signal(DrivenSaga.disconnected))
+        await if_found(self.handle.signal(DrivenSaga.disconnected))
 
     async def _send(self, request: CallRequest) -> Reply:
         if not self._started:
@@ -111,9 +117,9 @@ class DrivenTransaction:
                 # The start operation holds the error too; if that is never retrieved, Python prints a warning.
                 with suppress(WorkflowAlreadyStartedError):
                     await start.workflow_handle()
-        return await self._handle.execute_update("countermand.call", request, id=request.id, result_type=Reply)
+        return await self.handle.execute_update("countermand.call", request, id=request.id, result_type=Reply)
 
     async def _reply(self, update: Awaitable[Reply]) -> Reply:
         reply = await if_found(update)
         self._started = True
-        return reply or Reply(error=HAS_ENDED, ended=await self._handle.result())
+        return reply or Reply(error=HAS_ENDED, ended=await self.handle.result())

@@ -5,7 +5,16 @@ from datetime import timedelta
 from pydantic import Field
 
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, SagaOptions, SagaReport
+from countermand.saga.model.types import (
+    ID_PATTERN,
+    ApprovalRequest,
+    CauseKind,
+    Frozen,
+    JsonObject,
+    Principal,
+    SagaOptions,
+    SagaReport,
+)
 from countermand.saga.policy.session import SessionState
 
 
@@ -51,6 +60,7 @@ class EndRequest(Frozen):
 
     commit: bool
     reason: str = ""
+    kind: CauseKind = CauseKind.ABORTED
 
 
 class Ended(Frozen):
@@ -66,4 +76,5 @@ class Reply(Frozen):
     result: JsonObject | None = None
     error: str = ""
     tainted: bool = False
+    approval: ApprovalRequest | None = None
     ended: Ended | None = None

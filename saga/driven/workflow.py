@@ -40,6 +40,7 @@ class DrivenSaga:
         self._steps: dict[str, Step] = {}
         self._cancelled: set[str] = set()
         self._requests_running = 0
+        self._lease = start.lease
         self._renewed = workflow.now()
 
     @workflow.run
@@ -55,7 +56,7 @@ class DrivenSaga:
                     raise SagaFailed(Cause(kind=CauseKind.NOT_COMMITTED, message=self._gone))
                 if not self._end.commit:
                     reason = self._end.reason or "the client rolled it back"
-                    raise SagaFailed(Cause(kind=CauseKind.ABORTED, message=reason))
+                    raise SagaFailed(Cause(kind=self._end.kind, message=reason))
         await uninterrupted(asyncio.create_task(self._answer_requests()))
         return self._ended.result()
 
@@ -144,14 +145,14 @@ class DrivenSaga:
         return self._saga.stopping or self._end is not None or bool(self._gone)
 
     async def _wait_for_end(self) -> None:
-        lease = self._start.lease
         while not self._is_over():
+            lease = self._lease
             left = lease if self._requests_running else self._renewed + lease - workflow.now()
             if left <= timedelta():
                 self._gone = f"the client was silent for {lease.total_seconds():g} s"
                 return
             with suppress(TimeoutError):
-                await workflow.wait_condition(self._is_over, timeout=left)
+                await workflow.wait_condition(lambda lease=lease: self._is_over() or self._lease != lease, timeout=left)
 
     async def _ask_operator(self, hold: timedelta) -> None:
         """Ask whether to keep what a client left behind."""

@@ -65,15 +65,18 @@ Watcher = Callable[[StepContext, Phase], Awaitable[None]]
 Activity = Callable[..., Any]
 
 
-def activities_of(tools: Iterable[AnyTool], watcher: Watcher | None = None) -> dict[str, Activity]:
+def activities_of(
+    tools: Iterable[AnyTool], watcher: Watcher | None = None, attempts: LateAttempts | None = None
+) -> dict[str, Activity]:
     """The activities that a worker must serve to run these tools, by name; one undo may serve several tools.
 
     Args:
         tools: The tools to serve.
         watcher: Called when an attempt at a call or an undo begins and ends; must not raise.
+        attempts: Shared by the activities of a worker that makes them anew for each call.
     """
     served = {tool.name: tool for tool in tools}
-    attempts = LateAttempts()
+    attempts = attempts or LateAttempts()
     made: dict[str, Activity] = {}
     for tool in served.values():
         made[tool.name] = _forward(tool, watcher, attempts)

@@ -30,6 +30,9 @@ from countermand.saga.model.types import JsonObject, Money, ProbeAnswer
 _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 """The workflow waits for a cancelled call, which may still have its effect."""
 
+_PROCESS_GONE = timedelta(seconds=10)
+"""How long a call waits on the queue of a single process."""
+
 _CALLER_WAITS = timedelta(seconds=10)
 """How long a saga's caller waits for the retries of an undo, in addition to the time of one attempt."""
 
@@ -48,6 +51,8 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
         result_type=StepOutput,
         activity_id=f"{STEP}{step.no}",
         summary=step.summary,
+        task_queue=step.task_queue,
+        schedule_to_start_timeout=_PROCESS_GONE if step.task_queue else None,
         start_to_close_timeout=policy.start_to_close,
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
         retry_policy=_retries(policy, attempts),

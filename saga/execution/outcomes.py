@@ -3,7 +3,8 @@
 from datetime import timedelta
 
 from temporalio import workflow
-from temporalio.exceptions import ActivityError, ApplicationError, CancelledError
+from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, TimeoutType
+from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.activity_calls import call_probe
 from countermand.saga.execution.step import Step
@@ -21,6 +22,13 @@ async def find_outcome(step: Step, error: ActivityError) -> None:
     reason = error.cause
     if isinstance(reason, ApplicationError) and reason.type == REFUSED:
         step.fail(Outcome.REFUSED, CauseKind.REFUSED, reason.message)
+        return
+    if (
+        isinstance(reason, ActivityTimeout)
+        and reason.type is TimeoutType.SCHEDULE_TO_START
+        and not step.tool.repeatable
+    ):
+        step.refuse("not run, because its process did not take the call")
         return
     if isinstance(reason, ApplicationError) and reason.type == RESULT_TOO_LARGE:
         # The call was made, so no probe is needed; but without its result the saga can't continue.

@@ -44,6 +44,7 @@ class Step:
             that history has, or it is a read.
         stray_attempt: An attempt ended without an answer, so it may still take effect, whatever later ones return.
         result_task: The workflow task that records the result of a local call when it completes, by history length.
+        task_queue: The queue of the process that makes the call, if that is not any worker.
         task: The task that runs the call; None before it is launched.
     """
 
@@ -65,6 +66,7 @@ class Step:
     derivable: bool = False
     stray_attempt: bool = False
     result_task: int | None = None
+    task_queue: str | None = None
     task: asyncio.Task[None] | None = field(default=None, repr=False)
 
     @classmethod

@@ -6,7 +6,7 @@ from typing import TypeVar
 
 from pydantic import Field
 from temporalio.api.common.v1 import Payloads
-from temporalio.api.enums.v1 import EventType
+from temporalio.api.enums.v1 import EventType, TimeoutType
 from temporalio.api.failure.v1 import Failure
 from temporalio.api.history.v1 import ActivityTaskScheduledEventAttributes as Scheduled
 from temporalio.api.history.v1 import HistoryEvent
@@ -93,7 +93,7 @@ async def recorded_steps(
         tools: The workers' tools, which determine the calls that a plan may have made without a record.
     """
     steps: dict[int, RecordedStep] = {}
-    calls: dict[int, int] = {}
+    calls: dict[int, tuple[int, Scheduled]] = {}
     undos: dict[int, list[int]] = {}
     probes: dict[int, int] = {}
     unrecorded = Unrecorded(tools)
@@ -113,15 +113,16 @@ async def recorded_steps(
             if step["undo"]:
                 undos[event.event_id] = await _start_undos(steps, task, converter, when)
             else:
-                calls[event.event_id] = int(step["no"])
+                calls[event.event_id] = int(step["no"]), task
                 steps[int(step["no"])] = await _start_forward(task, converter, when)
             continue
         closed = scheduled_event_id(event)
         probed = steps.get(probes.get(closed, 0))
         if probed is not None:
             steps[probed.no] = await _close_probe(probed, event, converter)
-        if (no := calls.get(closed)) is not None:
-            steps[no] = await _close_forward(steps[no], event, converter, when)
+        if closed in calls:
+            no, task = calls[closed]
+            steps[no] = await _close_forward(steps[no], task, event, converter, when)
         if closed in undos:
             await _close_undos(steps, undos[closed], event, converter, when)
     _add_unrecorded(steps, unrecorded)
@@ -262,8 +263,11 @@ def _has_result(given: UndoInput) -> bool:
 
 
 async def _close_forward(
-    step: RecordedStep, event: HistoryEvent, converter: DataConverter, when: datetime
+    step: RecordedStep, task: Scheduled, event: HistoryEvent, converter: DataConverter, when: datetime
 ) -> RecordedStep:
+    timeout = event.activity_task_timed_out_event_attributes.failure.timeout_failure_info.timeout_type
+    if timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START and task.retry_policy.maximum_attempts == 1:
+        return _change(step, outcome=Outcome.REFUSED, stray_attempt=False, message="no process took it", ended=when)
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         payloads = event.activity_task_completed_event_attributes.result
         output = await decode(converter, payloads, StepOutput)

@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, JsonValue, TypeAdapter
@@ -65,6 +66,7 @@ def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> st
     return _ADDRESS.sub(ADDRESS, _CARD_TOKEN.sub(SECRET, masked(text)))
 
 
+@lru_cache(maxsize=256)
 def secret_field(model: type[BaseModel]) -> str | None:
     """The first field, at any depth, that is secret by type (``SecretStr``) or by name; None if there is none."""
     schema = _OBJECT.validate_python(model.model_json_schema())

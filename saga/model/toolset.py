@@ -22,6 +22,7 @@ class Toolset(Mapping[str, AnyTool]):
         members: Tools, and other toolsets to include.
         lifespan: Opens and closes what the tools need, such as a connection pool. Workers run inside it, and so do
             the commands that call tools directly. The tools see the context variables that it sets.
+        recorded: Finds further tools that histories name. Their steps can be undone, but no workflow can call them.
 
     Raises:
         ToolDeclarationError: A member is not a tool, or its name is that of another tool or of an undo.
@@ -32,7 +33,13 @@ class Toolset(Mapping[str, AnyTool]):
         client = await Client.connect("localhost:7233", plugins=[CountermandPlugin(TOOLS)])
     """
 
-    def __init__(self, *members: "AnyTool | Declared | Toolset", lifespan: Lifespan | None = None) -> None:
+    def __init__(
+        self,
+        *members: "AnyTool | Declared | Toolset",
+        lifespan: Lifespan | None = None,
+        recorded: Callable[[str], AnyTool | None] | None = None,
+    ) -> None:
+        self._finders = [recorded] if recorded else []
         self._tools: dict[str, AnyTool] = {}
         self._lifespans: list[Lifespan] = []
         for member in members:
@@ -50,6 +57,7 @@ class Toolset(Mapping[str, AnyTool]):
         member = getattr(member, "declaration", member)
         if isinstance(member, Toolset):
             self._lifespans += member._lifespans  # noqa: SLF001 - of the same class
+            self._finders += member._finders  # noqa: SLF001
             for tool in member.values():
                 self._add(tool)
         elif not isinstance(member, Tool):
@@ -59,9 +67,13 @@ class Toolset(Mapping[str, AnyTool]):
 
     def named(self, name: str) -> AnyTool:
         """The tool that a history or a team names. Raises ``ToolMissing``, which says how to load it."""
-        if name not in self._tools:
+        if (tool := self.find(name)) is None:
             raise ToolMissing(name)
-        return self._tools[name]
+        return tool
+
+    def find(self, name: str) -> AnyTool | None:
+        """Like ``named``, or None."""
+        return self._tools.get(name) or next((tool for find in self._finders if (tool := find(name))), None)
 
     @asynccontextmanager
     async def connected(self) -> AsyncGenerator[None]:

@@ -21,6 +21,7 @@ from countermand.saga.model.ijson import canonical
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, Effect, Frozen, Money, Principal
+from countermand.saga.policy.calls import Consent
 
 if TYPE_CHECKING:
     from countermand.saga.audit.chain import Signer
@@ -67,6 +68,11 @@ class ClosedApproval(Frozen):
     by: str | None = None
     reason: str = ""
     at: datetime
+
+    @property
+    def consent(self) -> Consent:
+        """The decision as the guard applies it."""
+        return Consent(self.answer.value, by=f"operator:{self.by}" if self.by else "guard", reason=self.reason)
 
 
 class ApprovalsReport(Frozen):
@@ -116,6 +122,7 @@ class Approvals:
         expires_in: timedelta,
         stopped: Callable[[], bool],
         requester: str | None = None,
+        approval_id: str | None = None,
     ) -> ClosedApproval:
         """Request approval of a registered step, and wait for the decision.
 
@@ -125,9 +132,10 @@ class Approvals:
             expires_in: After this time the request expires.
             stopped: Whether the saga is stopping, which withdraws the request.
             requester: The account that can't grant the request, only refuse it.
+            approval_id: For a call that becomes a step only after the decision; it begins with ``<saga id>:``.
         """
         request = ApprovalRequest(
-            id=f"{step.call.saga_id}:{step.no}",
+            id=approval_id or f"{step.call.saga_id}:{step.no}",
             tool=step.tool.name,
             agent=step.call.agent,
             args=step.args,

@@ -324,7 +324,7 @@ class Guard:
             requester=user if self.policy.four_eyes else None,
             stopped=lambda: self.saga.stopping or step.outcome is not None or withdrawn(),
         )
-        return Consent(closed.answer.value, by=f"operator:{closed.by}" if closed.by else "guard", reason=closed.reason)
+        return closed.consent
 
     def _apply_consent(self, admitted: Admitted, consent: Consent) -> None:
         step, granted = admitted.step, consent.answer in {"granted", "waived"}

@@ -7,7 +7,7 @@ declares (``argument_ids``, ``result_ids``).
 
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from functools import cache, lru_cache
+from functools import lru_cache
 
 from pydantic import BaseModel, JsonValue, TypeAdapter
 
@@ -35,6 +35,11 @@ def owned_ids(tool: AnyTool, result: JsonValue) -> list[str]:
     """The ids that a call's result returned, as ``kind/id``."""
     returned = _ids_in(result, _kinds(tool.result, tool.result_ids), returned=True)
     return [f"{kind}/{id_}" for _, kind, id_ in returned if len(id_) <= MAX_ID]
+
+
+def used_ids(tool: AnyTool, args: JsonValue) -> list[str]:
+    """The ids in a call's arguments, as ``kind/id``."""
+    return [f"{kind}/{id_}" for _, kind, id_ in _ids_in(args, _kinds(tool.args, tool.argument_ids))]
 
 
 def foreign_id(tool: AnyTool, args: JsonValue, owned: Collection[str], tools: Collection[AnyTool]) -> str | None:
@@ -97,7 +102,7 @@ def _kinds(model: type[BaseModel], declared: Mapping[str, str | None]) -> dict[s
     return kinds
 
 
-@cache
+@lru_cache(maxsize=1_024)
 def fields_of(model: type[BaseModel]) -> tuple[tuple[str, str], ...]:
     """The name and alias of a model's fields at any depth. Cached, because creating a schema takes a millisecond."""
     names, aliases = (_SCHEMA.validate_python(model.model_json_schema(by_alias=by_alias)) for by_alias in (False, True))

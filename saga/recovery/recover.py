@@ -113,13 +113,13 @@ async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
 async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:
     """Start the recovery workflow; returns False if no step had been scheduled, or another caller started it."""
     steps = await all_steps(client, saga_id)
-    if missing := sorted({step.tool for step in steps} - set(tools_of(client))):
+    if missing := {step.tool for step in steps if tools_of(client).find(step.tool) is None}:
         raise ToolMissing(*missing)
     if not steps:
         return False
     status = snapshot.saga.name.lower() if snapshot.saga else "closed"
     plan = await read_start_input(client, saga_id, Plan) if snapshot.workflow_type == PLANNED_SAGA else None
-    unplanned = 0 if snapshot.workflow_type in OWN_WORKFLOWS else None
+    unplanned = 0 if snapshot.workflow_type in OWN_WORKFLOWS - {"ApplicationSaga"} else None
     start = RecoveryInput(
         saga_id=saga_id,
         reason=f"the saga's workflow was {status}",

@@ -15,18 +15,34 @@ _by_name: dict[str, dict[object, AnyTool]] = {}
 
 def add(tool: AnyTool, code: Function, callbacks: Iterable[Function]) -> None:
     """List a tool, unless it was made for one request: its undo may hold that user's account."""
+    listed = _by_name.setdefault(tool.name, {})
     place = (code.__module__, getattr(code, "__qualname__", ""))
     if not any(map(_holds_state, callbacks)) or (place[1].isidentifier() and _declared_at_top_level()):
         # A notebook's cell that runs again replaces its tool.
-        _by_name.setdefault(tool.name, {})[place] = tool
+        listed[place] = tool
     elif tool.module not in {"__main__", ""}:
         # A factory that runs during an import makes the same tools in every process.
-        _by_name.setdefault(tool.name, {})[id(tool)] = tool
+        listed[id(tool)] = tool
+
+
+def add_served(tool: AnyTool) -> None:
+    """List a tool of a pack."""
+    _by_name.setdefault(tool.name, {})[id(tool)] = tool
 
 
 def tools() -> dict[str, AnyTool]:
     """The listed tools, without those whose name is ambiguous."""
-    return {name: next(iter(namesakes.values())) for name, namesakes in _by_name.copy().items() if len(namesakes) == 1}
+    return {name: next(iter(listed.values())) for name, listed in _by_name.copy().items() if len(listed) == 1}
+
+
+def namesakes(name: str) -> list[AnyTool]:
+    """The listed tools with a name."""
+    return list(_by_name.get(name, {}).values())
+
+
+def names() -> set[str]:
+    """The names of all tools that were declared, listed or not."""
+    return set(_by_name)
 
 
 def _holds_state(function: Function) -> bool:

@@ -13,7 +13,7 @@ from pydantic import BaseModel, create_model
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import is_key
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import AnyTool, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.adapters.external_tools import ExternalTool, args_model
@@ -65,10 +65,20 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     needs_principal = "principal" not in names and any(
         "principal" in inspect.signature(callback).parameters for callback in callbacks
     )
-    return wrap(tool, Definition(step, results, refusals, parameters, needs_principal))
+    return _wrap(tool, Definition(step, results, refusals, parameters, needs_principal))
 
 
-def wrap(tool: BaseTool, definition: Definition) -> SagaTool:
+def from_declaration(tool: AnyTool) -> SagaTool:
+    """A pack's tool for a graph. It runs beside the worker, where the connections of its toolset are open."""
+    schema = tool.args.model_json_schema() | {"title": tool.name}
+    shown = StructuredTool(name=tool.name, description=tool.description, args_schema=schema)
+    catalog.add_served(tool)
+    return _wrap(
+        shown, Definition(tool, Results(tool.result), (), StepParameters(frozenset(), frozenset()), on_worker=True)
+    )
+
+
+def _wrap(tool: BaseTool, definition: Definition) -> SagaTool:
     """A ``SagaTool`` that looks like ``tool``."""
     return SagaTool(
         **{name: getattr(tool, name) for name in BaseTool.model_fields}, wrapped=tool, definition=definition

@@ -30,6 +30,9 @@ def code_of(tool: BaseTool) -> Function:
 
 def parse(tool: BaseTool, given: str | Mapping[str, object], call_id: str | None = None) -> dict[str, Any]:
     """A call's validated arguments by name, with the injected ones. Raises ``pydantic.ValidationError``."""
+    if isinstance(tool, SimpleTool) and not isinstance(given, str) and len(given) == 1:
+        # It takes its single input under any name.
+        given = dict(zip(tool.args, given.values(), strict=False))
     positional, named = tool._to_args_and_kwargs(given if isinstance(given, str) else dict(given), call_id)
     return {**dict(zip(tool.args if positional else (), positional, strict=False)), **named}
 
@@ -57,15 +60,19 @@ async def run_detached(tool: BaseTool, arguments: Mapping[str, object]) -> objec
     return await call_function(start, tool, arguments, ensure_config(), asynchronous=False)
 
 
-def error_in(result: object) -> str | None:
-    """The text of the error that a tool returned as a message, instead of raising it."""
+def message_in(result: object) -> ToolMessage | None:
+    """The message for the model, if a tool has written it itself."""
     match result:
-        case ToolMessage(status="error"):
-            return result.text
-        case Command(update={"messages": [*_, ToolMessage() as message]}):
-            return error_in(message)
+        case (ToolMessage() as message) | Command(update={"messages": [*_, ToolMessage() as message]}):
+            return message
         case _:
             return None
+
+
+def error_in(result: object) -> str | None:
+    """The text of the error that a tool returned as a message, instead of raising it."""
+    message = message_in(result)
+    return message.text if message and message.status == "error" else None
 
 
 def as_function(tool: BaseTool) -> Function:

@@ -1,5 +1,6 @@
 """Records whatever a LangChain tool returns, so that its undo and a resumed graph get the same value."""
 
+import ast
 import base64
 import dataclasses
 import json
@@ -18,7 +19,7 @@ from countermand.saga.model.values import EXACT_VALUE
 from countermand.tools.adapters.external_tools import ExternalResult
 from countermand.tools.results import Results
 
-_WRAPPED = "result"
+_WRAPPED, _LITERAL = "result", "literal"
 
 
 def results_for(annotation: object) -> Results:
@@ -49,7 +50,7 @@ class AnyResults(Results):
     def record(self, value: object) -> BaseModel:
         if isinstance(value, ExternalResult):
             return value
-        plain = _as_json(value)
+        plain = as_json(value)
         fields: JsonObject = {_WRAPPED: plain}
         if isinstance(plain, dict) and plain.keys() != {_WRAPPED} and EXACT_VALUE not in plain:
             fields = plain
@@ -62,6 +63,9 @@ class AnyResults(Results):
         with suppress(TypeError, ValueError):
             kind, packed = self._serializer.dumps_typed(value)
             exact = [kind, base64.b64encode(packed).decode()]
+        # That format turns tuples, such as rows, into lists.
+        with suppress(Exception):
+            exact = [_LITERAL, ascii(value)] if ast.literal_eval(ascii(value)) == value else exact
         return ExternalResult.model_validate({**fields, EXACT_VALUE: exact})
 
     @override
@@ -72,13 +76,16 @@ class AnyResults(Results):
         if fields[EXACT_VALUE] is None:
             raise ToolRefused("the call's result could not be recorded: return JSON, a dataclass or a pydantic model")
         kind, packed = fields[EXACT_VALUE]
+        if kind == _LITERAL:
+            return ast.literal_eval(packed)
         return self._serializer.loads_typed((kind, base64.b64decode(packed)))
 
     def _from_json(self, fields: JsonObject) -> object:
         return self._adapter.validate_json(json.dumps(fields[_WRAPPED] if fields.keys() == {_WRAPPED} else fields))
 
 
-def _as_json(value: object) -> JsonValue:
+def as_json(value: object) -> JsonValue:
+    """Any value as JSON, as far as that can show it."""
     try:
         return json.loads(to_json(value, fallback=str, bytes_mode="base64", inf_nan_mode="strings"))
     except ValueError:

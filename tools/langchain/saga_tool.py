@@ -41,13 +41,19 @@ class StepParameters:
 
 @dataclass(frozen=True)
 class Definition:
-    """What a ``SagaTool`` adds to the tool that it wraps. ``needs_principal``: its undo asks for one."""
+    """What a ``SagaTool`` adds to the tool that it wraps.
+
+    Attributes:
+        needs_principal: Whether its undo or probe asks for one.
+        on_worker: Whether it has no code of its own, so that the activity runs the declaration's.
+    """
 
     tool: AnyTool
     results: Results
     refusals: Refusals
     parameters: StepParameters
     needs_principal: bool = False
+    on_worker: bool = False
 
 
 @dataclass(frozen=True)
@@ -59,6 +65,11 @@ class Invocation:
     call_id: str | None
     config: RunnableConfig
     run_manager: CallbackManagerForToolRun | AsyncCallbackManagerForToolRun | None
+
+    @cached_property
+    def chosen(self) -> dict[str, object]:
+        """The arguments without the injected ones."""
+        return self.tool._filter_injected_args(dict(self.arguments))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
 
     def run(self, step: StepContext | None) -> object:
         """Run the tool's code in this thread."""
@@ -180,6 +191,6 @@ class SagaTool(BaseTool):
         """None if the call needs no transaction: it is a read, or part of an undo."""
         scope = current_scope(config)
         undoing = activity.in_activity() and ":undo" in activity.info().activity_id
-        if scope is None and self.declaration.effect is not Effect.READ and not undoing:
+        if scope is None and (self.definition.on_worker or not (undoing or self.declaration.effect is Effect.READ)):
             raise NoTransaction(self.name)
         return scope

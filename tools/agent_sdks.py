@@ -19,6 +19,8 @@ from countermand.saga.transaction import Saga, current_guard
 if TYPE_CHECKING:
     import pydantic_ai
 
+    from countermand.tools.langchain.saga_tool import SagaTool
+
 
 # The package of the OpenAI Agents SDK is called "agents", like a folder of this project, so type checkers can't find it
 # from here: its tool is Any.
@@ -26,20 +28,27 @@ if TYPE_CHECKING:
 def tool_for(sdk: Literal["openai-agents"], tool: AnyTool) -> Any: ...  # noqa: ANN401
 @overload
 def tool_for(sdk: Literal["pydantic-ai"], tool: AnyTool) -> "pydantic_ai.Tool[Any]": ...
-def tool_for(sdk: Literal["openai-agents", "pydantic-ai"], tool: AnyTool) -> Any:
+@overload
+def tool_for(sdk: Literal["langchain"], tool: AnyTool) -> "SagaTool": ...
+def tool_for(sdk: Literal["openai-agents", "pydantic-ai", "langchain"], tool: AnyTool) -> Any:
     """A tool as an agent of another SDK accepts it.
 
     Run the agent inside ``async with transaction()``, whose policy applies to each call. The model reads why a call
     was refused, and can choose differently; if a call fails, the run ends and everything is undone.
 
     Args:
-        sdk: The SDK: ``openai-agents`` or ``pydantic-ai``, with its plugin for Temporal.
+        sdk: The SDK: ``openai-agents`` or ``pydantic-ai``, with its plugin for Temporal; or ``langchain``, for a graph
+            in your own process, under ``Countermand``.
         tool: The tool.
 
     Example::
 
         agent = pydantic_ai.Agent("openai:gpt-5", tools=[tool_for("pydantic-ai", book_seat)])
     """
+    if sdk == "langchain":
+        from countermand.tools.langchain.declaring import from_declaration  # noqa: PLC0415 - it loads LangChain
+
+        return from_declaration(tool)
     schema: JsonObject = tool.args.model_json_schema()
     if sdk == "openai-agents":
         sdk_tool: Any = import_module("agents").FunctionTool
@@ -63,7 +72,7 @@ def tool_for(sdk: Literal["openai-agents", "pydantic-ai"], tool: AnyTool) -> Any
         made: Tool[Any] = Tool.from_schema(call, tool.name, tool.description, schema)
         made.durable = False
         return made
-    raise ToolDeclarationError(f"unknown SDK {sdk!r}: use 'openai-agents' or 'pydantic-ai'")
+    raise ToolDeclarationError(f"unknown SDK {sdk!r}: use 'langchain', 'openai-agents' or 'pydantic-ai'")
 
 
 async def _run(tool: AnyTool, arguments: str | bytes) -> str:

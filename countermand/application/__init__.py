@@ -1,0 +1,1 @@
+"""``Countermand``: sagas for graphs and code that run in the user's own process."""

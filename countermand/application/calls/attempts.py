@@ -1,0 +1,86 @@
+"""Sends a call to its saga, and runs the tool's code whenever the step's activity hands an attempt over."""
+
+import asyncio
+from concurrent.futures import Future
+from contextvars import ContextVar
+
+from langgraph.errors import GraphInterrupt, is_invalid_resume
+
+from countermand.application.calls.transaction import Transaction
+from countermand.application.engine.handoff import Attempt, Handoff
+from countermand.application.engine.waiting import Mode, run_sync
+from countermand.saga.driven.messages import CallRequest, Reply
+from countermand.saga.model.errors import ToolError, ToolRefused
+from countermand.saga.model.scope import bound
+from countermand.tools.langchain.declaring import as_tool_error, record_result
+from countermand.tools.langchain.invocation import is_async
+from countermand.tools.langchain.saga_tool import Invocation
+
+_GRACE = 5.0
+"""Seconds that an async tool gets to finish after its run is cancelled. Cut off, its outcome is unknown."""
+
+running_tool: ContextVar[str | None] = ContextVar("running_tool", default=None)
+"""The name of the declared tool whose code is running."""
+
+
+def interrupts(error: BaseException | None) -> bool:
+    """Whether an error only pauses the run: an interrupt, or an invalid answer to one, which can be given again."""
+    return isinstance(error, GraphInterrupt) or (error is not None and is_invalid_resume(error))
+
+
+class Attempts:
+    """The attempts at one call. The last one has ``returned`` a value, or ``raised``; neither if none ran here."""
+
+    def __init__(self, transaction: Transaction, invocation: Invocation, mode: Mode) -> None:
+        self._transaction, self._invocation, self._mode = transaction, invocation, mode
+        self.returned: list[object] = []
+        self.raised: BaseException | None = None
+
+    async def send(self, request: CallRequest) -> Reply:
+        """Make the call."""
+        engine, handoff = self._transaction.engine, Handoff(self._invocation.tool.definition)
+        reply = engine.submit(self._transaction.remote.call(request, handoff))
+        try:
+            while attempt := await self._mode.wait(engine.submit(handoff.next())):
+                await (self._run(attempt) if self._mode is Mode.SYNC else self._run_shielded(attempt, reply))
+        except BaseException:
+            if engine.running:
+                engine.submit(handoff.close())
+            raise
+        return await self._mode.wait(reply)
+
+    async def _run_shielded(self, attempt: Attempt, reply: Future[Reply]) -> None:
+        if is_async(self._invocation.tool.wrapped):
+            code = asyncio.create_task(self._run(attempt, Mode.ASYNC))
+        else:
+            # The thread reports its own outcome, also if this loop is gone by then.
+            code = asyncio.create_task(asyncio.to_thread(lambda: run_sync(self._run(attempt))))
+        given_up = asyncio.create_task(self._mode.wait(reply))
+        try:
+            await asyncio.wait([code, given_up], return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            await asyncio.wait([code], timeout=_GRACE)
+            raise
+        finally:
+            code.cancel()
+            given_up.cancel()
+
+    async def _run(self, attempt: Attempt, mode: Mode = Mode.SYNC) -> None:
+        if not attempt.outcome.set_running_or_notify_cancel():
+            return
+        invocation, definition = self._invocation, self._invocation.tool.definition
+        self.returned, self.raised = [], None
+        try:
+            with bound(running_tool, invocation.tool.name):
+                self.returned = [await mode.call(invocation.run, invocation.arun, attempt.step)]
+            attempt.outcome.set_result(record_result(self.returned[0], definition.results, definition.refusals))
+        except BaseException as error:
+            if self.returned:
+                # An error message, or a result that does not fit its annotation.
+                attempt.outcome.set_exception(error if isinstance(error, ToolError) else as_tool_error(error, ()))
+                return
+            self.raised = error
+            paused = ToolRefused("it interrupted the run before its effect")
+            attempt.outcome.set_exception(paused if interrupts(error) else as_tool_error(error, definition.refusals))
+            if not isinstance(error, Exception):
+                raise

@@ -1,0 +1,199 @@
+"""Which call is a repeat of which, and whether a run has accounted for all its calls.
+
+A call's position is its task's place in the run: graph, superstep and path, for each level of subgraphs. It does not
+depend on the ids of checkpoints, which a crash can lose, or on those that a model gives to its calls.
+
+When LangGraph runs a task again, the calls of that task and of later supersteps are *released*: the graph has forgotten
+them. A call with the same tool and arguments claims a released one, and gets its result. An effect that is never
+claimed would stay behind unnoticed, so its saga does not commit.
+"""
+
+import json
+import threading
+from typing import NamedTuple
+
+from pydantic import BaseModel, Field
+
+from countermand.saga.audit.entries import digest
+from countermand.saga.driven.application import Progress
+from countermand.saga.model.types import ApprovalRequest, JsonObject, Text
+
+DETACHED = "~"
+"""Begins the name of a nested graph with a thread of its own, which starts over whenever its parent task does."""
+
+
+class Level(NamedTuple):
+    """A task within one graph."""
+
+    graph: str
+    step: int
+    path: str
+
+
+Position = tuple[Level, ...]
+
+
+class Entry(BaseModel):
+    """A call.
+
+    Attributes:
+        args: The digest of its arguments.
+        superseded: It does not count at the end: it is a read, or was refused and then tried again.
+        committed_in: The earlier saga that has committed it, if the run is replayed.
+        questions: Its requests for approval, by their place among those of its task.
+        answered: Whether the last of these has an answer.
+    """
+
+    identity: str
+    position: Position
+    tool: str
+    args: str
+    done: bool = False
+    released: bool = False
+    superseded: bool = False
+    committed_in: str = ""
+    questions: dict[int, ApprovalRequest] = {}
+    answered: bool = True
+    running: bool = Field(default=False, exclude=True)
+    refusal: Text = ""
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether it has ended without an effect, and was not tried again."""
+        return not (self.done or self.running or self.superseded or self.released)
+
+
+class _Runs(BaseModel):
+    paused: list[str] = []
+    shifts: dict[str, int] = {}
+
+
+class Ledger:
+    """The calls of one transaction. The saga keeps a copy as notes, for the process that resumes it."""
+
+    def __init__(self) -> None:
+        self.entries: list[Entry] = []
+        self._runs = _Runs()
+        self._failed: set[tuple[Position, str]] = set()
+        self._sent: JsonObject = {}
+        self._lock = threading.RLock()
+
+    @property
+    def paused(self) -> list[str]:
+        """The runs that wait to be resumed."""
+        return self._runs.paused
+
+    def load(self, progress: Progress, *, committed_in: str = "") -> None:
+        """Continue from a saga's notes."""
+        notes = dict(progress.notes)
+        self._runs = _Runs.model_validate(notes.pop("runs", {}))
+        for entry in map(Entry.model_validate, notes.values()):
+            entry.done |= entry.identity in progress.done
+            entry.committed_in = entry.committed_in or committed_in
+            if entry.done or not committed_in:
+                self.entries.append(entry)
+        if committed_in:
+            self.paused.clear()
+
+    def changes(self) -> JsonObject:
+        """The notes that the saga does not have yet."""
+        with self._lock:
+            notes: JsonObject = {"runs": self._runs.model_dump()}
+            for entry in self.entries:
+                notes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {
+                    "released": self._is_loose(entry)
+                }
+            sent, self._sent = self._sent, notes
+            return {key: note for key, note in notes.items() if sent.get(key) != note}
+
+    def task_started(self, position: Position) -> None:
+        """Release the calls that the graph has forgotten, if this task has run before."""
+        parent, task = position[:-1], position[-1]
+        with self._lock:
+            for entry in self._within(parent, task.graph):
+                level, *below = entry.position[len(parent) :]
+                # A subgraph may continue from its own checkpoint: its tasks tell which calls it makes again.
+                again = level == task and (not below or below[0].graph.startswith(DETACHED))
+                entry.released |= again or level.step > task.step
+
+    def set_failed(self, parent: Position, graph: str, *, failed: bool) -> None:
+        """The calls of a graph that has failed count as released, until it is run again."""
+        with self._lock:
+            (self._failed.add if failed else self._failed.discard)((parent, graph))
+
+    def shift(self, graph: str, *, after: int, by: int) -> None:
+        """Follow ``update_state`` and forks, which renumber the supersteps ``after`` a checkpoint."""
+        with self._lock:
+            before = self._runs.shifts.get(f"{graph}:{after}", 0)
+            self._runs.shifts[f"{graph}:{after}"] = by
+            for entry in self._within((), graph):
+                root, *below = entry.position
+                if root.step > after:
+                    entry.position = (root._replace(step=root.step + by - before), *below)
+
+    def enter(
+        self, position: Position, tool: str, args: JsonObject, *, by_model: bool, only_call: bool = False
+    ) -> Entry:
+        """The entry of a call: the one that it repeats, or a new one.
+
+        Args:
+            position: Of its task.
+            tool: The tool's name.
+            args: Its arguments.
+            by_model: Whether a model made it. The calls of one message are parallel, so none is another's second try.
+            only_call: Whether its task exists for this one call, so that a second one is a middleware's retry.
+        """
+        with self._lock:
+            fingerprint = digest(json.dumps(args, sort_keys=True))[-24:]
+            same_tool = [entry for entry in self.entries if entry.tool == tool]
+            same = [entry for entry in same_tool if entry.args == fingerprint]
+            repeated = [entry for entry in same if self._is_loose(entry) or (only_call and entry.position == position)]
+            if repeated:
+                entry = min(repeated, key=lambda entry: entry.position != position)
+                if entry.position != position:
+                    entry.questions, entry.answered = {}, True
+                entry.position, entry.released, entry.running = position, False, True
+                entry.superseded = False
+                return entry
+            tries = (entry for entry in (*same, *same_tool) if entry.is_refused)
+            if earlier := next(
+                (entry for entry in tries if _follows(position, entry.position, by_model=by_model)), None
+            ):
+                earlier.superseded = True
+            # The same in two processes that resume the same checkpoint.
+            identity = digest([repr(position), tool, fingerprint])[-24:]
+            while any(entry.identity == identity for entry in same):
+                identity = digest(identity)[-24:]
+            self.entries.append(Entry(identity=identity, position=position, tool=tool, args=fingerprint, running=True))
+            return self.entries[-1]
+
+    def refused(self) -> list[Entry]:
+        """The calls that are still refused."""
+        return [entry for entry in self.entries if entry.is_refused]
+
+    def forgotten(self) -> list[Entry]:
+        """The effects that the graph no longer knows."""
+        with self._lock:
+            return [
+                entry
+                for entry in self.entries
+                if entry.done and not (entry.committed_in or entry.superseded) and self._is_loose(entry)
+            ]
+
+    def _within(self, parent: Position, graph: str) -> list[Entry]:
+        return [entry for entry in self.entries if _is_within(entry.position, parent, graph)]
+
+    def _is_loose(self, entry: Entry) -> bool:
+        return entry.released or any(_is_within(entry.position, *graph) for graph in self._failed)
+
+
+def _is_within(position: Position, parent: Position, graph: str) -> bool:
+    return len(position) > len(parent) and position[: len(parent)] == parent and position[len(parent)].graph == graph
+
+
+def _follows(later: Position, earlier: Position, *, by_model: bool) -> bool:
+    """Whether a call can be a reaction to another one, and is not parallel to it."""
+    for level, other in zip(later, earlier, strict=False):
+        if level != other:
+            return level.graph != other.graph or level.step > other.step
+    return not (by_model and later)

@@ -1,0 +1,1 @@
+"""The background thread that talks to Temporal, and runs the application's workers."""

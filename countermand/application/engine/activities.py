@@ -1,0 +1,70 @@
+"""The activities of an application's tools. They are dynamic, since tools are declared while its workers run."""
+
+from collections import ChainMap
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import get_type_hints
+
+from temporalio import activity, workflow
+from temporalio.common import RawValue
+from temporalio.exceptions import ApplicationError
+
+from countermand.application.engine.handoff import CALLER_LEFT, Handoff
+from countermand.saga.execution.activities import activities_of
+from countermand.saga.execution.late_attempts import LateAttempts
+from countermand.saga.model.activity_inputs import REFUSED, UNAVAILABLE, StepInput
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.workflow_ids import saga_id_of
+from countermand.tools.langchain import catalog
+
+
+class ToolActivities:
+    """Finds the code for an activity.
+
+    Attributes:
+        handoffs: The calls that wait in this process, by the id of their request.
+        used: By saga and name, the very tools that this process has called and may have to undo.
+    """
+
+    def __init__(self) -> None:
+        self.handoffs: dict[str, Handoff] = {}
+        self.used: dict[str, dict[str, AnyTool]] = {}
+        self._attempts = LateAttempts()
+
+    def find(self, name: str) -> AnyTool | None:
+        """The tool that a step of the running workflow names."""
+        if workflow.in_workflow():
+            return self._tools(workflow.info().workflow_id).get(name)
+        # Outside a workflow, only a tool's options are read.
+        return ChainMap(catalog.tools(), *self.used.values()).get(name)
+
+    @activity.defn(dynamic=True)
+    async def forward(self, given: Sequence[RawValue]) -> object:
+        """A call, on this process's own queue."""
+        step = activity.payload_converter().from_payload(given[0].payload, StepInput)
+        handoff = self.handoffs.get(step.call.request or "")
+        if handoff is None:
+            first = activity.info().attempt == 1 and not step.repeated
+            raise ApplicationError(CALLER_LEFT, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
+        return await activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step)
+
+    @activity.defn(dynamic=True)
+    async def recorded(self, given: Sequence[RawValue]) -> object:
+        """An undo, a probe or a price, on the queue that all processes of the application share."""
+        name = activity.info().activity_type
+        tools = self._tools(activity.info().workflow_id or "").values()
+        owners = [tool for tool in tools if name == tool.undo_name or name.startswith(f"{tool.name}.")]
+        served = activities_of(owners, attempts=self._attempts)
+        if name not in served:
+            raise ApplicationError(
+                f"this process has no tool for {name}, or several: declare it at the top level of a module that the "
+                "application imports, or pass it to Countermand(...)",
+                type=UNAVAILABLE,
+                # Another process may have it.
+                next_retry_delay=timedelta(milliseconds=100 * activity.info().attempt),
+            )
+        input_type = next(iter(get_type_hints(served[name]).values()))
+        return await served[name](activity.payload_converter().from_payload(given[0].payload, input_type))
+
+    def _tools(self, workflow_id: str) -> dict[str, AnyTool]:
+        return catalog.tools() | self.used.get(saga_id_of(workflow_id), {})

@@ -1,0 +1,140 @@
+"""``Engine``: an event loop in a background thread, with an application's client and workers."""
+
+import asyncio
+import concurrent.futures.thread  # noqa: F401  # pyright: ignore[reportUnusedImport] - its exit hook must run after ours
+import contextvars
+import os
+import threading
+import uuid
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from contextlib import suppress
+from datetime import timedelta
+from typing import TypeVar
+
+from temporalio.client import Client
+from temporalio.service import RPCError, RPCStatusCode
+from temporalio.worker import Worker
+
+from countermand.application.engine.activities import ToolActivities
+from countermand.runtime.approver import options_of
+from countermand.runtime.serving import serving
+from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
+from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.types import SagaOptions
+from countermand.settings import Settings
+
+T = TypeVar("T")
+
+_EXIT_WITHIN = timedelta(seconds=20)
+"""How long an exit waits for rollbacks. The next process of the application finishes the rest."""
+
+_CONCURRENT_CALLS = 10_000
+"""No limit in practice: the activity of a call only waits for its caller."""
+
+
+class Engine:
+    """Has its own loop, so that leases and undos continue while the application blocks, or between its loops.
+
+    Attributes:
+        task_queue: Of the application: its workflows, undos and probes.
+        own_queue: Of this process: its calls.
+        before_exit: By saga, what has to be finished before the workers stop.
+    """
+
+    def __init__(self, settings: Settings, tools: Toolset, activities: ToolActivities, task_queue: str) -> None:
+        self.task_queue, self.own_queue = task_queue, f"{task_queue}-calls-{uuid.uuid4().hex[:12]}"
+        self.activities, self.options = activities, SagaOptions()
+        self.before_exit: dict[object, Callable[[], Awaitable[object]]] = {}
+        self._settings, self._tools, self._pid = settings, tools, os.getpid()
+        self._loop = asyncio.new_event_loop()
+        self._stop = asyncio.Event()
+        self._serving: asyncio.Task[None] | None = None
+        self._client: asyncio.Future[Client] = self._loop.create_future()
+        self._thread = threading.Thread(target=self._run, name="countermand", daemon=True)
+        self._thread.start()
+        # An ``atexit`` function would run after Python has shut down the thread pools that workers and undos need.
+        vars(threading)["_register_atexit"](self.close)
+
+    @property
+    def running(self) -> bool:
+        """False once it is closed, and in a forked process."""
+        return self._pid == os.getpid() and not self._stop.is_set()
+
+    def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
+        """Run a coroutine on the engine's loop, without the caller's context variables."""
+        if not self.running:
+            work.close()
+            raise CountermandError("this Countermand was closed while the transaction was open")
+        future = contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)
+        if threading.current_thread() is self._thread:
+            # The garbage collector can close an abandoned stream in any thread.
+            raise CountermandError("Countermand's own thread can't wait for a transaction")
+        return future
+
+    async def client(self) -> Client:
+        """The client, once the workers run. After a failure, the next call connects again."""
+        if self._serving is None or self._serving.done():
+            self._client = self._loop.create_future()
+            self._serving = asyncio.create_task(self._serve())
+        return await asyncio.shield(self._client)
+
+    def close(self) -> None:
+        """Roll back the transactions that are still running, and stop the workers."""
+        if self.running:
+            self.submit(self._finish())
+            self._thread.join(2 * _EXIT_WITHIN.total_seconds())
+
+    def _run(self) -> None:
+        self._loop.run_until_complete(self._stop.wait())
+        for tasks in ({self._serving} if self._serving else None, None):
+            if pending := tasks or asyncio.all_tasks(self._loop):
+                for task in pending:
+                    task.cancel()
+                self._loop.run_until_complete(asyncio.wait(pending, timeout=_EXIT_WITHIN.total_seconds() / 2))
+        self._loop.close()
+
+    async def _finish(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_EXIT_WITHIN.total_seconds()):
+                await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
+        self._stop.set()
+
+    async def _serve(self) -> None:
+        try:
+            async with serving(
+                self._settings, self._tools, self.task_queue, activities=[self.activities.recorded]
+            ) as client:
+                self.options = options_of(self._settings)
+                await _check_namespace(client)
+                async with self._worker_for_calls(client):
+                    self._client.set_result(client)
+                    await asyncio.Event().wait()
+        except Exception as error:
+            if self._client.done():
+                raise
+            self._client.set_exception(error)
+
+    def _worker_for_calls(self, client: Client) -> Worker:
+        # Without the plugin, whose activities would hide a tool of the same name.
+        return Worker(
+            Client(client.service_client, namespace=client.namespace, data_converter=client.data_converter),
+            task_queue=self.own_queue,
+            activities=[self.activities.forward],
+            max_concurrent_activities=_CONCURRENT_CALLS,
+            max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
+        )
+
+
+async def _check_namespace(client: Client) -> None:
+    """A workflow that sets an unknown search attribute would hang."""
+    try:
+        await client.count_workflows(" AND ".join(f"{key.name} = 'none'" for key in SEARCH_ATTRIBUTES))
+    except RPCError as error:
+        if error.status is not RPCStatusCode.INVALID_ARGUMENT:
+            raise
+        raise CountermandError(
+            f"the namespace {client.namespace!r} is not prepared for sagas: run 'countermand setup' once"
+        ) from error

@@ -1,0 +1,185 @@
+"""``RemoteSaga``: the requests to one ``ApplicationSaga``, and its lease. Its coroutines run on the engine's loop."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from datetime import timedelta
+from typing import TypeVar
+
+from temporalio.client import WorkflowFailureError, WorkflowQueryFailedError
+from temporalio.exceptions import TemporalError
+from temporalio.service import RPCError
+
+from countermand.application.engine.engine import Engine
+from countermand.application.engine.handoff import Handoff
+from countermand.runtime.client import TemporalUnreachable
+from countermand.saga.driven.application import ApplicationSaga, Pause, Progress
+from countermand.saga.driven.client import DrivenTransaction
+from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.types import Cause, CauseKind, SagaReport, SagaState
+from countermand.saga.policy.session import SessionState
+from countermand.saga.recovery.residuals import settled
+
+T = TypeVar("T")
+
+_CHECK_EVERY, _SILENT_CHECKS = 10.0, 2
+"""Seconds between checks that a saga still answers, and how many may fail. Temporal itself would wait forever."""
+
+_APPROVAL_POLL = 0.5
+
+
+class RemoteSaga:
+    """A saga that may not have been started yet.
+
+    Attributes:
+        start: How it runs, if the next call starts it.
+        unattended_since: Since when (``time.monotonic``) nobody has read its stream; its lease then runs out.
+    """
+
+    def __init__(self, engine: Engine, saga_id: str, start: OpenTransaction) -> None:
+        self.id, self.start = saga_id, start
+        self.unattended_since: float | None = None
+        self._engine = engine
+        self._driven: DrivenTransaction | None = None
+        self._renewing: asyncio.Task[None] | None = None
+        self._calls: dict[Handoff, asyncio.Event] = {}
+        self._paused = False
+
+    async def call(self, request: CallRequest, handoff: Handoff) -> Reply:
+        """Make a call, whose attempts go to the ``handoff``."""
+        activities = self._engine.activities
+        activities.handoffs[request.id], self._calls[handoff] = handoff, asyncio.Event()
+        try:
+            await self._engine.client()
+            activities.used.setdefault(self.id, {})[handoff.tool.name] = handoff.tool
+            self._hold()
+            reply = await self._request(lambda driven: driven.call(request))
+        except WorkflowFailureError:
+            reply = Reply(ended=self._terminated())
+        finally:
+            del activities.handoffs[request.id]
+            self._calls.pop(handoff).set()
+            await handoff.close()
+        if reply.ended is not None:
+            self._release(reply.ended)
+        return reply
+
+    async def result(self, identity: str) -> Reply:
+        """The recorded result of a call."""
+        return await self._request(lambda driven: driven.handle.query(ApplicationSaga.result, identity))
+
+    async def is_pending(self, approval_id: str) -> bool:
+        """Whether an approval is still open after a moment."""
+        await asyncio.sleep(_APPROVAL_POLL)
+        return any(approval.id == approval_id for approval in (await self._request(DrivenTransaction.status)).approvals)
+
+    async def pause(self, pause: Pause) -> None:
+        """Send notes; with a deadline, leave the saga to whoever resumes it."""
+        if pause.deadline is not None:
+            self._paused = True
+            self._release(None, pause.deadline)
+        await self._request(lambda driven: if_found(driven.handle.signal(ApplicationSaga.pause, pause)))
+
+    async def resume(self) -> Progress | None:
+        """Take the saga over; None if it does not exist."""
+
+        async def take_over(driven: DrivenTransaction) -> Progress | None:
+            progress = await if_found(driven.handle.execute_update(ApplicationSaga.resume))
+            if progress is None and await if_found(driven.handle.result()):
+                return await driven.handle.query(ApplicationSaga.progress)
+            return progress
+
+        try:
+            progress = await self._request(take_over)
+        except WorkflowFailureError:
+            return Progress(ended=self._terminated())
+        if progress is not None and progress.ended is None:
+            self._hold()
+        return progress
+
+    async def end(self, cause: Cause | None) -> Ended | None:
+        """Commit, or roll back for a cause; None if the saga does not exist. It may have ended otherwise before."""
+        calls, ended = self._calls.copy(), None
+        try:
+            for handoff in calls:
+                await handoff.close()
+            # Cancelling their activities would turn calls that are about to answer into unknown outcomes.
+            for answered in calls.values():
+                await answered.wait()
+            reason, kind = (cause.message, cause.kind) if cause else ("", CauseKind.ABORTED)
+            ended = await self._request(
+                lambda driven: if_found(driven.end(commit=cause is None, reason=reason, kind=kind))
+            )
+        except WorkflowFailureError:
+            ended = self._terminated()
+        finally:
+            self._release(ended)
+        return ended
+
+    async def _request(self, send: Callable[[DrivenTransaction], Awaitable[T]]) -> T:
+        client = await self._engine.client()
+        start = self.start.model_copy(update={"options": self._engine.options})
+        driven = self._driven = self._driven or DrivenTransaction(
+            client, self.id, start, task_queue=self._engine.task_queue, workflow=ApplicationSaga
+        )
+        request, silent = asyncio.ensure_future(send(driven)), 0
+        try:
+            while not (await asyncio.wait([request], timeout=_CHECK_EVERY))[0]:
+                try:
+                    await driven.status()
+                    silent = 0
+                except (RPCError, WorkflowQueryFailedError):
+                    if (silent := silent + 1) == _SILENT_CHECKS:
+                        raise
+            return request.result()
+        except WorkflowFailureError:
+            raise
+        except TemporalError as error:
+            raise TemporalUnreachable(
+                f"saga {self.id} does not answer ({error}). Unless it has committed, it is rolled back when Temporal "
+                f"and a worker of its application run: see 'countermand saga show {self.id}'"
+            ) from error
+        finally:
+            request.cancel()
+
+    def _hold(self) -> None:
+        if self._renewing is None and not self._paused:
+            self._renewing = asyncio.create_task(self._renew())
+            self._engine.before_exit[self] = lambda: self.end(
+                Cause(kind=CauseKind.CANCELLED, message="its process exited")
+            )
+
+    def _release(self, ended: Ended | None, open_for: timedelta = timedelta()) -> None:
+        """Stop renewing the lease. The saga's tools are kept for as long as it may need their undos."""
+        if self._renewing is not None:
+            self._renewing.cancel()
+        self._engine.before_exit.pop(self, None)
+        used = self._engine.activities.used
+        if ended is not None and ended.report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}:
+            used.pop(self.id, None)
+        elif self.id in used:
+            if ended is not None and ended.report.state is SagaState.COMPENSATING:
+                self._engine.before_exit[self] = lambda: self._settle(ended.report)
+            kept = open_for + self.start.lease + self._engine.options.heal_for
+            asyncio.get_running_loop().call_later(kept.total_seconds(), self._forget)
+
+    async def _settle(self, report: SagaReport) -> None:
+        await settled(await self._engine.client(), report)
+
+    def _forget(self) -> None:
+        self._engine.activities.used.pop(self.id, None)
+        self._engine.before_exit.pop(self, None)
+
+    async def _renew(self) -> None:
+        while True:
+            await asyncio.sleep(self.start.lease.total_seconds() / 3)
+            unattended = timedelta(seconds=time.monotonic() - (self.unattended_since or time.monotonic()))
+            if self._driven is not None and unattended < self.start.lease:
+                with suppress(RPCError):
+                    await self._driven.renew()
+
+    def _terminated(self) -> Ended:
+        cause = Cause(kind=CauseKind.TERMINATED, message="its workflow was terminated, and is left to recovery")
+        return Ended(report=SagaReport(id=self.id, state=SagaState.COMPENSATING, cause=cause), session=SessionState())

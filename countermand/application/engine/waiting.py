@@ -1,0 +1,36 @@
+"""One implementation for sync and async callers: it is written as coroutines, which wait in their caller's way."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from concurrent.futures import Future
+from enum import Enum
+from typing import ParamSpec, TypeVar
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+
+class Mode(Enum):
+    """How a caller waits. In ``SYNC`` it blocks its thread, so its coroutine never suspends: see ``run_sync``."""
+
+    SYNC = "sync"
+    ASYNC = "async"
+
+    async def wait(self, future: Future[T]) -> T:
+        """The result of work in another thread, which continues if the caller is cancelled."""
+        return future.result() if self is Mode.SYNC else await asyncio.shield(asyncio.wrap_future(future))
+
+    async def call(
+        self, sync: Callable[P, T], asynchronous: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Call the fitting one of two twin methods."""
+        return sync(*args, **kwargs) if self is Mode.SYNC else await asynchronous(*args, **kwargs)
+
+
+def run_sync(coroutine: Coroutine[object, None, T]) -> T:
+    """Run a coroutine that waits in ``Mode.SYNC``. It needs no event loop, and so works inside a notebook's."""
+    try:
+        coroutine.send(None)
+    except StopIteration as finished:
+        return finished.value
+    raise RuntimeError("a synchronous caller awaited something")

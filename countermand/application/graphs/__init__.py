@@ -1,0 +1,1 @@
+"""Follows LangGraph runs: their tasks, their checkpoints, and how they end."""

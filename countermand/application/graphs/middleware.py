@@ -1,0 +1,72 @@
+"""The middleware that makes each run of an agent a saga."""
+
+from collections.abc import Awaitable, Callable
+from typing import Annotated, Any, NotRequired, cast
+
+from langchain.agents.middleware import AgentMiddleware
+from langchain.agents.middleware.types import PrivateStateAttr, ToolCallRequest
+from langchain_core.messages import ToolMessage
+from langgraph.channels import UntrackedValue
+from langgraph.types import Command
+from typing_extensions import TypedDict, override
+
+from countermand.application.calls.transaction import Terms, Transaction
+from countermand.application.graphs.notices import Graph
+from countermand.tools.langchain.saga_tool import SagaTool
+from countermand.tools.refusals import is_refusal
+
+_CHANNEL = "countermand"
+_Answer = ToolMessage | Command[Any]
+
+
+class Marker(UntrackedValue[None]):
+    """A channel that is never written, by which a compiled graph shows that it has the middleware."""
+
+    terms: Terms
+    begin: Callable[[Terms], Transaction]
+
+
+def marker_of(graph: Graph) -> Marker | None:
+    """The marker of the graph's middleware, if it has one."""
+    channel = graph.channels.get(_CHANNEL)
+    return channel if isinstance(channel, Marker) else None
+
+
+class SagaMiddleware(AgentMiddleware[Any, Any, Any]):
+    """Marks its agent, and shows refusals to the model.
+
+    It has no ``after_agent`` hook: that does not run when the agent raises, and other hooks can fail or jump after it.
+    So it adds no node, and the agent's streams, checkpoints and recursion limit stay as they were.
+    """
+
+    def __init__(self, begin: Callable[[Terms], Transaction], terms: Terms) -> None:
+        marker = Marker(type(None))
+        marker.begin, marker.terms = begin, terms
+        fields = {_CHANNEL: NotRequired[Annotated[None, marker, PrivateStateAttr]]}
+        self.state_schema = cast("Any", TypedDict)("SagaMarker", fields)
+
+    @override
+    def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], _Answer]) -> _Answer:
+        try:
+            return handler(request)
+        except Exception as error:
+            if message := _as_message(request, error):
+                return message
+            raise
+
+    @override
+    async def awrap_tool_call(
+        self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[_Answer]]
+    ) -> _Answer:
+        try:
+            return await handler(request)
+        except Exception as error:
+            if message := _as_message(request, error):
+                return message
+            raise
+
+
+def _as_message(request: ToolCallRequest, error: Exception) -> ToolMessage | None:
+    if not (isinstance(request.tool, SagaTool) and is_refusal(error, request.tool.definition.refusals)):
+        return None
+    return ToolMessage(str(error), name=request.tool.name, tool_call_id=request.tool_call["id"], status="error")

@@ -1,0 +1,135 @@
+"""``GraphRun``: one ``invoke`` or ``stream`` of a graph in a transaction. As a callback handler, it sees each task."""
+
+import uuid
+from collections.abc import Sequence
+from typing import Any
+from uuid import UUID
+
+from langchain_core.runnables import RunnableConfig, ensure_config
+from langchain_core.runnables.config import merge_configs
+from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
+from langgraph.errors import GraphBubbleUp, GraphInterrupt
+from langgraph.prebuilt import ToolNode
+from typing_extensions import override
+
+from countermand.application.calls.approvals import Questions
+from countermand.application.calls.attempts import interrupts
+from countermand.application.calls.ledger import Level
+from countermand.application.calls.scope import CallScope
+from countermand.application.calls.step import Task
+from countermand.application.calls.transaction import Transaction
+from countermand.application.engine.waiting import Mode
+from countermand.application.graphs.middleware import marker_of
+from countermand.application.graphs.notices import Graph
+from countermand.tools.langchain.saga_tool import SCOPE
+
+_RUN = "__countermand_run"
+_TASK = "langgraph_checkpoint_ns"
+_UNHANDLED = vars(ToolNode([]))["_handle_tool_errors"]
+
+
+class GraphRun(CallScope, GraphCallbackHandler):
+    """A run within a task of another one. ``RootRun`` adds what the outermost one needs.
+
+    Args:
+        transaction: The transaction around it.
+        graph: The graph.
+        parent: The task that runs it.
+        name: Its name in positions; the same when it is run again.
+    """
+
+    run_inline = True
+    raise_error = True
+    ignore_llm = ignore_chat_model = ignore_agent = ignore_retriever = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+
+    def __init__(self, transaction: Transaction, graph: Graph, parent: Task, name: str) -> None:
+        super().__init__(transaction, parent)
+        self.graph, self.name = graph, name
+        self.resumable = parent.questions is not None
+        self.interrupted = self.stopped_at_interrupt = False
+        self._id = uuid.uuid4().hex
+        self._chains: dict[UUID | None, str | None] = {}
+        self._tasks: dict[str | None, Task] = {}
+        self._messages: Sequence[object] = ()
+
+    async def begin(self, given: object, config: RunnableConfig, mode: Mode) -> RunnableConfig:  # noqa: ARG002 - for ``RootRun``
+        """Return the config to run the graph with."""
+        self.transaction.ledger.set_failed(self._block.position, self.name, failed=False)
+        self.transaction.reads.scan(self._block.messages)
+        callbacks = merge_configs({"callbacks": config.get("callbacks")}, {"callbacks": [self]}).get("callbacks")
+        return config | {
+            "callbacks": callbacks,
+            "metadata": {**(config.get("metadata") or {}), _RUN: self._id},
+            "configurable": {**(config.get("configurable") or {}), SCOPE: self},
+        }
+
+    async def yielding(self, mode: Mode) -> None:  # noqa: ARG002 - for ``RootRun``
+        """The stream hands a chunk to its reader, who may never return."""
+        # A graph may have handled the error of a call, and would go on to call its model.
+        self.transaction.check_open()
+
+    def continuing(self) -> None:
+        """The reader asks for the next chunk."""
+
+    async def end(self, error: BaseException | None, mode: Mode) -> None:  # noqa: ARG002 - for ``RootRun``
+        """The run has ended."""
+        if error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error):
+            self.transaction.ledger.set_failed(self._block.position, self.name, failed=True)
+
+    @override
+    def task(self, config: RunnableConfig | None) -> Task:
+        for known in (ensure_config(), config or {}):
+            if task := self._tasks.get((known.get("metadata") or {}).get(_TASK)):
+                return task
+        return self._block
+
+    @override
+    def on_chain_start(
+        self,
+        serialized: dict[str, Any] | None,
+        inputs: object,
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        metadata: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        if not metadata or metadata.get(_RUN) != self._id:
+            return
+        # The first chain is the graph's own.
+        task_id = self._chains[run_id] = metadata.get(_TASK) if self._chains else None
+        parent_id = self._chains.get(parent_run_id, task_id)
+        if task_id is not None and (task_id != parent_id or task_id not in self._tasks):
+            self._tasks[task_id] = self._start_task(inputs, metadata, self._tasks.get(parent_id))
+
+    @override
+    def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
+        self.interrupted |= isinstance(error, GraphInterrupt) and run_id in self._chains
+
+    @override
+    def on_interrupt(self, event: GraphInterruptEvent) -> None:
+        if event.run_id in self._chains:
+            self.interrupted = self.stopped_at_interrupt = True
+
+    def _start_task(self, inputs: object, metadata: dict[str, Any], caller: Task | None) -> Task:
+        """``caller`` is the task that has called this one, in the functional API."""
+        node = metadata["langgraph_node"]
+        path = f"{node}{[part for part in metadata['langgraph_path'] if type(part) is int]}"
+        level = Level("task", 0, path) if caller else Level(self.name, metadata["langgraph_step"], path)
+        position = (*(caller or self._block).position, level)
+        self.transaction.ledger.task_started(position)
+        only_call = None
+        match inputs:
+            case [{"type": "tool_call", "name": str(only_call)}] | {"tool_call": {"name": str(only_call)}}:
+                pass
+            case {"messages": [*messages]} | object(messages=[*messages]):
+                self._messages = messages
+            case _:
+                pass
+        code = self.graph.nodes[node].bound if node in self.graph.nodes else None
+        handles_errors = (
+            marker_of(self.graph) is not None or getattr(code, "_handle_tool_errors", _UNHANDLED) is not _UNHANDLED
+        )
+        questions = Questions(self.transaction.ledger) if self.resumable else None
+        return Task(position, questions, only_call, handles_errors, self._messages)

@@ -1,0 +1,124 @@
+"""Connects a run with the saga of its thread's checkpoint: it continues that saga, or settles it and begins another."""
+
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import BaseCheckpointSaver
+
+from countermand.application.calls.ledger import Ledger
+from countermand.application.calls.transaction import Transaction
+from countermand.application.engine.waiting import Mode
+from countermand.saga.audit.entries import digest
+from countermand.saga.driven.application import Progress
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import Cause, CauseKind, Frozen, SagaReport, SagaState
+from countermand.saga.policy.session import SessionState
+from countermand.saga.recovery.namespace import retention
+
+STAMP = "countermand"
+"""The entry of a run's metadata that holds its ``Stamp``. LangGraph copies it into each checkpoint."""
+
+
+class Stamp(Frozen):
+    """A checkpoint's saga, which exists only if it had a step; its run; and what the thread's earlier sagas did."""
+
+    saga: str
+    run: str
+    earlier: SessionState = SessionState()
+
+
+@dataclass(frozen=True)
+class Origin:
+    """The last checkpoint that a run has written, and the number of ``edits`` (updates and forks) since."""
+
+    stamp: Stamp
+    step: int
+    edits: int
+    written: datetime
+
+
+async def find_origin(saver: BaseCheckpointSaver[Any], config: RunnableConfig, mode: Mode) -> Origin | None:
+    """Where a run starts from; None for a new thread, or one that has not run in a transaction."""
+    edits, at = 0, config
+    while at and (saved := await mode.call(saver.get_tuple, saver.aget_tuple, at)):
+        if saved.metadata.get("source") not in {"update", "fork"}:
+            if (stamp := saved.metadata.get(STAMP)) is None:
+                break
+            written = datetime.fromisoformat(saved.checkpoint["ts"])
+            return Origin(Stamp.model_validate_json(stamp), saved.metadata.get("step", -1), edits, written)
+        edits, at = edits + 1, saved.parent_config
+    return None
+
+
+async def settle(transaction: Transaction, stamp: Stamp, mode: Mode) -> SagaReport | None:
+    """Before new input: roll back the thread's saga if it is still open. Returns its report unless it committed."""
+    cause = Cause(kind=CauseKind.NOT_COMMITTED, message="the thread got new input before the run had ended")
+    ended = await mode.wait(transaction.engine.submit(transaction.saga(stamp.saga).end(cause)))
+    transaction.earlier = transaction.earlier.merged(ended.session if ended else stamp.earlier)
+    return ended.report if ended and ended.report.state is not SagaState.COMMITTED else None
+
+
+async def resume(transaction: Transaction, origin: Origin, mode: Mode) -> None:
+    """Make the checkpoint's saga the transaction's. If that was rolled back, so is the transaction.
+
+    Raises:
+        CountermandError: The transaction already has another saga, or the checkpoint is too old to tell.
+    """
+    engine, remote = transaction.engine, transaction.saga(origin.stamp.saga)
+    if transaction.started:
+        raise CountermandError(
+            "a run that is resumed continues its own saga: resume it before the block's first effect"
+        )
+    progress = await mode.wait(engine.submit(remote.resume()))
+    transaction.earlier = transaction.earlier.merged(origin.stamp.earlier)
+    if progress is None:
+        client = await mode.wait(engine.submit(engine.client()))
+        if datetime.now(UTC) - origin.written > await mode.wait(engine.submit(retention(client))):
+            raise CountermandError(
+                "the checkpoint is older than Temporal's histories, so its effects may have been undone: send new input"
+            )
+        transaction.remote = transaction.saga(remote.id)
+    elif progress.ended is None:
+        remote.start = remote.start.model_copy(update={"principal": progress.principal})
+        transaction.remote, transaction.started = remote, True
+        transaction.ledger.load(progress)
+    elif progress.ended.report.state is SagaState.COMMITTED:
+        transaction.earlier = transaction.earlier.merged(progress.ended.session)
+        transaction.ledger.load(progress, committed_in=remote.id)
+    elif not _precedes_calls(origin, progress):
+        transaction.remote, transaction.ended = remote, progress.ended
+
+
+def _precedes_calls(origin: Origin, progress: Progress) -> bool:
+    """Whether a run can start over from a checkpoint: it knows nothing of a saga of which nothing remains."""
+    ledger = Ledger()
+    ledger.load(progress)
+    # A checkpoint also holds the results of the next superstep's finished tasks.
+    later = (
+        entry.position
+        and entry.position[0].graph == origin.stamp.run
+        and entry.position[0].step > origin.step + 1 + origin.edits
+        for entry in ledger.entries
+    )
+    return progress.ended is not None and progress.ended.report.state is SagaState.COMPENSATED and all(later)
+
+
+async def join_task(transaction: Transaction, settings: dict[str, Any], mode: Mode) -> bool:
+    """Whether a transaction begins in a task of a graph that has none. If the task runs again, its saga continues."""
+    if (scratchpad := settings.get("__pregel_scratchpad")) is None:
+        return False
+    # LangGraph's count of a task's calls starts over when the task is resumed, but goes on when it is retried.
+    numbers = range(scratchpad.call_counter() + 1)
+    *before, saga_id = (f"run-{digest([settings['__pregel_task_id'], number])[-32:]}" for number in numbers)
+    if settings["__pregel_runtime"].execution_info.node_attempt > 1:
+        for earlier in before:
+            progress = await mode.wait(transaction.engine.submit(transaction.saga(earlier).resume()))
+            if progress and progress.ended and progress.ended.report.state is SagaState.COMMITTED:
+                transaction.ledger.load(progress, committed_in=earlier)
+    if settings.get("__pregel_resuming"):
+        await resume(transaction, Origin(Stamp(saga=saga_id, run=""), 0, 0, datetime.now(UTC)), mode)
+    else:
+        transaction.remote = transaction.saga(saga_id)
+    return True

@@ -1,0 +1,182 @@
+"""``ApplicationSaga``: the transaction of an application that makes its calls itself, and can pause and resume."""
+
+import asyncio
+from dataclasses import replace
+from datetime import timedelta
+
+from pydantic import Field
+from temporalio import workflow
+from typing_extensions import override
+
+from countermand.saga.driven.described import AnyObject, DescribedTool
+from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
+from countermand.saga.driven.workflow import DrivenSaga
+from countermand.saga.execution.step import Step
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.types import Frozen, JsonObject, Outcome, Principal, StepContext
+from countermand.saga.policy.approvals import ClosedApproval
+from countermand.saga.policy.calls import Admitted, Call, Consent
+from countermand.saga.policy.session import SessionState
+
+
+class CallDetails(Frozen):
+    """The ``details`` of a call.
+
+    Attributes:
+        identity: A call with the identity of one that is done gets its result; after a refusal, it is made again.
+        queue: The task queue of the calling process.
+        notes: Changes to what the client keeps here for the process that resumes it.
+        seen: What the client has read since its last call.
+        reason: Why its user has refused the call.
+    """
+
+    identity: str
+    tool: DescribedTool
+    queue: str
+    notes: JsonObject = Field(default={})
+    seen: SessionState = SessionState()
+    reason: str = ""
+
+
+class Pause(Frozen):
+    """Changes to the client's notes. With a ``deadline``, the transaction waits that long to be resumed."""
+
+    notes: JsonObject
+    seen: SessionState
+    deadline: timedelta | None = None
+
+
+class Progress(Frozen):
+    """What a client needs to continue: its notes, and the identities of the calls that are done."""
+
+    notes: JsonObject = Field(default={})
+    done: tuple[str, ...] = ()
+    principal: Principal = Principal()
+    ended: Ended | None = None
+
+
+@workflow.defn(name="ApplicationSaga")
+class ApplicationSaga(DrivenSaga):
+    """A call that needs an approval is answered at once, and becomes a step when it is sent again after the decision.
+
+    A step that waited here would hold up its siblings, and could start when no process is there to make the call.
+    """
+
+    @workflow.init
+    def __init__(self, start: OpenTransaction) -> None:
+        super().__init__(start)
+        self._saga.expect_irreversible(None)
+        self._notes: JsonObject = {}
+        self._identities: dict[str, Step] = {}
+        self._in_flight: set[str] = set()
+        self._questions: dict[str, tuple[str, Call, asyncio.Task[ClosedApproval]]] = {}
+        self._asked = 0
+
+    @workflow.run
+    @override
+    async def run(self, start: OpenTransaction) -> Ended:
+        return await super().run(start)
+
+    @workflow.update(name="countermand.call")
+    @override
+    async def call(self, request: CallRequest) -> Reply:
+        reply = await super().call(request)
+        if question := self._questions.get(str(request.details["identity"])):
+            await asyncio.sleep(0)  # lets a new question's task register it
+            pending = (approval for approval in self._guard.approvals.pending if approval.id == question[0])
+            return reply.model_copy(update={"approval": next(pending, None)})
+        return reply
+
+    @workflow.signal(name="countermand.pause")
+    def pause(self, pause: Pause) -> None:
+        """Keep the client's notes, and wait for it longer than its lease."""
+        self._notes |= pause.notes
+        self._guard.seen = self._guard.seen.merged(pause.seen)
+        self._lease = pause.deadline or self._lease
+        self.renew()
+
+    @workflow.update(name="countermand.resume")
+    async def resume(self) -> Progress:
+        """Hand the transaction to a client, once the calls of the previous one have their outcomes."""
+        self._lease = self._start.lease
+        self.renew()
+        await workflow.wait_condition(lambda: not self._requests_running)
+        if self._is_over():
+            await asyncio.shield(self._ended)
+        return self.progress()
+
+    @workflow.query(name="countermand.progress")
+    def progress(self) -> Progress:
+        """What ``resume`` returns, also after the end."""
+        done = tuple(identity for identity, step in self._identities.items() if step.outcome is Outcome.DONE)
+        ended = self._ended.result() if self._ended.done() else None
+        return Progress(notes=self._notes, done=done, principal=self._start.principal, ended=ended)
+
+    @workflow.query(name="countermand.result")
+    def result(self, identity: str) -> Reply:
+        """The result of a call that is done."""
+        return Reply(result=self._identities[identity].result)
+
+    @override
+    async def _run(self, request: CallRequest) -> JsonObject | None:
+        details = CallDetails.model_validate(request.details)
+        self._notes |= details.notes
+        self._guard.seen = self._guard.seen.merged(details.seen)
+        while details.identity in self._in_flight:
+            await workflow.wait_condition(lambda: details.identity not in self._in_flight)
+        earlier = self._identities.get(details.identity)
+        if earlier is not None and earlier.outcome is Outcome.DONE:
+            return earlier.result
+        self._in_flight.add(details.identity)
+        try:
+            return await super()._run(request)
+        finally:
+            self._in_flight.remove(details.identity)
+
+    @override
+    async def _admit(self, request: CallRequest) -> Admitted:
+        details = CallDetails.model_validate(request.details)
+        call = await self._guard.prepare(details.tool.as_tool(), AnyObject(request.args), self._caller)
+        rule = self._guard.judge(call) or ("user" if request.approved is False else None)
+        consent = self._consent(request, details, call)
+        # Without a known user, the guard refuses a call that needs four eyes.
+        if rule and consent is None and (self._start.principal.user or not self._start.policy.four_eyes):
+            if details.identity not in self._questions:
+                self._ask(details.identity, call, rule)
+            raise ToolRefused("it waits for an approval")
+        self._questions.pop(details.identity, None)
+        admitted = self._guard.admit(call, ask=rule, consent=consent)
+        step = self._steps[request.id] = self._identities[details.identity] = admitted.step
+        step.call, step.task_queue = step.call.model_copy(update={"request": request.id}), details.queue
+        return admitted
+
+    def _consent(self, request: CallRequest, details: CallDetails, call: Call) -> Consent | None:
+        """The decision about a call. Any refusal stands; an approval covers only the arguments and price it showed."""
+        if request.approved is False:
+            return Consent("refused", by="user", reason=details.reason)
+        if question := self._questions.get(details.identity):
+            _, asked, answer = question
+            unchanged = replace(call, tool=asked.tool) == asked
+            if answer.done() and (unchanged or answer.result().consent.answer != "granted"):
+                return answer.result().consent
+            if not unchanged:
+                del self._questions[details.identity]
+                if call.args == asked.args:
+                    return None
+        return Consent("granted", by="user") if request.approved and not self._start.policy.four_eyes else None
+
+    def _ask(self, identity: str, call: Call, rule: str) -> None:
+        self._asked += 1
+        approval_id, policy, principal = f"{self._saga.id}:a{self._asked}", self._start.policy, self._start.principal
+        context = StepContext(
+            saga_id=self._saga.id, step_no=len(self._saga.steps) + 1, key=approval_id, principal=principal, rule=rule
+        )
+        answer = self._guard.approvals.request(
+            Step(call.tool, context, call.args),
+            approval_id=approval_id,
+            cost=call.price,
+            expires_in=policy.approval_within,
+            requester=principal.user if policy.four_eyes else None,
+            stopped=lambda: self._is_over() or approval_id not in self._questions.get(identity, ()),
+        )
+        self._questions[identity] = (approval_id, call, asyncio.create_task(answer))

@@ -1,0 +1,49 @@
+"""A tool without its code. A workflow that is given one replays on any worker, and after the tool has changed."""
+
+from dataclasses import MISSING, fields
+from typing import Any, NoReturn
+
+from pydantic import RootModel, TypeAdapter
+
+from countermand.saga.model.tool import AnyTool, Tool
+from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.policy.approvals import describe_undo
+
+AnyObject = RootModel[JsonObject]
+
+# Functions are the fields that a tool's repr leaves out.
+_DATA = [
+    field for field in fields(Tool) if field.repr and field.init and field.name not in {"args", "result", "description"}
+]
+_ADAPTERS = {field.name: TypeAdapter[Any](field.type) for field in _DATA}
+
+
+class DescribedTool(Frozen):
+    """A tool's ``options`` that are not the defaults, which ``functions`` it has, and what its undo does."""
+
+    options: JsonObject
+    functions: tuple[str, ...]
+    undo: str
+
+    def as_tool(self) -> AnyTool:
+        """The tool for a workflow, which only schedules its functions by name."""
+
+        def runs_elsewhere(*_args: object) -> NoReturn:
+            raise NotImplementedError("a described tool has no code")
+
+        runs_elsewhere.__doc__ = self.undo
+        options: dict[str, Any] = dict.fromkeys(("forward", *self.functions), runs_elsewhere)
+        options |= {name: _ADAPTERS[name].validate_python(value) for name, value in self.options.items()}
+        return Tool(description="", args=AnyObject, result=AnyObject, dynamic=True, **options)
+
+
+def describe(tool: AnyTool) -> DescribedTool:
+    """All that a workflow needs to know about a tool."""
+    options = {
+        field.name: _ADAPTERS[field.name].dump_python(value, mode="json")
+        for field in _DATA
+        if (value := getattr(tool, field.name))
+        != (field.default if field.default_factory is MISSING else field.default_factory())
+    }
+    functions = tuple(name for name in ("undo", "probe", "price") if getattr(tool, name))
+    return DescribedTool(options=options, functions=functions, undo=describe_undo(tool))

@@ -1,0 +1,181 @@
+"""Whatever LangGraph runs again gets the recorded result, and not a second effect."""
+
+from contextlib import suppress
+from itertools import count
+from typing import Any
+
+import pytest
+from langchain.agents.middleware import ToolRetryMiddleware, wrap_tool_call
+from langchain_core.tools import tool
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
+from langgraph.func import entrypoint, task
+from langgraph.types import Command, RetryPolicy, interrupt
+
+from countermand import Countermand, SagaRolledBack, SagaState, compensable
+from tests.support.own_graphs import GO, THREAD, Desk, chain
+
+YES: Any = Command(resume="yes")
+AT_ONCE = RetryPolicy(initial_interval=0, jitter=False)
+
+
+@tool(description="Ask the user.")
+def ask(what: str) -> str:
+    return interrupt(what)
+
+
+@pytest.mark.parametrize("between", ["nothing", "update", "fork"])
+@pytest.mark.parametrize("nested", [False, True])
+def test_a_node_that_is_resumed_repeats_no_effect(sagas: Countermand, desk: Desk, between: str, nested: bool) -> None:
+    def node(_state: object) -> None:
+        assert [desk.book("seat"), desk.book("seat")] == [{"number": 0}, {"number": 1}]
+        interrupt("more?")
+        desk.book("seat")
+
+    graph = chain(chain(node) if nested else node, checkpointer=InMemorySaver())
+    with sagas.transaction() as first:
+        graph.invoke(GO, THREAD)
+    if between != "nothing":
+        config = graph.update_state(THREAD, GO) if between == "update" else graph.get_state(THREAD).config
+        with sagas.transaction():
+            graph.invoke(None, config)
+    with sagas.transaction() as last:
+        graph.invoke(YES, THREAD)
+
+    assert first.paused
+    assert last.report is not None
+    assert (last.id, last.report.state, desk.booked) == (first.id, SagaState.COMMITTED, ["seat"] * 3)
+
+
+async def test_a_stream_that_is_left_at_its_interrupt_stays_open(sagas: Countermand, desk: Desk) -> None:
+    async with AsyncSqliteSaver.from_conn_string(":memory:") as saver:
+        agent = desk.agent(
+            "book:seat", "ask:ok", "book:car", tools=[ask], middleware=[sagas.middleware()], checkpointer=saver
+        )
+        stream = agent.astream(GO, THREAD, stream_mode="updates")
+        while "__interrupt__" not in await anext(stream):
+            pass
+        await stream.aclose()
+        assert desk.booked == ["seat"]
+
+        with pytest.raises(SagaRolledBack, match="no cars"):
+            await agent.ainvoke(YES, THREAD)
+
+    assert desk.cancelled == [0]
+
+
+@pytest.mark.parametrize("where", ["tool", "static", "outer graph"])
+def test_other_interrupts_keep_the_saga(sagas: Countermand, desk: Desk, where: str) -> None:
+    @compensable(undo=desk.cancel)
+    def confirm(what: str) -> dict[str, int]:
+        if where != "static":
+            interrupt(what)
+        return desk.reserve(what)
+
+    options: dict[str, Any] = {"interrupt_before": ["tools"]} if where == "static" else {}
+    agent = desk.agent(
+        "book:seat", "confirm:room", "book:car", tools=[confirm], middleware=[sagas.middleware()], **options
+    )
+    graph = (chain(agent) if where == "outer graph" else agent).copy({"checkpointer": InMemorySaver()})
+    graph.invoke(GO, THREAD)
+    with suppress(SagaRolledBack):
+        while graph.get_state(THREAD).next:
+            graph.invoke(None if where == "static" else YES, THREAD)
+
+    assert (desk.made, desk.booked) == (["seat", "room"], [])
+
+
+def test_the_functional_api_is_resumed(sagas: Countermand, desk: Desk) -> None:
+    @task
+    def seat() -> object:
+        return desk.book("seat")
+
+    @entrypoint(checkpointer=InMemorySaver())
+    def trip(_given: object) -> None:
+        seat().result()
+        desk.book("seat")
+        interrupt("more?")
+        seat().result()
+
+    for given in (GO, YES):
+        with sagas.transaction():
+            trip.invoke(given, THREAD)
+
+    assert desk.booked == ["seat"] * 3
+
+
+@pytest.mark.parametrize(("second", "booked"), [("seat", ["seat"]), ("another", [])])
+@pytest.mark.parametrize("nested", [False, True])
+def test_a_retried_node_never_leaves_two(
+    sagas: Countermand, desk: Desk, second: str, booked: list[str], nested: bool
+) -> None:
+    attempts = count()
+
+    def node(_state: object) -> None:
+        if next(attempts) == 0:
+            raise ConnectionError(desk.book("seat"))
+        desk.book(second)
+
+    with suppress(SagaRolledBack), sagas.transaction():
+        chain(chain(node) if nested else node, retry_policy=AT_ONCE).invoke(GO)
+
+    assert desk.booked == booked
+
+
+def test_a_block_in_a_node_is_resumed_and_retried(sagas: Countermand, desk: Desk) -> None:
+    attempts = count()
+
+    def node(_state: object) -> None:
+        with sagas.transaction():
+            desk.book("seat")
+            interrupt("sure?")
+        if next(attempts) == 0:
+            raise ConnectionError
+
+    graph = chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE)
+    for given in (GO, YES):
+        graph.invoke(given, THREAD)
+
+    assert desk.made == desk.booked == ["seat"]
+
+
+def test_a_middleware_that_retries_repeats_no_effect(sagas: Countermand, desk: Desk) -> None:
+    attempts = count()
+
+    @wrap_tool_call
+    def flaky(request: Any, handler: Any) -> Any:
+        answer = handler(request)
+        if next(attempts) == 0:
+            raise ConnectionError
+        return answer
+
+    desk.agent("book:seat", middleware=[sagas.middleware(), ToolRetryMiddleware(initial_delay=0), flaky]).invoke(GO)
+
+    assert desk.booked == ["seat"]
+
+
+def test_new_input_rolls_an_interrupted_run_back_for_good(sagas: Countermand, desk: Desk) -> None:
+    options: dict[str, Any] = {"tools": [ask], "middleware": [sagas.middleware()], "checkpointer": InMemorySaver()}
+    agent = desk.agent("book:seat", "ask:ok book:meal", "book:room", **options)
+    agent.invoke(GO, THREAD)
+    older = agent.get_state(THREAD).config
+
+    messages = desk.agent("book:bike", **options).invoke(GO, THREAD)["messages"]
+    with pytest.raises(SagaRolledBack, match="new input"):
+        agent.invoke(YES, older)
+
+    assert desk.booked == ["bike"]
+    assert [message.type for message in messages[3:8]] == ["ai", "tool", "tool", "ai", "human"]
+    assert "Undone: book" in messages[6].text
+
+
+def test_a_replay_of_a_committed_run_books_nothing_but_a_new_turn_does(sagas: Countermand, desk: Desk) -> None:
+    agent = desk.agent("book:seat", middleware=[sagas.middleware()], checkpointer=InMemorySaver())
+    agent.invoke(GO, THREAD)
+
+    for state in list(agent.get_state_history(THREAD)):
+        agent.invoke(None, state.config)
+    assert desk.booked == ["seat"]
+    agent.invoke(GO, THREAD)
+
+    assert desk.booked == ["seat"] * 2

@@ -1,0 +1,161 @@
+"""Tools as people write them: the model sees the same as without Countermand, and the undo gets the same result."""
+
+from contextlib import suppress
+from datetime import date
+from decimal import Decimal
+from typing import Annotated, Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain.tools import InjectedState, InjectedStore, InjectedToolCallId, ToolRuntime
+from langchain_core.documents import Document
+from langchain_core.messages import ToolMessage
+from langchain_core.runnables import RunnableConfig
+from langchain_core.tools import BaseTool, StructuredTool, Tool, tool
+from langchain_core.utils.function_calling import convert_to_openai_tool
+from langgraph.store.memory import InMemoryStore
+from langgraph.types import Command
+from typing_extensions import override
+
+from countermand import Countermand, Frozen, SagaRolledBack, StepContext, compensable, tool_for
+from tests.support.own_graphs import GO, Scripted
+
+DAY = date(2030, 1, 1)
+
+
+def plain(what: str) -> str:
+    return what
+
+
+def date_argument(what: date, until: date = DAY) -> int:
+    return (until - what).days
+
+
+def returns_none(what: str) -> None:
+    assert what
+
+
+def tool_runtime(what: str, runtime: ToolRuntime) -> str:
+    return f"{what} {runtime.tool_call_id}"
+
+
+def injected_state(what: str, state: Annotated[dict[str, Any], InjectedState]) -> str:
+    return f"{what} {list(state)}"
+
+
+def injected_store(what: str, store: Annotated[Any, InjectedStore()]) -> str:
+    return f"{what} {type(store)}"
+
+
+def injected_call_id(what: str, call_id: Annotated[str, InjectedToolCallId]) -> str:
+    return f"{what} {call_id}"
+
+
+def user_from_config(what: str, config: RunnableConfig) -> str:
+    return f"{what} {config.get('configurable', {})['user_id']}"
+
+
+def returns_date(what: str) -> object:
+    return {what: DAY}
+
+
+def returns_decimal(what: str) -> object:
+    return {what: Decimal("9.50")}
+
+
+def returns_sql_rows(what: str) -> object:
+    return [(1, what)]
+
+
+def returns_documents(what: str) -> object:
+    return [Document(what)]
+
+
+def returns_command(what: str, runtime: ToolRuntime) -> Command[Any]:
+    return Command(update={"messages": [ToolMessage(what, tool_call_id=runtime.tool_call_id)]})
+
+
+def with_artifact(what: str) -> tuple[str, object]:
+    return what, {"day": DAY}
+
+
+class Subclass(BaseTool):
+    name: str = "subclass"
+    description: str = "Book."
+
+    @override
+    def _run(self, what: str) -> str:
+        return what
+
+
+TOOLS: list[BaseTool] = [
+    *map(tool(description="Book."), (plain, date_argument, returns_none, tool_runtime, injected_state, injected_store)),
+    *map(tool(description="Book."), (injected_call_id, user_from_config, returns_date, returns_decimal)),
+    *map(tool(description="Book."), (returns_sql_rows, returns_documents, returns_command)),
+    tool(description="Book.", response_format="content_and_artifact")(with_artifact),
+    StructuredTool(
+        name="json_schema",
+        description="Book.",
+        args_schema={"type": "object", "properties": {"what": {"type": "string"}}},
+        func=plain,
+    ),
+    Subclass(),
+    tool("direct", description="Book.", return_direct=True)(plain),
+]
+
+
+async def _conversation(tools: list[Any], *middleware: Any, asynchronous: bool) -> list[object]:
+    model = Scripted(script=[f"{shape.name}:2029-12-24" for shape in tools])
+    agent: Any = create_agent(model, tools, middleware=middleware, store=InMemoryStore())
+    config = {"configurable": {"user_id": "u42"}}
+    state = await agent.ainvoke(GO, config) if asynchronous else agent.invoke(GO, config)
+    return [list(state), *(message.model_dump(exclude={"id"}) for message in state["messages"])]
+
+
+@pytest.mark.parametrize("asynchronous", [False, True])
+async def test_every_shape_works_as_before_and_is_undone(sagas: Countermand, asynchronous: bool) -> None:
+    undone: list[object] = []
+    seen: list[object] = []
+
+    def undo(result: object) -> None:
+        undone.append(result)
+
+    tools = [Tool("single_input", plain, "Book."), *TOOLS]
+    declared = [compensable(undo=undo)(shape) for shape in tools]
+    with suppress(SagaRolledBack), sagas.transaction():
+        seen = await _conversation(declared, sagas.middleware(), asynchronous=asynchronous)
+        raise LookupError
+
+    assert seen == await _conversation(tools, asynchronous=asynchronous)
+    assert list(map(convert_to_openai_tool, declared[1:])) == list(map(convert_to_openai_tool, TOOLS))
+    assert len(undone) == len(tools)
+    for result in (
+        {"2029-12-24": DAY},
+        {"2029-12-24": Decimal("9.50")},
+        [Document("2029-12-24")],
+        [(1, "2029-12-24")],
+        None,
+    ):
+        assert result in undone
+
+
+class Thing(Frozen):
+    what: str
+
+
+def test_a_tool_of_a_pack_works_in_a_graph(sagas: Countermand) -> None:
+    held: dict[str, Thing | None] = {}
+
+    def put_back(key: str) -> None:
+        held[key] = None
+
+    @compensable(undo=put_back)
+    async def take_thing(call: StepContext, args: Thing) -> Thing:
+        held[call.key] = args
+        return args
+
+    agent = create_agent(Scripted(script=["take_thing:map", "!"]), [tool_for("langchain", take_thing)])
+    with pytest.raises(SagaRolledBack), sagas.transaction():
+        agent.invoke(GO)
+
+    assert list(held.values()) == [None]

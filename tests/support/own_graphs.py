@@ -1,0 +1,92 @@
+"""A user's application in miniature: a provider, a scripted model, and settings for a test's Temporal."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Self
+
+from langchain.agents import create_agent
+from langchain_core.language_models import BaseChatModel
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
+from langchain_core.outputs import ChatGeneration, ChatResult
+from langchain_core.tools import ToolException
+from langgraph.graph import START, MessagesState, StateGraph
+from temporalio.client import Client
+from typing_extensions import override
+
+from countermand import compensable
+from countermand.saga.audit.keys import create_development_key
+from countermand.settings import Settings
+
+GO: Any = {"messages": [("user", "go")]}
+THREAD: Any = {"configurable": {"thread_id": "1"}}
+
+
+def settings_for(client: Client, folder: Path) -> Settings:
+    create_development_key(folder)
+    host = client.service_client.config.target_host
+    return Settings(temporal_host=host, namespace=client.namespace, state_folder=folder)
+
+
+class Scripted(BaseChatModel):
+    """Its n-th answer to a user is the n-th entry: ``"book:a book:b"`` makes two calls; ``"!"`` raises."""
+
+    script: Sequence[str]
+
+    @property
+    @override
+    def _llm_type(self) -> str:
+        return "scripted"
+
+    @override
+    def bind_tools(self, *args: object, **kwargs: object) -> Self:
+        return self
+
+    @override
+    def _generate(self, messages: list[BaseMessage], *args: object, **kwargs: object) -> ChatResult:
+        since = max(place for place, message in enumerate(messages) if isinstance(message, HumanMessage))
+        entry = [*self.script, ""][sum(isinstance(message, AIMessage) for message in messages[since:])]
+        if entry == "!":
+            raise LookupError("the model is down")
+        words = enumerate(word.split(":") for word in entry.split())
+        calls = [{"name": name, "args": {"what": what}, "id": f"{len(messages)}.{no}"} for no, (name, what) in words]
+        return ChatResult(generations=[ChatGeneration(message=AIMessage("" if calls else "Done.", tool_calls=calls))])
+
+
+class Desk:
+    """A provider without keys, which has no cars. ``made`` lists every booking that it has ever made."""
+
+    def __init__(self, **options: Any) -> None:
+        self.made: list[str] = []
+        self.cancelled: list[int] = []
+
+        @compensable(undo=self.cancel, **options)
+        def book(what: str) -> dict[str, int]:
+            return self.reserve(what)
+
+        self.book = book
+
+    def reserve(self, what: str) -> dict[str, int]:
+        if what == "car":
+            raise ToolException("no cars left")
+        if what == "lost":
+            raise ToolException("it failed") from TimeoutError()
+        self.made.append(what)
+        return {"number": len(self.made) - 1}
+
+    def cancel(self, result: dict[str, int]) -> None:
+        self.cancelled.append(result["number"])
+
+    @property
+    def booked(self) -> list[str]:
+        return sorted(what for number, what in enumerate(self.made) if number not in self.cancelled)
+
+    def agent(self, *script: str, tools: Sequence[Any] = (), **options: Any) -> Any:
+        return create_agent(Scripted(script=script), [self.book, *tools], **options)
+
+
+def chain(*nodes: Any, checkpointer: Any = None, **options: Any) -> Any:
+    """A graph that runs nodes one after the other."""
+    builder, last = StateGraph(MessagesState), START
+    for number, node in enumerate(nodes):
+        builder.add_node(f"node{number}", node, **options).add_edge(last, last := f"node{number}")
+    return builder.compile(checkpointer=checkpointer)
