@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Annotated, Self
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, Field, ModelWrapValidatorHandler, ValidationError, model_validator
+from pydantic import AfterValidator, Field, ModelWrapValidatorHandler, SecretStr, ValidationError, model_validator
 from pydantic_core import ErrorDetails
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
@@ -168,6 +168,9 @@ class Settings(BaseSettings):
     namespace: str = Field(default="production-transactions", description="Temporal namespace.")
     task_queue: str = Field(default="agent-saga-queue", description="Task queue of sagas, sessions and tools.")
     max_activity_retries: int = Field(default=3, ge=1, le=100, description="Attempts of one tool call.")
+    notify_urls: SecretStr = Field(
+        default=SecretStr(""), description="Apprise URLs that workers send notifications to, separated by spaces."
+    )
     heal_hours: float = Field(
         default=24, ge=0, le=24 * 365, description="How long an unavailable undo is retried before it needs a person."
     )

@@ -155,7 +155,7 @@ async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
     guard.approvals.register_handlers()
     try:
         yield
-        await saga.commit()
+        await guard.commit()
     except asyncio.CancelledError as error:
         cause = saga.cancel_cause()
         if cause is None:

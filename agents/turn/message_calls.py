@@ -131,7 +131,7 @@ class MessageCalls:
                 case UndoTo(step_no=step_no):
                     await self.guard.saga.undo_to(step_no)
                 case _:
-                    await self.guard.saga.commit()
+                    await self.guard.commit()
         except ToolError as error:
             return refusal_message(call, str(error))
         return result_message(call, self.guard.report())

@@ -80,7 +80,7 @@ class Bench:
                 blocked = True
             # A call that was on its way may still arrive.
             await asyncio.sleep(HELD_S)
-            return judge(await self.world.ledger(), blocked=blocked)
+            return judge(await self.world.ledger(), blocked=blocked, must_complete=fault.must_complete)
         finally:
             for desk in trial.desks:
                 await desk.kill()

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
+import httpx2
 from processes import Desk
 
 from countermand.demo.testing import WorldUnderTest
@@ -11,6 +12,9 @@ from countermand.testing.waiting import until
 
 HELD_S = 3.0
 """How long a held call is on its way before it has its effect."""
+
+OUTAGE_S = 20.0
+"""Longer than the retries of a call."""
 
 DEADLINE_S = 60.0
 """After this time, a request counts as blocked. All retries and leases of the contenders are shorter."""
@@ -63,6 +67,7 @@ class Fault:
     title: str
     play: Callable[[Trial], Awaitable[None]]
     needs: str = "place"
+    must_complete: bool = False
 
 
 async def _none(trial: Trial) -> None:
@@ -125,6 +130,40 @@ async def _recovered_twice(trial: Trial) -> None:
     await asyncio.gather(trial.ask("recover", 0), trial.ask("recover", 1))
 
 
+async def _deliver_late(trial: Trial) -> None:
+    """The request for the cluster, which a proxy still had, arrives after the order has ended."""
+    body = {"plan": "small", "region": "eu-west", "reference": trial.order}
+    await trial.world.clear_faults()
+    async with httpx2.AsyncClient(base_url=trial.world.url) as proxy:
+        await proxy.post("/cloud/create_cluster", json=body, headers={"Idempotency-Key": f"{trial.order}:3"})
+
+
+async def _lands_after_errors(trial: Trial) -> None:
+    await trial.world.fault("cloud.create_cluster", "drop")
+    await trial.ask("place")
+    await _deliver_late(trial)
+
+
+async def _overtaken(trial: Trial) -> None:
+    await trial.world.fault("cloud.create_cluster", "drop", times=1)
+    await _refused(trial)
+    await _deliver_late(trial)
+
+
+async def _outage_in_rollback(trial: Trial) -> None:
+    await trial.world.fault("cloud.terminate_cluster", "http_503")
+    placing = asyncio.create_task(_refused(trial))
+    await asyncio.sleep(OUTAGE_S)
+    await trial.world.clear_faults()
+    await placing
+
+
+async def _started_again(trial: Trial) -> None:
+    await trial.ask("place")
+    await trial.world.fault("dns.register", "drop")
+    await trial.ask("place")
+
+
 FAULTS = (
     Fault("none", _none),
     Fault("the last step is refused", _refused),
@@ -136,4 +175,8 @@ FAULTS = (
     Fault("process killed during a call", _killed),
     Fault("terminated during a call", _terminated, needs="terminate"),
     Fault("killed, then two recoveries at once", _recovered_twice),
+    Fault("a request lands after its errors", _lands_after_errors),
+    Fault("a retry overtakes its first attempt", _overtaken),
+    Fault("an outage of 20 s during the rollback", _outage_in_rollback),
+    Fault("a complete order is started again, and fails", _started_again, must_complete=True),
 )

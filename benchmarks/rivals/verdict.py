@@ -19,10 +19,11 @@ class Verdict:
         in_effect: What was neither undone nor part of a complete order.
         duplicates: Effects of a step that was already in effect.
         blocked: Whether the order was not over before the deadline.
-        outcome: ``complete`` if all steps are in effect, ``undone`` if none is.
+        outcome: ``complete`` if all steps are in effect, ``undone`` if none is; ``lost`` if a complete order was
+            undone.
     """
 
-    outcome: Literal["complete", "undone", "partial"]
+    outcome: Literal["complete", "undone", "partial", "lost"]
     remaining: tuple[str, ...] = ()
     duplicates: int = 0
     blocked: bool = False
@@ -30,16 +31,17 @@ class Verdict:
     @property
     def consistent(self) -> bool:
         """Whether the task is complete or undone, once, and over."""
-        return self.outcome != "partial" and not self.duplicates and not self.blocked
+        return self.outcome in {"complete", "undone"} and not self.duplicates and not self.blocked
 
     def __str__(self) -> str:
-        found = [f"**{', '.join(self.remaining)} left**" if self.remaining else self.outcome]
+        outcome = "**order lost**" if self.outcome == "lost" else self.outcome
+        found = [f"**{', '.join(self.remaining)} left**" if self.remaining else outcome]
         found += [f"**{self.duplicates} duplicate**"] if self.duplicates else []
         found += ["**blocked**"] if self.blocked else []
         return ", ".join(found)
 
 
-def judge(ledger: Sequence[LedgerEntry], *, blocked: bool = False) -> Verdict:
+def judge(ledger: Sequence[LedgerEntry], *, blocked: bool = False, must_complete: bool = False) -> Verdict:
     """Judge an order by the ledger of a world in which it was the only one."""
     active: Counter[str] = Counter()
     duplicates = 0
@@ -49,5 +51,5 @@ def judge(ledger: Sequence[LedgerEntry], *, blocked: bool = False) -> Verdict:
     remaining = tuple(name for provider, name in STEPS.items() if active[provider] > 0)
     if len(remaining) == len(STEPS):
         return Verdict(outcome="complete", duplicates=duplicates, blocked=blocked)
-    outcome = "partial" if remaining else "undone"
+    outcome = "partial" if remaining else "lost" if must_complete else "undone"
     return Verdict(outcome=outcome, remaining=remaining, duplicates=duplicates, blocked=blocked)

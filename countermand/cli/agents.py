@@ -9,6 +9,7 @@ from countermand.agents.team.loading import load_tools
 from countermand.agents.turn.graph import draw_handoffs
 from countermand.cli.console import COMMITTED, Json, print_json, stderr, stdout
 from countermand.cli.teams import TeamChoice, resolve_team
+from countermand.saga.model.guarantee import guarantee_of
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, Limit
 from countermand.saga.policy.model_budgets import Budget
@@ -27,10 +28,12 @@ def show(*, team: TeamChoice = None, json_output: Json = False) -> int:
     settings = Settings()
     chosen, tools = resolve_team(team, settings), load_tools(settings.tools)
     warnings = [*_missing_limits(chosen, tools), *_unchecked_ids(chosen, tools)]
+    guarantees = {name: guarantee_of(tools[name]) for name in sorted(chosen.tools)}
     if json_output:
         fields = {"name", "tools", "handoffs", "model", "limits"}
         shown: list[JsonValue] = [agent.model_dump(mode="json", include=fields) for agent in chosen.agents]
         rules: JsonObject = chosen.model_dump(mode="json", exclude={"agents"})
+        rules["guarantees"] = {name: guarantee.model_dump(mode="json") for name, guarantee in guarantees.items()}
         print_json({"agents": shown, **rules, "warnings": [*warnings], "handoffs": draw_handoffs(chosen)})
         return COMMITTED
     table = Table("agent", "tools", "handoffs", "model", "limits")
@@ -38,6 +41,9 @@ def show(*, team: TeamChoice = None, json_output: Json = False) -> int:
         table.add_row(*_row(agent))
     console = stdout()
     console.print(table)
+    for guarantee in dict.fromkeys(guarantees.values()):
+        names = ", ".join(name for name in guarantees if guarantees[name] == guarantee)
+        console.print(f"guarantee of {names}\n  {guarantee}", markup=False, soft_wrap=True)
     limits = chosen.policy.limits
     of_tools = {f"saga for {tool}": limit for tool, limit in limits.tools.items()}
     for scope, limit in ({"saga": limits.saga, "session": limits.session, "day": limits.day} | of_tools).items():

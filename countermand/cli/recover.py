@@ -10,6 +10,7 @@ from countermand.cli.console import ERROR, NEEDS_ATTENTION, CommandError, print_
 from countermand.cli.saga import temporal_client
 from countermand.saga.model.types import JsonObject, SagaOptions
 from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga.recovery.backlog import Backlog, read_backlog
 from countermand.saga.recovery.janitor_schedule import janitor_health
 from countermand.saga.recovery.stuck import stuck_workflows
 from countermand.saga.recovery.sweep import SweepInput, sweep
@@ -53,10 +54,17 @@ async def _show_status(client: Client, *, as_json: bool) -> int:
     janitor = await janitor_health(client)
     # Without a janitor, the namespace was never set up, and lacks the search attribute of this query.
     stuck = await stuck_workflows(client) if janitor.last_sweep else []
-    code = NEEDS_ATTENTION if stuck else ERROR if janitor.problem else 0
+    backlog = await read_backlog(client) if janitor.last_sweep else Backlog()
+    code = NEEDS_ATTENTION if stuck or backlog.needs_attention else ERROR if janitor.problem else 0
     if as_json:
         health: JsonObject = janitor.model_dump(mode="json")
-        print_json({**health, "stuck": [workflow.model_dump(mode="json") for workflow in stuck]})
+        print_json(
+            {
+                **health,
+                "backlog": backlog.model_dump(mode="json"),
+                "stuck": [workflow.model_dump(mode="json") for workflow in stuck],
+            }
+        )
         return code
     for workflow in stuck:
         stderr().print(f"  stuck ({workflow.cause}): {workflow.line}", style="red", markup=False)
@@ -64,4 +72,10 @@ async def _show_status(client: Client, *, as_json: bool) -> int:
         raise CommandError(janitor.problem, code)
     last = janitor.last_sweep.isoformat(timespec="seconds")
     stdout().print(f"The janitor last swept at {last}." + (f" Stuck workflows: {len(stuck)}." if stuck else ""))
+    if backlog != Backlog():
+        stdout().print(
+            f"Sagas that need attention: {backlog.needs_attention}; still rolling back: {backlog.rolling_back}; "
+            f"not in the audit log yet: {backlog.audit_appends}.",
+            soft_wrap=True,
+        )
     return code

@@ -12,6 +12,7 @@ from countermand.agents.team.loading import load_tools
 from countermand.cli.console import ERROR, USAGE, CommandError, Json, print_json, print_progress, stdout
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.errors import ToolError
+from countermand.saga.model.guarantee import guarantee_of
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.wording import as_one_line
 from countermand.settings import Settings
@@ -54,12 +55,18 @@ async def check(
             raise CommandError(f"{name}: {as_one_line(error)}") from error
     if json_output:
         print_json(
-            {"tool": name, "findings": [finding.model_dump(mode="json") for finding in findings], "undone": undone}
+            {
+                "tool": name,
+                "guarantee": guarantee_of(tools[name]).model_dump(mode="json"),
+                "findings": [finding.model_dump(mode="json") for finding in findings],
+                "undone": undone,
+            }
         )
     else:
         console = stdout()
         for finding in findings:
             console.print(str(finding), soft_wrap=True)
+        console.print(f"Declared guarantee: {guarantee_of(tools[name])}.", soft_wrap=True)
         verdict = f"breaks {len(findings)} rules" if findings else "keeps the contract"
         console.print(f"{name} {verdict}. Undone afterwards: {undone} effects.")
     return ERROR if findings else 0

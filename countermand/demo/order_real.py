@@ -15,7 +15,7 @@ from countermand.demo.fields import Identifier
 from countermand.demo.inventory import Plan, find_quote, quote_total
 from countermand.demo.mail import confirmation_of
 from countermand.demo.pack import DEMO
-from countermand.saga.model.types import Frozen, Limit, Probed, StepContext, Undone
+from countermand.saga.model.types import Frozen, Limit, StepContext, Undone
 from countermand.tools.decorator import compensable, irreversible
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 from countermand.tools.providers.aws import instances
@@ -109,12 +109,7 @@ async def launch_environment(call: StepContext, args: OfQuote) -> Instances:
     return await instances.launch(call, wanted)
 
 
-async def _cannot_ask(_call: StepContext, _args: OfQuote) -> Probed[SentMail]:
-    return smtp.CANNOT_ASK
-
-
 @irreversible(
-    probe=_cannot_ask,
     approval="never",
     cost="free",
     execution=Execution(timeout=SENT_WITHIN, max_attempts=1, provider="smtp"),

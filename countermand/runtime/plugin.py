@@ -1,7 +1,7 @@
 """``CountermandPlugin``: adds sagas, agents and their tools to any Temporal client and worker in one line."""
 
 import dataclasses
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from importlib import import_module
@@ -25,6 +25,7 @@ from countermand.cache.context import ContextCache
 from countermand.cache.encoding import Cipher
 from countermand.cache.feed import Feed
 from countermand.payloads.converter import data_converter
+from countermand.runtime.blocked_loop import BlockedLoopWatch
 from countermand.runtime.deployment import upgrading_runner
 from countermand.runtime.initial_state import InitialState
 from countermand.saga.audit.append_activity import AuditWriter
@@ -40,6 +41,8 @@ from countermand.saga.locks.service import LockService
 from countermand.saga.locks.workflow import LocksWorkflow
 from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.toolset import Toolset
+from countermand.saga.notifications.notifier import Notifier
+from countermand.saga.notifications.workflow import Notify
 from countermand.saga.planned import PlannedSaga
 from countermand.saga.policy.daily_limits import LimitsWorkflow
 from countermand.saga.recovery.janitor import Janitor
@@ -62,6 +65,7 @@ class CountermandPlugin(SimplePlugin):
         cache: Shares conversations between workers; without it, workers query the session's workflow.
         audit: Records every saga that this worker closes. Give all workers of a task queue the same log.
         feed: Publishes a session's steps and text while they are produced.
+        notify: Apprise URLs that are told what needs a person. Give all workers of a task queue the same ones.
         prices: The prices of models, to calculate costs.
         cipher: Encrypts everything that Temporal stores; see ``load_cipher``.
 
@@ -78,6 +82,7 @@ class CountermandPlugin(SimplePlugin):
         cache: ContextCache | None = None,
         feed: Feed | None = None,
         audit: AuditLog | None = None,
+        notify: Sequence[str] = (),
         prices: Prices = PRICES,
         cipher: Cipher | None = None,
     ) -> None:
@@ -88,6 +93,8 @@ class CountermandPlugin(SimplePlugin):
         import_module("countermand.agents.turn.graph")
         thinker = Thinker(ContextReader(cache), feed, prices, served=served)
         audit_writers = [AuditWriter(audit)] if audit else []
+        notifiers = [Notifier(notify)] if notify else []
+        self._watch = BlockedLoopWatch()
         super().__init__(
             "countermand.CountermandPlugin",
             data_converter=partial(data_converter, cipher),
@@ -106,6 +113,7 @@ class CountermandPlugin(SimplePlugin):
                 LimitsWorkflow,
                 LocksWorkflow,
                 AuditSaga,
+                Notify,
                 Janitor,
                 UndoDrill,
                 UndoDrills,
@@ -124,8 +132,9 @@ class CountermandPlugin(SimplePlugin):
                 self._locks.request,
                 hold_late_result,
                 *(writer.append for writer in audit_writers),
+                *(notifier.send for notifier in notifiers),
             ],
-            interceptors=[self._serving, InitialState(), *audit_writers],
+            interceptors=[self._serving, InitialState(), self._watch, *audit_writers, *notifiers],
             workflow_runner=partial(_pass_through, served),
         )
 
@@ -156,6 +165,7 @@ class CountermandPlugin(SimplePlugin):
                 # Otherwise ``async with worker`` waits forever for the shutdown of a worker that never started.
                 worker._shutdown_complete_event.set()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
                 raise
+            stack.enter_context(self._watch.watching())
             await super().run_worker(worker, next)
 
 

@@ -51,7 +51,15 @@ async def serving(
         stack.enter_context(model_grants_in(settings.state_folder))
         stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
         prices = load_prices(settings.model_prices)
-        plugin = CountermandPlugin(tools, cache=cache, feed=Feed(redis), audit=audit, prices=prices, cipher=cipher)
+        plugin = CountermandPlugin(
+            tools,
+            cache=cache,
+            feed=Feed(redis),
+            audit=audit,
+            notify=settings.notify_urls.get_secret_value().split(),
+            prices=prices,
+            cipher=cipher,
+        )
         plugin.activities = [*cast("list[Activity]", plugin.activities), *activities]
         client = await connect(endpoints, plugin, patience=patience, runtime=runtime)
         workers = run_workers(

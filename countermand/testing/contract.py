@@ -1,8 +1,9 @@
 """``check_tool``: check that a tool keeps the contract that rollbacks rely on, judged by the downstream's ledger."""
 
+import asyncio
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Generic, Literal, NamedTuple, Protocol, TypeVar
@@ -53,6 +54,8 @@ class Rule(StrEnum):
     DUPLICATE_UNDO = "a duplicate undo has no second effect"
     UNDO_BEFORE_DO = "an undo of a call that never happened is a no-op and reports it"
     DO_AFTER_UNDO = "a forward call that arrives after its undo is refused"
+    SECOND_CHECK = "a forward call that arrives after its undo is removed by the next undo"
+    OWN_EFFECT = "a probe, and an undo without a result, ignore the same call of another party"
     RESTORES = "an undo restores the previous state"
     PROBE_LANDED = "a probe of a call that landed returns landed and its result"
     PROBE_NOT_LANDED = "a probe of a call that never happened returns not landed"
@@ -79,7 +82,7 @@ async def check_tool(
 
     Args:
         tool: The tool; its functions are called directly, without Temporal.
-        sample: Prepares the downstream for one scenario and returns the call's arguments. Called up to six times.
+        sample: Prepares the downstream for one scenario and returns the call's arguments. Called up to seven times.
         downstream: The system that the tool acts on.
 
     Returns:
@@ -92,7 +95,7 @@ async def check_tool(
     findings: list[Finding] = []
     scenarios: list[Callable[[_Case[ArgsT, ResultT]], Awaitable[None]]] = [_read]
     if tool.effect is not Effect.READ:
-        scenarios = [_duplicate_forward, _probe_before, _outage]
+        scenarios = [_duplicate_forward, _probe_before, _outage, _another_party]
     if tool.undo is not None:
         scenarios += [_undone, _undone_without_result, _undo_before_do] if tool.undoes_by_key else [_undone]
     for scenario in scenarios:
@@ -131,10 +134,10 @@ class _Case(Generic[ArgsT, ResultT]):
     async def forward(self, attempt: int = 1) -> ResultT:
         return await self.tool.forward(self.call(attempt=attempt), self.args)
 
-    async def undo(self, result: ResultT | None) -> Undone:
+    async def undo(self, result: ResultT | None, suffix: str = ":undo") -> Undone:
         if self.tool.undo is None:
             raise TypeError("the tool has no compensation")
-        return await self.tool.undo(self.call(":undo"), self.args, result)
+        return await self.tool.undo(self.call(suffix), self.args, result)
 
     async def probe(self) -> Probed[ResultT]:
         if self.tool.probe is None:
@@ -155,7 +158,6 @@ class _Case(Generic[ArgsT, ResultT]):
     async def check_refused(self) -> None:
         """A late attempt: a forward call arrives after its undo."""
         if not self.tool.fenced:
-            # The executor waits until no attempt of such a tool can still be running before it undoes the step.
             return
         try:
             await self.forward(attempt=2)
@@ -184,6 +186,10 @@ async def _duplicate_forward(case: _Case[ArgsT, ResultT]) -> None:
     if case.tool.idempotent:
         await _check_key(case, effects)
     probed = await case.probe()
+    if probed.answer is ProbeAnswer.NOT_LANDED and case.tool.late_calls_within:
+        # A probe may lag behind for as long as the tool declares.
+        await asyncio.sleep(case.tool.late_calls_within.total_seconds())
+        probed = await case.probe()
     # Without a probe the answer is always unknown; then the undo must work without the result.
     if probed.answer is ProbeAnswer.NOT_LANDED or (probed.answer is ProbeAnswer.LANDED and probed.result != result):
         case.find(Rule.PROBE_LANDED, f"the call returned {result!r}, the probe {probed.answer}, {probed.result!r}")
@@ -260,7 +266,29 @@ async def _undo_before_do(case: _Case[ArgsT, ResultT]) -> None:
     if (effects := await case.new()) or undone.effective:
         case.find(Rule.UNDO_BEFORE_DO, f"it reported effective={undone.effective} and had {_shown(effects)}")
     await case.check_restored()
-    await case.check_refused()
+    await (case.check_refused() if case.tool.fenced else _lands_late(case, undone))
+
+
+async def _lands_late(case: _Case[ArgsT, ResultT], first: Undone) -> None:
+    """The provider may accept a call after its undo; the second check then has to remove it."""
+    with suppress(ToolError):
+        await case.forward()
+    await case.undo(None, ":undo" if first.effective else ":undo:again")
+    if (after := await case.downstream.snapshot()) != case.before:
+        case.find(Rule.SECOND_CHECK, f"before the call {case.before!r}, after the second undo {after!r}")
+
+
+async def _another_party(case: _Case[ArgsT, ResultT]) -> None:
+    """Somebody else made the same call, and this step's call never arrived."""
+    await _Case(case.tool, case.args, case.downstream).forward()
+    await case.begin()
+    if (probed := await case.probe()).answer is ProbeAnswer.LANDED:
+        case.find(Rule.OWN_EFFECT, f"the probe returned the other party's {probed.result!r}")
+    if case.tool.undo and case.tool.undoes_by_key:
+        with suppress(ToolError):
+            await case.undo(None)
+        if await case.downstream.snapshot() != case.before:
+            case.find(Rule.OWN_EFFECT, f"the undo had {_shown(await case.new())}")
 
 
 def _shown(effects: Sequence[Happened]) -> str:

@@ -14,6 +14,15 @@ groups:
         expr: countermand_open_residuals and on (instance) topk(1, countermand_last_sweep_seconds) > 0
         annotations:
           summary: "Effects could not be undone and wait for a decision (countermand saga list --state needs_attention)"
+      - alert: SlowRollbacks
+        expr: countermand_slow_rollbacks and on (instance) topk(1, countermand_last_sweep_seconds) > 0
+        annotations:
+          summary: "Rollbacks wait for a provider (countermand saga list --state compensating)"
+      - alert: AuditBacklog
+        expr: countermand_audit_backlog and on (instance) topk(1, countermand_last_sweep_seconds) > 0
+        for: 2m
+        annotations:
+          summary: "Entries can't be appended to the audit log (countermand recover --status)"
       - alert: FailedUndos
         expr: sum by (tool) (increase(countermand_undos_total{outcome="failed"}[10m])) > 0
         annotations:

@@ -269,8 +269,8 @@ def _price(tool: AnyTool) -> Activity:
 
 
 def _this_attempt(call: StepContext, *, repeated: bool = False) -> StepContext:
-    """The call with the number of this attempt, which counts one that was made by a local activity."""
-    return call.model_copy(update={"attempt": activity.info().attempt + repeated})
+    """The call with the number of this attempt, which counts those of earlier activities."""
+    return call.model_copy(update={"attempt": call.attempt - 1 + activity.info().attempt + repeated})
 
 
 @asynccontextmanager

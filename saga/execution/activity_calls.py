@@ -33,11 +33,11 @@ _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 _PROCESS_GONE = timedelta(seconds=10)
 """How long a call waits on the queue of a single process."""
 
+_ONLY_ATTEMPT_LOST_AFTER = timedelta(seconds=10)
+"""Giving up a call that is not repeated rolls its saga back, so a worker that only stalls gets more time."""
+
 _CALLER_WAITS = timedelta(seconds=10)
 """How long a saga's caller waits for the retries of an undo, in addition to the time of one attempt."""
-
-_LONGEST_PAUSE = timedelta(minutes=2)
-"""Between the attempts at an undo in the background."""
 
 
 async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
@@ -54,7 +54,7 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
         task_queue=step.task_queue,
         schedule_to_start_timeout=_PROCESS_GONE if step.task_queue else None,
         start_to_close_timeout=policy.start_to_close,
-        heartbeat_timeout=HEARTBEAT_TIMEOUT,
+        heartbeat_timeout=HEARTBEAT_TIMEOUT if attempts > 1 else _ONLY_ATTEMPT_LOST_AFTER,
         retry_policy=_retries(policy, attempts),
         cancellation_type=_WAIT,
     )
@@ -102,7 +102,7 @@ async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
         raise ToolRefused(f"its price can't be determined: {reason}") from error
 
 
-def _undo_input(step: Step) -> UndoInput:
+def _undo_input(step: Step, attempt: int = 1) -> UndoInput:
     """The input of a step's compensation, without arguments and result if these are large."""
     (given,) = slim([step.recorded()], INLINE_BYTES)
     second_check = step.first_undo is not None
@@ -112,7 +112,7 @@ def _undo_input(step: Step) -> UndoInput:
         given = given.model_copy(update={"result": None, "left_out": left_out})
     return UndoInput(
         tool=given.tool,
-        call=step.call.model_copy(update={"key": step.undo_key}),
+        call=step.call.model_copy(update={"key": step.undo_key, "attempt": attempt}),
         args=given.args,
         result=given.result,
         left_out=given.left_out,
@@ -120,27 +120,25 @@ def _undo_input(step: Step) -> UndoInput:
     )
 
 
-async def call_undo(step: Step, *, heal_for: timedelta | None = None, followed_by: Sequence[Step] = ()) -> UndoOutput:
+async def call_undo(step: Step, *, attempt: int | None = None, followed_by: Sequence[Step] = ()) -> UndoOutput:
     """Run the compensation; its activity id is ``step:<n>:undo``, its key ends so too. Raises ``ActivityError``.
 
     Args:
         step: The step to undo.
-        heal_for: How long to retry it; by default only as long as a caller can wait.
+        attempt: Makes only the attempt of this number; by default it is retried for as long as a caller can wait.
         followed_by: The steps to undo next. The same activity undoes them too, while that is quick.
     """
     policy = step.tool.undo_policy
-    if heal_for:
-        policy = policy.model_copy(update={"max_attempts": None, "maximum_interval": _LONGEST_PAUSE})
     return await workflow.execute_activity(
         step.tool.undo_name or step.tool.name,
-        _undo_input(step).model_copy(update={"followed_by": tuple(map(_undo_input, followed_by))}),
+        _undo_input(step, attempt or 1).model_copy(update={"followed_by": tuple(map(_undo_input, followed_by))}),
         result_type=UndoOutput,
         activity_id=f"{STEP}{step.no}:undo" + (":check" if step.first_undo else ""),
         summary=f"undo of step {step.no}, {step.tool.name}",
         start_to_close_timeout=policy.start_to_close,
-        schedule_to_close_timeout=policy.start_to_close + (heal_for or _CALLER_WAITS),
+        schedule_to_close_timeout=None if attempt else policy.start_to_close + _CALLER_WAITS,
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
-        retry_policy=_retries(policy, policy.max_attempts),
+        retry_policy=_retries(policy, 1 if attempt else policy.max_attempts),
         cancellation_type=_WAIT,
     )
 

@@ -12,7 +12,7 @@ from countermand.saga.execution.rollback import go_back, hold_residuals, roll_ba
 from countermand.saga.execution.size_limits import limit_reached
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_runner import StepRunner
-from countermand.saga.execution.undo import residuals_of
+from countermand.saga.execution.undo import residuals_of, undo_step
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
@@ -188,6 +188,13 @@ class Executor:
         """
         async with self._undoing:
             await self._undo_to(step_no)
+
+    async def discard(self, step: Step) -> None:
+        """Undo a step that no other one builds on, such as a reservation that was never used."""
+        async with self._undoing:
+            if not self.stopping and step.compensation is Compensation.NONE:
+                step.compensation = Compensation.PENDING
+                await uninterrupted(asyncio.create_task(undo_step(self._ledger, step)))
 
     async def wait_for_undos(self) -> None:
         """Wait until no ``undo_to`` is under way."""

@@ -27,10 +27,10 @@ from countermand.saga.audit.entries import (
     VerdictEntry,
     digest,
 )
-from countermand.saga.execution.recorded_answers import recorded_answer
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.recorded_answers import recorded_answer
 from countermand.saga.model.types import ANONYMOUS, Outcome, Principal, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import AUDIT
 

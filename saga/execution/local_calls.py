@@ -16,7 +16,6 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, ApplicationError, FailureError
 
-from countermand.saga.execution.recorded_answers import recorded_answer
 from countermand.saga.execution.step import Step
 from countermand.saga.history.unrecorded import STEP
 from countermand.saga.model.activity_inputs import (
@@ -25,6 +24,7 @@ from countermand.saga.model.activity_inputs import (
     StepInput,
 )
 from countermand.saga.model.plan import PLANNED_SAGA
+from countermand.saga.model.recorded_answers import recorded_answer
 from countermand.saga.model.sizes import IN_FLIGHT_BYTES, json_bytes
 from countermand.saga.model.types import CauseKind, Effect, Outcome, SagaOptions
 

@@ -10,6 +10,7 @@ from temporalio import workflow
 from temporalio.exceptions import ApplicationError, FailureError
 
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed
+from countermand.saga.execution.alerts import SLOW_AFTER, alert_needs_attention, alert_slow_rollback
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.metrics import measure_ending
 from countermand.saga.execution.step import Step
@@ -112,8 +113,22 @@ class ResidualsWorkflow:
     async def run(self, start: ResidualsInput) -> ResidualsReport:
         """Run until every residual is gone or given up; a cancel changes nothing."""
         publish_state(start.options, self._published, self._ledger.principal)
+        watch = asyncio.create_task(self._alert_if_slow())
         await uninterrupted(asyncio.create_task(self._settle()))
+        watch.cancel()
         return self.report()
+
+    async def _alert_if_slow(self) -> None:
+        def retried() -> list[Step]:
+            waiting = waiting_undos(self._steps)
+            return [step for step in self._held if step.compensation is Compensation.PENDING and step not in waiting]
+
+        while True:
+            await workflow.wait_condition(lambda: bool(retried()))
+            await workflow.sleep(SLOW_AFTER, summary="is the rollback slow?")
+            if steps := retried():
+                await alert_slow_rollback(self._start.saga_id, steps[-1])
+                return
 
     async def _settle(self) -> None:
         while True:
@@ -122,7 +137,8 @@ class ResidualsWorkflow:
             )
             for step in self._due():
                 self._start_undo(step)
-            self._record_left()
+            if left := self._record_left():
+                await alert_needs_attention(self._start.saga_id, left)
             if self._state() is not self._published:
                 await self._publish(self._state())
             elif self._ended():
@@ -153,10 +169,12 @@ class ResidualsWorkflow:
     def _newly_left(self) -> list[Step]:
         return [step for step in self._held if step.needs_person and step not in self._recorded_as_left]
 
-    def _record_left(self) -> None:
-        for step in self._newly_left():
+    def _record_left(self) -> list[Step]:
+        left = self._newly_left()
+        for step in left:
             self._recorded_as_left.add(step)
             self._ledger.journal.record_residual(step, decision="left", by="executor", reason="")
+        return left
 
     async def _publish(self, state: SagaState) -> None:
         if self._published is SagaState.COMPENSATING:
@@ -198,6 +216,10 @@ class ResidualsWorkflow:
             case Choice.RETRY:
                 if step.may_be_in_effect:
                     await undo_step(self._ledger, step, actor=actor)
+                if step.compensation is Compensation.PENDING:
+                    # It may need a person once more.
+                    self._recorded_as_left.discard(step)
+                    return f"the undo failed again, and is retried in the background: {step.undo_error}"
                 if step.may_be_in_effect:
                     return f"the undo failed again: {step.undo_error}"
                 return "undone" if step.settled else "undone; its second check is still to come"

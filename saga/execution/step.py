@@ -8,6 +8,7 @@ from typing import Self
 from pydantic import BaseModel
 from temporalio import workflow
 
+from countermand.saga.execution.healing import Healing
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
@@ -37,6 +38,7 @@ class Step:
         locking: It waits for its locks, so nothing was sent yet.
         stopped: The rollback has stopped the call, and undoes it next.
         undone: The result of its undo, if the activity that undid a later step included it.
+        healing: The attempts at its undo in the background, while they go on.
         first_undo: How the first undo ended, once the second check has begun.
         failed_undo: When an earlier undo was done that the provider reverted later.
         left_out: The digests of arguments and result, where the step was handed over without them.
@@ -58,6 +60,7 @@ class Step:
     first_undo: Compensation | None = None
     undo_no: int | None = None
     undo_error: str = ""
+    healing: Healing | None = None
     undone: Undone | None = None
     locking: bool = False
     stopped: bool = False

@@ -4,18 +4,17 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from temporalio import workflow
-from temporalio.exceptions import ActivityError, ApplicationError, CancelledError, RetryState
+from temporalio.exceptions import ActivityError, ApplicationError
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.activity_calls import call_undo
+from countermand.saga.execution.healing import Healing
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.metrics import count_undo
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import Compensation, Residual, SagaState
-
-_RETRIES_ENDED = {RetryState.TIMEOUT, RetryState.MAXIMUM_ATTEMPTS_REACHED, RetryState.NON_RETRYABLE_FAILURE}
 
 
 async def undo_step(
@@ -27,38 +26,53 @@ async def undo_step(
         ledger: The step's saga.
         step: The step.
         followed_by: The steps that the same activity may undo next.
-        healing: Whether no caller waits, so that the undo is retried for ``SagaOptions.heal_for``.
+        healing: Whether no caller waits, so that this makes the next attempt of ``Healing``.
         actor: Who requested it, for the audit log.
     """
     if step.undo_no is None:
         step.undo_no = 1 + max(other.undo_no or 0 for other in ledger.steps)
-    heal_for = ledger.options.heal_for
+    heal_for, attempt = ledger.options.heal_for, None
+    if healing:
+        step.healing = step.healing or Healing(heal_for)
+        attempt = await step.healing.next_attempt()
     try:
         undone, step.undone = step.undone, None
         if undone is None:
             await _lock_again(ledger, step, heal_for if healing else timedelta())
-            undone = await call_undo(step, followed_by=followed_by, heal_for=heal_for if healing else None)
+            undone = await call_undo(step, followed_by=followed_by, attempt=attempt)
             for other, result in zip(followed_by, undone.followed_by, strict=False):
                 other.undone = result
     except ToolBusy as busy:
         step.compensation = Compensation.FAILED if healing or not heal_for else Compensation.PENDING
         step.undo_error = str(busy)
     except ActivityError as error:
-        reason = error.cause or error
-        if isinstance(reason, ActivityTimeout):
-            reason = reason.cause or reason
-        refused = step.in_doubt or (isinstance(reason, ApplicationError) and reason.non_retryable)
-        interrupted = isinstance(reason, CancelledError) and error.retry_state not in _RETRIES_ENDED
-        final = (refused or healing or not heal_for) and not interrupted
-        step.compensation = Compensation.FAILED if final else Compensation.PENDING
-        step.undo_error = truncated(str(reason))
+        _record_failure(step, error, may_heal=bool(heal_for))
     else:
         effective = undone.effective or step.first_undo is Compensation.DONE
         step.compensation = Compensation.DONE if effective else Compensation.NOOP
+    _finish_attempt(ledger, step, actor)
+
+
+def _finish_attempt(ledger: Ledger, step: Step, actor: str) -> None:
     if step.settled:
         ledger.locks.release([step])
+    if step.compensation is not Compensation.PENDING:
+        step.healing = None
     count_undo(step)
-    ledger.journal.record_undo(step, actor)
+    if step.healing is None:
+        ledger.journal.record_undo(step, actor)
+
+
+def _record_failure(step: Step, error: ActivityError, *, may_heal: bool) -> None:
+    reason = error.cause or error
+    if isinstance(reason, ActivityTimeout):
+        reason = reason.cause or reason
+    if step.healing is not None:
+        may_heal = not step.healing.is_over
+        step.healing.retry_after = reason.next_retry_delay if isinstance(reason, ApplicationError) else None
+    refused = step.in_doubt or (isinstance(reason, ApplicationError) and reason.non_retryable)
+    step.compensation = Compensation.PENDING if may_heal and not refused else Compensation.FAILED
+    step.undo_error = truncated(str(reason))
 
 
 async def _lock_again(ledger: Ledger, step: Step, within: timedelta) -> None:

@@ -41,7 +41,7 @@ class Plan(Frozen):
 
         find = PlannedStep(tool="find_book", args={"title": "Dune"})
         plan = Plan(steps=(find, PlannedStep(tool="lend_book", results={"book_id": (1, "book_id")})))
-        report = await client.execute_workflow(PlannedSaga.run, plan, id="loan-1", task_queue="countermand")
+        report = await execute_plan(client, plan, saga_id="loan-1", task_queue="countermand")
     """
 
     steps: tuple[PlannedStep | tuple[PlannedStep, ...], ...] = Field(min_length=1)

@@ -15,6 +15,9 @@ LATE = "late/"
 AUDIT = "audit/"
 """``audit/<workflow id>`` writes a workflow's entries to the audit log."""
 
+NOTIFY = "notify/"
+"""``notify/<kind>/<subject>`` delivers a notification."""
+
 DRILL = "drill/"
 """``drill/<tool>/<unique id>`` proves that a tool's undo works."""
 

@@ -21,6 +21,7 @@ from countermand.saga.model.ijson import canonical
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, Effect, Frozen, Money, Principal
+from countermand.saga.notifications.workflow import Notification, notify
 from countermand.saga.policy.calls import Consent
 
 if TYPE_CHECKING:
@@ -149,6 +150,7 @@ class Approvals:
         self._requests[request.id] = request
         undecided = ApprovalStatus.WITHDRAWN
         try:
+            await notify(_notification(request), once_per=step.call.step_key)
             await workflow.wait_condition(lambda: request.id in self._closed or stopped(), timeout=expires_in)
         except TimeoutError:
             undecided = ApprovalStatus.EXPIRED
@@ -292,3 +294,8 @@ async def _read(client: Client, saga_id: str) -> ApprovalsReport | None:
         if error.status in _NO_ANSWER:
             return None
         raise
+
+
+def _notification(request: ApprovalRequest) -> Notification:
+    body = f"Request {request.id} expires at {request.expires:%Y-%m-%d %H:%M} UTC. See: countermand approvals list"
+    return Notification(kind="approval", title=f"{request.tool} waits for an approval", body=body)

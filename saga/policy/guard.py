@@ -213,6 +213,11 @@ class Guard:
             # Also without a result: the text of a refusal comes from the provider, too.
             self.remember(step.tool, step.result)
 
+    async def commit(self) -> None:
+        """Commit the saga, without the share of the daily limit that it did not use. Raises ``SagaFailed``."""
+        await self._day.release_unused()
+        await self.saga.commit()
+
     def remember(self, tool: AnyTool, result: JsonValue) -> None:
         """Note that the session has read a result: it may use its ids, and may be tainted by its text."""
         self.seen = self.seen.merged(SessionState(tainted=tool.untrusted_output, owned=tuple(owned_ids(tool, result))))

@@ -105,9 +105,7 @@ class Reservations:
             if counted and any(expense.purchase == purchase for expense in self._spending.expenses(steps)):
                 # It may still be refused, if that call of the same purchase runs in parallel.
                 return reservation
-            held = reservation.outcome is Outcome.DONE and reservation.compensation is Compensation.NONE
-            if held and reservation.args == args and all(step.outcome is Outcome.REFUSED for step in steps):
-                # It is unused, for example after a declined card.
+            if reservation.args == args and self._is_unused(reservation):
                 return reservation
         return self._saga.register(reserve_limit, args, rule="limit.day")
 
@@ -115,8 +113,19 @@ class Reservations:
         """Note that a reservation covers a step."""
         self._covered.setdefault(reservation, []).append(step)
 
+    async def release_unused(self) -> None:
+        """Give back what was reserved for calls that were refused, for example because a card was declined."""
+        while reservation := next(filter(self._is_unused, self._covered), None):
+            del self._covered[reservation]
+            await self._saga.discard(reservation)
+
+    def _is_unused(self, reservation: Step) -> bool:
+        held = reservation.outcome is Outcome.DONE and reservation.compensation is Compensation.NONE
+        return held and all(step.outcome is Outcome.REFUSED for step in self._covered[reservation])
+
     async def take(self, reservation: Step) -> None:
         """Run a reservation, unless it has run. Raises ``PolicyRefused`` if the limit is reached."""
+        await self.release_unused()
         self._saga.launch(reservation)
         try:
             await self._saga.finish(reservation)

@@ -15,6 +15,7 @@ from countermand.saga.history.requests import bounded_gather, if_found
 from countermand.saga.history.steps import failure_message
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.types import UNFINISHED, Frozen, Text
+from countermand.saga.model.wording import as_one_line
 
 STUCK_AT_ATTEMPT = 3
 """A workflow task at its third attempt fails for a reason that another attempt does not fix."""
@@ -22,7 +23,10 @@ STUCK_AT_ATTEMPT = 3
 GRACE_PERIOD = timedelta(seconds=30)
 """How long a workflow may run before it is examined, and how long its task may wait for a worker."""
 
-_OTHER_TYPES = ("ChatSession", "Swarm", "BatchPage", "AuditSaga", "LimitsWorkflow", "Janitor", "UndoDrills")
+_DELIVERIES = ("AuditSaga", "Notify")
+"""Workflows that only retry one activity; they are stuck while that fails."""
+
+_OTHER_TYPES = ("ChatSession", "Swarm", "BatchPage", *_DELIVERIES, "LimitsWorkflow", "Janitor", "UndoDrills")
 """Countermand's workflows without the search attribute ``SagaState``."""
 
 _LAST_EVENTS = 20
@@ -44,6 +48,7 @@ class StuckCause(StrEnum):
     NONDETERMINISM = "nondeterminism"
     MISSING_PACK = "missing_pack"
     NO_WORKER = "no_worker"
+    UNDELIVERED = "undelivered"
     OTHER = "other"
 
 
@@ -53,6 +58,7 @@ _WHAT_TO_DO = {
     "differed; if you terminate it, recovery undoes it",
     StuckCause.MISSING_PACK: "load the pack (COUNTERMAND_TOOLS, or install it) and restart the worker; it then resumes",
     StuckCause.NO_WORKER: "start a worker on its task queue; it then resumes",
+    StuckCause.UNDELIVERED: "repair what it writes to; it is retried by itself",
     StuckCause.OTHER: "fix the error and restart the worker, and it resumes; or terminate it, and recovery undoes it",
 }
 
@@ -100,12 +106,16 @@ async def _examine(client: Client, execution: Listed, grace_period: timedelta) -
         return None
     task = now.raw_description.pending_workflow_task
     waited = datetime.now(UTC) - task.original_scheduled_time.ToDatetime(UTC)
+    failing = [retried for retried in now.raw_description.pending_activities if retried.attempt >= STUCK_AT_ATTEMPT]
     if task.attempt >= STUCK_AT_ATTEMPT:
         cause, why = await _cause(client, execution)
         detail = f"its workflow task failed {task.attempt - 1} times: {why}"
     elif task.HasField("original_scheduled_time") and waited > grace_period:
         cause = StuckCause.NO_WORKER
         detail = f"no worker on {now.task_queue} has taken its workflow task for {waited.total_seconds():.0f} s"
+    elif failing and execution.workflow_type in _DELIVERIES:
+        cause, why = StuckCause.UNDELIVERED, await failure_message(client.data_converter, failing[0].last_failure)
+        detail = f"{failing[0].activity_type.name} failed {failing[0].attempt - 1} times: {as_one_line(why)}"
     else:
         return None
     return Stuck(

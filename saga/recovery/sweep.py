@@ -12,6 +12,7 @@ from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.types import UNFINISHED, Frozen, SagaOptions, SagaState
 from countermand.saga.model.workflow_ids import saga_id_of, workflow_ids_of
+from countermand.saga.recovery.backlog import read_backlog
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import CUT_OFF
 from countermand.saga.recovery.sagas import NOT_OF_THE_GATEWAY
@@ -100,5 +101,10 @@ async def _measure(client: Client, swept: Sweep) -> None:
     began = int(swept.began.timestamp())
     meter.create_gauge("countermand_last_sweep_seconds", "The time of the last sweep, since 1970.").set(began)
     meter.create_gauge("countermand_stuck_workflows", "Workflows that make no progress.").set(len(swept.stuck))
-    held = await client.count_workflows("WorkflowType = 'ResidualsWorkflow' AND ExecutionStatus = 'Running'")
-    meter.create_gauge("countermand_open_residuals", "Sagas whose effects wait for a decision.").set(held.count)
+    backlog = await read_backlog(client)
+    for name, description, count in (
+        ("countermand_open_residuals", "Sagas whose effects wait for a decision.", backlog.needs_attention),
+        ("countermand_slow_rollbacks", "Sagas that have been rolling back for five minutes.", backlog.slow_rollbacks),
+        ("countermand_audit_backlog", "Sagas whose entries are not in the audit log yet.", backlog.audit_appends),
+    ):
+        meter.create_gauge(name, description).set(count)

@@ -19,7 +19,7 @@ from typing_extensions import Unpack, override
 from countermand.saga.model.errors import ToolDeclarationError, ToolError, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import KEY, ORIGINAL_KEY, is_key, is_original_key
 from countermand.saga.model.tool import Tool
-from countermand.saga.model.types import Effect, JsonObject, Money, ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.types import Effect, JsonObject, Money, Probed, StepContext, Undone
 from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.declaration import with_options
 from countermand.tools.functions import Function, call_function
@@ -112,6 +112,7 @@ def adapt(
     result_fields: set[str],
     effect: EffectName,
     probe: Probe[ResultT] | None,
+    errors: Literal["unknown", "refused"] = "unknown",
     guarantees: Guarantees | None = None,
     cost: Cost | Literal["free"] | None = None,
     **options: Unpack[ToolOptions],
@@ -126,7 +127,7 @@ def adapt(
         effect=Effect(effect),
         args=args,
         result=result,
-        forward=_forward(forward, result, effect, probe),
+        forward=_forward(forward, result, errors_refuse=effect == "read" or errors == "refused"),
         undo=_undo(forward, compensation) if compensation else None,
         # For another tool, the same compensation takes different arguments, so it is a separate activity.
         undo_name=f"{forward.name}.{compensation.name}" if compensation else None,
@@ -195,7 +196,7 @@ def args_model(tool: ExternalTool) -> type[Args]:
 
 
 def _forward(
-    tool: ExternalTool, result: type[ResultT], effect: EffectName, probe: Probe[ResultT] | None
+    tool: ExternalTool, result: type[ResultT], *, errors_refuse: bool
 ) -> Callable[[StepContext, Args], Awaitable[ResultT]]:
     async def forward(call: StepContext, args: Args) -> ResultT:
         given = args.root | dict.fromkeys(tool.keys, call.key)
@@ -205,12 +206,9 @@ def _forward(
         try:
             return result.model_validate(await _call_tool(tool, given))
         except ExternalToolError as error:
-            if effect == "read":
+            if errors_refuse:
                 raise ToolRefused(str(error)) from error
-            # An error does not say whether the call had an effect; only the downstream system's records do.
-            probed = await probe(call, args.root) if probe else None
-            if probed is not None and probed.answer is ProbeAnswer.NOT_LANDED:
-                raise ToolRefused(str(error)) from error
+            # It may be the server's own timeout, whose request lands after any probe.
             raise ToolUnavailable(f"{error}; it is unknown whether the call had an effect") from error
 
     return forward

@@ -41,6 +41,7 @@ def from_mcp(
     effect: EffectName = "compensable",
     undo: str | None = None,
     probe: Probe[ExternalResult] | None = None,
+    errors: Literal["unknown", "refused"] = "unknown",
     guarantees: Guarantees | None = None,
     cost: Cost | Literal["free"] | None = None,
     **options: Unpack[ToolOptions],
@@ -53,6 +54,7 @@ def from_mcp(
         effect: ``read``, ``compensable`` or ``irreversible``.
         undo: The name of the server's tool that undoes it.
         probe: ``async (call, args) -> Probed[ExternalResult]``; looks the call up by ``call.step_key``.
+        errors: ``refused`` if the tool returns an error only for a call that has no effect, now or later.
         guarantees: By default, a tool with an argument ``idempotency_key`` is idempotent; no other can be.
         cost: A price from the arguments as a dictionary, or ``"free"``.
         options: See ``ToolOptions``.
@@ -81,6 +83,7 @@ def from_mcp(
         result_fields=set(_NAMES.validate_python(results.get("required", []))),
         effect=effect,
         probe=probe,
+        errors=errors,
         guarantees=guarantees,
         cost=cost,
         **options,

@@ -10,6 +10,7 @@ import providers
 from temporalio.client import Client, WorkflowFailureError
 
 from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, StepContext, ToolRefused, ToolUnavailable
+from countermand.operations import execute_plan, settled
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import Toolset
@@ -68,12 +69,12 @@ class CountermandDesk:
         steps = tuple(PlannedStep(tool="call_step", args={"step": step}) for step in providers.STEPS)
         plan = Plan(steps=steps, options=SagaOptions(max_attempts=providers.ATTEMPTS))
         with suppress(WorkflowFailureError):
-            await self._client.execute_workflow(PlannedSaga.run, plan, id=order, task_queue=QUEUE)
+            await execute_plan(self._client, plan, saga_id=order, task_queue=QUEUE)
 
     async def recover(self, order: str) -> None:
         """Wait for the saga and, if it was terminated, recover it as the janitor does."""
         with suppress(WorkflowFailureError):
-            await self._client.get_workflow_handle(order).result()
+            await settled(self._client, await self._client.get_workflow_handle_for(PlannedSaga.run, order).result())
         if await recover(self._client, order):
             await self._client.get_workflow_handle(f"{RECOVER}{order}").result()
 

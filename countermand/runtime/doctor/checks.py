@@ -85,7 +85,7 @@ def _temporal(facts: Facts) -> Iterator[Finding]:
     observed = f"server {temporal.version} at {temporal.host}, namespace {temporal.namespace}"
     old = _older(temporal.version, OLDEST_TEMPORAL)
     yield _error("temporal", observed, _upgrade(OLDEST_TEMPORAL)) if old else _ok("temporal", observed)
-    for check in (_tls, _search_attribute, _retention, _workers, _janitor, _clock, _stuck, _undos):
+    for check in (_tls, _search_attribute, _retention, _workers, _janitor, _clock, _stuck, _rollbacks, _undos):
         yield check(temporal)
 
 
@@ -145,6 +145,17 @@ def _stuck(temporal: TemporalFacts) -> Finding:
     return _error("sagas", observed, "'countermand recover --status' lists all")
 
 
+def _rollbacks(temporal: TemporalFacts) -> Finding:
+    backlog = temporal.backlog
+    if backlog.needs_attention:
+        observed = f"steps are in doubt or could not be undone in {counted(backlog.needs_attention, 'saga')}"
+        return _error("rollbacks", observed, "'countermand saga list --state needs_attention' lists them")
+    if backlog.rolling_back:
+        observed = f"unfinished in {counted(backlog.rolling_back, 'saga')}, {backlog.slow_rollbacks} for over 5 minutes"
+        return _warning("rollbacks", observed, "'countermand saga list --state compensating' lists them")
+    return _ok("rollbacks", "all have finished")
+
+
 def _undos(temporal: TemporalFacts) -> Finding:
     if not temporal.unproven_undos:
         return _ok("undos", "no drill is due")
@@ -195,6 +206,9 @@ def _encryption(facts: Facts) -> Iterator[Finding]:
 def _audit(facts: Facts) -> Iterator[Finding]:
     if facts.audit_problem:
         yield from_message("audit log", facts.audit_problem)
+    elif isinstance(facts.temporal, TemporalFacts) and (waiting := facts.temporal.backlog.audit_appends):
+        observed = f"the entries of {counted(waiting, 'saga')} could not be appended yet"
+        yield _error("audit log", observed, "the worker's log and 'countermand recover --status' say why")
     else:
         yield _ok("audit log", "a worker on this machine can write it")
 

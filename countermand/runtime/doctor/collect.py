@@ -34,6 +34,7 @@ from countermand.saga.drills.proofs import last_proofs
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
 from countermand.saga.model.serving import tools_of
+from countermand.saga.recovery.backlog import Backlog, read_backlog
 from countermand.saga.recovery.janitor_schedule import JANITOR, clock_ahead, janitor_health
 from countermand.saga.recovery.namespace import retention
 from countermand.saga.recovery.stuck import stuck_workflows
@@ -91,6 +92,7 @@ async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts |
         unserved_queues=await _unserved_queues(client, endpoints.task_queue),
         # The search for stuck workflows needs the search attribute.
         stuck=tuple(workflow.line for workflow in await stuck_workflows(client)) if registered else (),
+        backlog=await read_backlog(client) if registered else Backlog(),
         unproven_undos=() if endpoints.embedded else await _unproven_undos(client),
     )
 

@@ -4,6 +4,7 @@ from datetime import timedelta
 
 from countermand.runtime.embedded.programs import Program
 from countermand.saga.model.types import Frozen
+from countermand.saga.recovery.backlog import Backlog
 from countermand.saga.recovery.janitor_schedule import JanitorHealth
 
 
@@ -23,6 +24,7 @@ class TemporalFacts(Frozen):
         clock_ahead: How far this machine's clock is ahead of the server's; negative if it is behind.
         unserved_queues: Task queues without a worker.
         stuck: Workflows that make no progress, each with the reason and the fix.
+        backlog: What sagas have left unfinished.
         unproven_undos: Tools that declare a canary, and whose undo was not proven lately.
     """
 
@@ -38,6 +40,7 @@ class TemporalFacts(Frozen):
     clock_ahead: timedelta = timedelta()
     unserved_queues: tuple[str, ...] = ()
     stuck: tuple[str, ...] = ()
+    backlog: Backlog = Backlog()
     unproven_undos: tuple[str, ...] = ()
 
 

@@ -19,7 +19,7 @@ from countermand.saga.model.wording import as_one_line
 from countermand.servers.gateway.config import ServerConfig
 from countermand.servers.gateway.contents import Content
 from countermand.servers.gateway.link import Passed, Reply, Request
-from countermand.servers.gateway.steps import Progress, Servers, server_named
+from countermand.servers.gateway.steps import NotReached, Progress, Servers, server_named
 
 Listed = Callable[[str, list[mcp_types.Tool], list[Content]], None]
 
@@ -37,7 +37,7 @@ START_TIMEOUT = 60.0
 
 _MAX_RETRY_DELAY = 5.0
 
-_NOT_RUN = {mcp_types.INVALID_REQUEST, mcp_types.METHOD_NOT_FOUND, mcp_types.INVALID_PARAMS}
+_NOT_RUN = {mcp_types.METHOD_NOT_FOUND, mcp_types.INVALID_PARAMS}
 """JSON-RPC errors by which a server rejects a call before it runs it."""
 
 
@@ -104,6 +104,10 @@ class ForeignServer:
         except TimeoutError as error:
             raise ToolUnavailable(f"{self.name} returned no result within {seconds:g} s") from error
         except Exception as error:
+            if isinstance(error, MCPError) and error.code == mcp_types.INVALID_REQUEST:
+                # A server that has restarted no longer knows the session.
+                self._look_again.set()
+                raise NotReached(f"{self.name} rejected the call: {error}") from error
             if isinstance(error, MCPError) and error.code in _NOT_RUN:
                 raise ToolRefused(f"{self.name} rejected the call: {error}") from error
             # Transports raise their own errors, in any case there is no result.
@@ -139,7 +143,7 @@ class ForeignServer:
             async with asyncio.timeout(seconds):
                 await self._connected.wait()
         if self._client is None or not self._connected.is_set():
-            raise ToolRefused(f"not run: {self.name} is unavailable: {self._error}")
+            raise NotReached(f"not run: {self.name} is unavailable: {self._error}")
         return self._client
 
     def _new_client(self) -> ProxyClient[ClientTransport]:

@@ -95,6 +95,10 @@ Report = Callable[[StepContext, float, float | None, str | None], Awaitable[None
 """Receives the progress of a call."""
 
 
+class NotReached(ToolRefused):
+    """The server is down, or has forgotten the session: the request did not run, and a later one may."""
+
+
 async def _ignore(_call: StepContext, _done: float, _total: float | None, _message: str | None) -> None:
     pass
 
@@ -157,8 +161,9 @@ class _Calls:
         answer = await self._send(call, rule.do, given)
         if not answer.is_error or rule.effect is Effect.READ:
             return answer
-        if rule.errors == "refused" or (await self.probe(call, args)).answer is ProbeAnswer.NOT_LANDED:
+        if rule.errors == "refused":
             raise ToolRefused(answer.text)
+        # It may be the server's own timeout, whose request lands after any probe.
         raise ToolUnavailable(f"{answer.text} (it is unknown whether the call had an effect)")
 
     def described_undo(self) -> Callable[[StepContext, CallArgs, Answer | None], Awaitable[Undone]]:
@@ -175,7 +180,7 @@ class _Calls:
         rule = self._rule
         if rule.undo is None:
             raise ToolRefused(f"{rule.name} has no undo in gateway.yaml any more: add it and restart the gateway")
-        answer = await self._send(call, rule.undo.tool, self._filled(rule.undo, call, args, result))
+        answer = await self._send_or_retry(call, rule.undo.tool, self._filled(rule.undo, call, args, result))
         if answer.is_error:
             if (await self.probe(call, args)).answer is ProbeAnswer.NOT_LANDED:
                 return Undone(effective=False, detail="there was nothing left to undo")
@@ -187,7 +192,7 @@ class _Calls:
         probe = self._rule.probe
         if probe is None:
             return Probed(ProbeAnswer.UNKNOWN)
-        answer = await self._send(call, probe.tool, self._filled(probe, call, args, None))
+        answer = await self._send_or_retry(call, probe.tool, self._filled(probe, call, args, None))
         if answer.is_error:
             # It may mean "not found", or that the server's database is down.
             return Probed(ProbeAnswer.UNKNOWN)
@@ -196,6 +201,12 @@ class _Calls:
         except Unresolved:
             landed = False
         return Probed(ProbeAnswer.LANDED, answer) if landed else Probed(ProbeAnswer.NOT_LANDED)
+
+    async def _send_or_retry(self, call: StepContext, tool: str, args: JsonObject) -> Answer:
+        try:
+            return await self._send(call, tool, args)
+        except NotReached as error:
+            raise ToolUnavailable(str(error)) from error
 
     async def _send(self, call: StepContext, tool: str, args: JsonObject) -> Answer:
         async def report(progress: float, total: float | None, message: str | None) -> None:
@@ -218,7 +229,8 @@ class _Calls:
 
 def values(call: StepContext, args: CallArgs, result: Answer | None) -> JsonObject:
     """What references are filled from."""
-    known: JsonObject = {"args": args.arguments, "key": call.step_key, "undo_key": f"{call.step_key}:undo"}
+    undo_key = f"{call.key}:undo" if call.key == call.step_key else call.key
+    known: JsonObject = {"args": args.arguments, "key": call.step_key, "undo_key": undo_key}
     for name, answer in (("result", result), ("before", args.before)):
         if answer is not None:
             known[name] = answer.data

@@ -72,8 +72,7 @@ def with_orphans(run: Run, earlier: Ledger) -> Run:
     """The run with the steps of earlier runs that it lacks and that may be in effect: ``orphaned_steps``."""
     return run._replace(
         steps=tuple(
-            other if not step.call and (other.may_be_in_effect or other.call == "unknown") else step
-            for step, other in zip(run.steps, earlier, strict=True)
+            other if not step.call and other.unsettled else step for step, other in zip(run.steps, earlier, strict=True)
         )
     )
 

@@ -21,6 +21,7 @@ from countermand.saga.model.activity_inputs import REFUSED, ProbeOutput, StepInp
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Effect, Frozen, Outcome, ProbeAnswer, SagaState
+from countermand.saga.policy.reservation import reserve_limit
 from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
 from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSaga
 from countermand.testing.proofs import executor
@@ -122,6 +123,8 @@ class _Reader:
             step.no - 1: "optional" if optional else _kind(tool)
             for step in recorded
             if (tool := tools.named(step.tool)).effect is not Effect.READ
+            # An unused reservation is released outside the order of undos.
+            and tool is not reserve_limit
         }
         size = max((step.no for step in recorded), default=0)
         begun = Run("open", _ledger(taken_over, effects, size))
@@ -169,10 +172,11 @@ class _Reader:
             if step["check"]:
                 # A second check has no place in the order of undos.
                 self._activities[event.event_id] = ("check", no)
-            elif no in self.effects:
+            elif no in self.effects or step["undo"]:
                 self._activities[event.event_id] = ("undo" if step["undo"] else "call", no)
                 if step["undo"]:
-                    self._trace.undoes(no)
+                    if no in self.effects:
+                        self._trace.undoes(no)
                     given = await decode(self._converter, task.input, UndoInput)
                     self._undone_next[event.event_id] = [other.call.step_no - 1 for other in given.followed_by]
                 elif no not in self._repeated:
@@ -195,7 +199,8 @@ class _Reader:
             case "check":
                 self._check_failed |= not success
             case "undo":
-                self._trace.undone(no, success=success, independent=self._independent, blind=self._blind)
+                if no in self.effects:
+                    self._trace.undone(no, success=success, independent=self._independent, blind=self._blind)
                 if success:
                     await self._undo_next(event)
             case "probe" if success:
@@ -209,8 +214,9 @@ class _Reader:
         """Read the undos of further steps that the same activity made."""
         output = await decode(self._converter, event.activity_task_completed_event_attributes.result, UndoOutput)
         for no, _ in zip(self._undone_next[scheduled_event_id(event)], output.followed_by, strict=False):
-            self._trace.undoes(no)
-            self._trace.undone(no, success=True)
+            if no in self.effects:
+                self._trace.undoes(no)
+                self._trace.undone(no, success=True)
 
     async def _read_lock(self, marker: LocalMarker) -> None:
         """An undo that does not get its locks has failed, without an activity."""

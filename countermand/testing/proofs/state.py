@@ -51,6 +51,11 @@ class Step(NamedTuple):
         """Whether, for all that this ledger says, the step has an effect now."""
         return self.call not in {"", "refused"} and self.undo != "done"
 
+    @property
+    def unsettled(self) -> bool:
+        """Whether the step may have an effect now, or get one from a call that is on its way."""
+        return self.may_be_in_effect or self.call == "unknown"
+
 
 Ledger = tuple[Step, ...]
 

@@ -119,7 +119,7 @@ def _conflict(state: State, before: int, rules: Rules) -> bool:
         return True
     return any(
         (Rule.RESET_UNDOS in rules and step.call == "done" and step.may_be_in_effect and known.undo != "")
-        or (Rule.RESET_CALLS in rules and not step.call and known.may_be_in_effect)
+        or (Rule.RESET_CALLS in rules and not step.call and known.unsettled)
         for step, known in zip(state.saga.steps[:before], earlier, strict=False)
     )
 

@@ -162,7 +162,7 @@ class _PlaybackInbound(ActivityInboundInterceptor):
         if without_execution(given.call.key) in self._recording.landed:
             await super().execute_activity(input)
         if end.failure is not None and end.failure[0] != REFUSED and isinstance(given, UndoInput):
-            # The undo stays pending, as recorded, and is not retried in this run.
+            # The undo stays pending, as recorded, and is not retried during this run.
             raise ApplicationError(end.failure[1], type=end.failure[0], next_retry_delay=timedelta(days=1))
         if end.failure is not None:
             raise _failure(*end.failure, *([given] if activity.info().is_local else []))

@@ -1,5 +1,7 @@
 """Fixed plans: an invalid one is refused before its first effect, and the report gives the reason."""
 
+from functools import partial
+
 import pytest
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
@@ -16,6 +18,7 @@ from countermand import (
     irreversible,
 )
 from countermand.demo.testing import DemoEnv
+from countermand.operations import execute_plan
 from countermand.saga.recovery.recover import recover
 from countermand.testing.env import Steps
 from countermand.testing.waiting import until
@@ -140,3 +143,12 @@ async def test_a_second_plan_under_the_same_id_can_not_undo_the_first(saga_env: 
         await saga_env.client.execute_workflow(PlannedSaga.run, failing, id=first.id, task_queue=saga_env.task_queue)
 
     assert len(await saga_env.world.active_effects()) == 1
+
+
+async def test_repeating_a_plan_returns_its_report(saga_env: DemoEnv) -> None:
+    execute = partial(execute_plan, saga_env.client, saga_id=saga_env.new_id(), task_queue=saga_env.task_queue)
+
+    assert await execute(Plan(steps=FIRST[:2])) == await execute(Plan(steps=FIRST[:2]))
+    assert len(await saga_env.world.active_effects()) == 1
+    with pytest.raises(WorkflowAlreadyStartedError):
+        await execute(Plan(steps=FIRST[:1]))

@@ -6,7 +6,7 @@ from countermand.demo.world.control import State
 from countermand.demo.world.ledger import LedgerEntry
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.types import SagaState
-from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.sagas import read_saga
 from tests.support.planned_orders import EFFECTS
 from tests.system.crash.cases import Disruption, Phase
@@ -17,10 +17,12 @@ _FINAL = {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION}
 
 
 async def end_state(testbed: CrashTestbed, saga_id: str) -> SagaState | None:
-    """The final state of a saga, reached by its workflow or by its recovery; None while it is running."""
-    for name in (saga_id, f"{RECOVER}{saga_id}"):
+    """The final state of a saga, reached by its workflow, its recovery or its residuals; None while it is running."""
+    for name in (saga_id, f"{RECOVER}{saga_id}", f"{RESIDUALS}{saga_id}"):
         now = await described(testbed, name)
-        if now is None or now.status is WorkflowExecutionStatus.RUNNING:
+        if now is None:
+            continue
+        if now.status is WorkflowExecutionStatus.RUNNING:
             return None
         state = now.typed_search_attributes.get(SAGA_STATE)
         if state in _FINAL:

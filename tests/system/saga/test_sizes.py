@@ -12,15 +12,14 @@ from temporalio.client import Client, WorkflowHandle
 from temporalio.worker import Worker
 
 from countermand import SagaReport, SagaState
+from countermand.operations import settled
 from countermand.payloads.encryption import AesGcm
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.types import CauseKind, Outcome
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
 from countermand.testing.waiting import until
 from tests.support.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
@@ -131,21 +130,19 @@ async def _run_case(worker: RunningWorker, case: Case) -> None:
         report = await _interrupted(client, handle, case)
     else:
         report = await handle.result()
-    if case.ending == "residuals" and report.state is SagaState.NEEDS_ATTENTION:
+    if case.ending == "residuals" and report.state is SagaState.COMPENSATING:
         STORE.back.add(handle.id)
-        for residual in report.residuals:
-            decision = Decision(step_no=residual.step_no, choice=Choice.RETRY, by="grace")
-            assert (await decide(client, handle.id, decision)).settled
+        report = await settled(client, report)
     elif case.ending == "revoke" and report.state is SagaState.COMMITTED:
         report = await revoke(client, handle.id, by="test", actor="operator:grace", reason="w" * 1_000)
         assert report.state is SagaState.COMPENSATED
     if report.state is SagaState.COMMITTED:
         assert len(STORE.of(handle.id)) == sum(step.outcome is Outcome.DONE for step in report.steps)
     else:
-        assert report.state is not SagaState.NEEDS_ATTENTION or case.ending == "residuals"
+        assert report.state is not SagaState.NEEDS_ATTENTION
         assert STORE.of(handle.id) == []
     undone = [int(key.rpartition(":")[2]) for key in STORE.undo_order if key.startswith(f"{handle.id}:")]
-    assert case.ending == "residuals" or undone == sorted(undone, reverse=True)
+    assert undone == sorted(undone, reverse=True)
     assert all(count == 1 for key, count in STORE.effects.items() if key.startswith(f"{handle.id}:"))
     assert len(report.model_dump_json()) < 100 * KB
     for step in report.steps[:-1]:

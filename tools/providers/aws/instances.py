@@ -1,8 +1,8 @@
 """EC2 instances: launched once for each step, and terminated.
 
 The client token is a digest of the step's key. EC2 keeps it until at least 24 hours after the termination, and refuses
-a launch that arrives late. Only a token that was never used can't be blocked: such an undo waits until no launch can
-still be running (``rejects_late_calls=False``), and asks repeatedly before it believes that there is no instance.
+a launch that arrives late. Only a token that was never used can't be blocked: such an undo is repeated when no
+launch can still run (``rejects_late_calls=False``), and asks repeatedly before it believes that there is no instance.
 Source: https://docs.aws.amazon.com/ec2/latest/devguide/ec2-api-idempotency.html.
 """
 

@@ -1,7 +1,7 @@
 """Network load balancers, each with its target group and listener.
 
 Elastic Load Balancing has no tokens. The names are digests of the step's key, and creating the same name again with the
-same settings succeeds. A deleted name is free again, so an undo waits until no call can still be running
+same settings succeeds. A deleted name is free again, so an undo is repeated when no call can still be running
 (``rejects_late_calls=False``). Source: the documentation of CreateLoadBalancer and CreateTargetGroup.
 """
 
@@ -10,7 +10,7 @@ from datetime import timedelta
 
 from pydantic import Field
 
-from countermand.saga.model.errors import ToolUnavailable
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import Frozen, ListedEffect, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.providers.aws.connection import KEY_TAG, Refused, Response, call, call_all, visible_within
 from countermand.tools.providers.aws.instances import Tag, describe
@@ -93,6 +93,10 @@ class TagDescriptions(Response):
 async def create(step: StepContext, instance_ids: tuple[str, ...]) -> LoadBalancer:
     """Create a load balancer in front of instances, which may still be starting."""
     instances = await describe(*instance_ids)
+    if stopped := [instance.instance_id for instance in instances if instance.state.name not in {"pending", "running"}]:
+        raise ToolRefused(f"{', '.join(stopped)}: not running: name only instances that run, or are starting")
+    if len({instance.vpc_id for instance in instances}) != 1:
+        raise ToolRefused("the instances are not in one VPC: create a load balancer for each VPC")
     tags = [{"Key": KEY_TAG, "Value": step.step_key}]
     name = _name(step)
     made = await call(
@@ -128,6 +132,8 @@ async def create(step: StepContext, instance_ids: tuple[str, ...]) -> LoadBalanc
     except Refused as refused:
         # A part exists: this is not a refusal without an effect.
         raise ToolUnavailable(f"created only in part: {refused}") from None
+    if balancer.state.code == "failed":
+        raise ToolUnavailable(f"created only in part: AWS could not set up {name}")
     return _result(balancer)
 
 
@@ -137,7 +143,8 @@ async def find(step: StepContext, _args: object) -> Probed[LoadBalancer]:
     if balancer is None:
         return Probed(ProbeAnswer.NOT_LANDED if group is None else ProbeAnswer.UNKNOWN)
     described = await call("elbv2", "describe_listeners", Listeners, LoadBalancerArn=balancer.load_balancer_arn)
-    return Probed(ProbeAnswer.LANDED, _result(balancer)) if described.listeners else Probed(ProbeAnswer.UNKNOWN)
+    complete = described.listeners and balancer.state.code != "failed"
+    return Probed(ProbeAnswer.LANDED, _result(balancer)) if complete else Probed(ProbeAnswer.UNKNOWN)
 
 
 async def delete(step: StepContext) -> Undone:
@@ -162,9 +169,12 @@ async def delete(step: StepContext) -> Undone:
 
 
 async def is_active(arn: str) -> bool:
-    """Whether a load balancer has started."""
+    """Whether a load balancer has started. Raises ``ToolRefused`` if it never will."""
     described = await call("elbv2", "describe_load_balancers", Balancers, LoadBalancerArns=[arn])
-    return {balancer.state.code for balancer in described.load_balancers} == {"active"}
+    states = {balancer.state.code for balancer in described.load_balancers}
+    if "failed" in states:
+        raise ToolRefused(f"AWS could not set up {arn}: undo it, and create another one")
+    return states == {"active"}
 
 
 async def list_load_balancers() -> list[ListedEffect]:

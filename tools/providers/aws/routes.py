@@ -84,6 +84,13 @@ async def current_records(hostname: str) -> Records:
 
 async def replace(step: StepContext, route: RouteHostName) -> Routed:
     """Lead a host name to load balancers, if its records are still the expected ones, and wait for all servers."""
+    own = [(f"{route.hostname}.", "A"), (f"{_OWNER}{route.hostname}.", "TXT")]
+    for record in route.replaces:
+        if (record.get("Name"), record.get("Type")) not in own:
+            raise ToolRefused(
+                f"replaces: the {record.get('Type')} record of {record.get('Name')} is not an address of "
+                f"{route.hostname}: pass exactly what read_host_name returned"
+            )
     zone, made = await _zone_of(route.hostname), _records(step, route)
     try:
         changed = await _change(step, zone, route.replaces, made)
@@ -94,7 +101,10 @@ async def replace(step: StepContext, route: RouteHostName) -> Routed:
         return Routed(hostname=route.hostname)
 
     async def in_sync() -> bool:
-        described = await call("route53", "get_change", Changed, Id=changed.id)
+        try:
+            described = await call("route53", "get_change", Changed, Id=changed.id)
+        except ToolRefused as refused:
+            raise ToolUnavailable(f"the change was made, but its status can't be read: {refused}") from None
         return described.change_info.status == "INSYNC"
 
     if not await poll(in_sync, within=SPREADS_WITHIN):
@@ -179,7 +189,12 @@ async def _zone_of(hostname: str) -> str:
     matching = [zone for zone in zones if f".{hostname}.".endswith(f".{zone.name}")]
     if not matching:
         raise ToolRefused(f"the account has no hosted zone for {hostname}")
-    return max(matching, key=lambda zone: len(zone.name)).id
+    name = max((zone.name for zone in matching), key=len)
+    zone_id, *others = (zone.id for zone in matching if zone.name == name)
+    if others:
+        # Such as a public and a private one.
+        raise ToolRefused(f"{hostname} is ambiguous: the account has {1 + len(others)} hosted zones named {name}")
+    return zone_id
 
 
 def _records(step: StepContext, route: RouteHostName) -> Records:
@@ -188,7 +203,8 @@ def _records(step: StepContext, route: RouteHostName) -> Records:
     for target in sorted(route.targets, key=lambda target: target.address):
         alias: JsonObject = {
             "HostedZoneId": target.zone_id,
-            "DNSName": f"{target.address}.",
+            # As Route 53 returns it; otherwise the undo would not recognize the record.
+            "DNSName": f"{target.address.lower().removesuffix('.')}.",
             "EvaluateTargetHealth": False,
         }
         shared: JsonObject = {"SetIdentifier": target.address, "Weight": 1} if len(route.targets) > 1 else {}

@@ -19,7 +19,7 @@ from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.scope import bound
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext
+from countermand.saga.model.types import Frozen, StepContext
 
 STEP_HEADER = "X-Countermand-Step"
 """The header with the key of the step that sent a message."""
@@ -46,10 +46,6 @@ class SentMail(Frozen):
 
     message_id: str
     to: EmailStr
-
-
-CANNOT_ASK: Probed[SentMail] = Probed(ProbeAnswer.UNKNOWN)
-"""What every probe returns: SMTP can't be asked whether a message was sent."""
 
 
 async def _from_environment() -> MailAccount:

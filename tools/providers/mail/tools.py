@@ -5,7 +5,7 @@ from datetime import timedelta
 from pydantic import EmailStr, Field
 
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, Probed, StepContext
+from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import irreversible
 from countermand.tools.options import Execution
 from countermand.tools.providers.mail import smtp
@@ -22,12 +22,7 @@ class SendMail(Frozen):
     body: str = Field(max_length=50_000, description="The message, as plain text.")
 
 
-async def _cannot_ask(_call: StepContext, _args: SendMail) -> Probed[SentMail]:
-    return smtp.CANNOT_ASK
-
-
 @irreversible(
-    probe=_cannot_ask,
     cost="free",
     execution=Execution(timeout=SENT_WITHIN, max_attempts=1, provider="smtp"),
 )

@@ -122,6 +122,9 @@ async def _authorize(call: StepContext, charge: Charge, key: str) -> PaymentInte
 async def _capture(call: StepContext, payment_id: str, amount: Money | None, key: str) -> PaymentIntent:
     params: PaymentIntentCaptureParams = {"metadata": {CAPTURE_KEY: call.step_key}}
     if amount is not None:
+        # Stripe takes a bare number, in the currency of the hold.
+        if (currency := (await _read(payment_id)).currency) != amount.currency:
+            raise ToolRefused(f"{payment_id} holds {currency.upper()}, so {amount} can't be captured from it")
         params["amount_to_capture"] = to_stripe(amount)
     return await answered(client().v1.payment_intents.capture_async(payment_id, params, {"idempotency_key": key}))
 

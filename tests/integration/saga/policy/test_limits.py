@@ -140,6 +140,16 @@ async def test_the_reservation_of_a_declined_card_is_reused(saga_env: DemoEnv, s
     assert await active_kinds(saga_env) == ["payment"]
 
 
+async def test_a_declined_card_uses_up_nothing_of_the_day(saga_env: DemoEnv, script: Callable[..., str]) -> None:
+    declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
+    tenant, team = saga_env.task_queue, team_with_limits(day=Limit(count=1))
+    for payment in (declined, CHARGE):
+        turn = await saga_env.start_turn(TEXT, model=script(QUOTE, payment, COMMIT, BYE), team=team, tenant=tenant)
+        assert (await turn.result()).saga.state is SagaState.COMMITTED
+
+    assert await active_kinds(saga_env) == ["payment"]
+
+
 async def test_a_released_reservation_is_not_reused(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     declined = calls(("authorize_payment", QUOTED | {"card_token": "tok_decline"}))
     back = calls(("undo_to", {"step_no": 1}))

@@ -57,6 +57,7 @@ async def adapted(shop: Shop, temporal_local: Client, world: WorldUnderTest) -> 
         "charge_in_words",
         undo="refund_charge",
         probe=find,
+        errors="refused",
         guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
         cost="free",
     )
@@ -71,7 +72,7 @@ def ended(step: StepReport) -> tuple[str, Outcome | None, Compensation]:
 async def test_two_tools_of_a_server_run_as_a_step_and_its_undo(adapted: DemoEnv, shop: Shop) -> None:
     report = await adapted.run_plan(PlannedStep(tool="charge", args={"amount": 149}), REFUSED)
 
-    key = f"{report.id}:1"
+    key = report.steps[0].key
     assert report.state is SagaState.COMPENSATED
     assert ended(report.steps[0]) == ("charge", Outcome.DONE, Compensation.DONE)
     assert shop.ledger == [(key, "do"), (f"{key}:undo", "undo")]
@@ -82,7 +83,7 @@ async def test_a_committed_charge_remains(adapted: DemoEnv, shop: Shop) -> None:
     report = await adapted.run_plan(PlannedStep(tool="charge", args={"amount": 149}))
 
     assert report.state is SagaState.COMMITTED
-    assert shop.paid == {f"pay-{report.id}:1": 149}
+    assert shop.paid == {f"pay-{report.steps[0].key}": 149}
 
 
 async def test_a_charge_whose_response_was_lost_is_retried_with_the_same_key(adapted: DemoEnv, shop: Shop) -> None:
@@ -103,7 +104,7 @@ async def test_a_charge_whose_outcome_stays_unknown_is_undone_by_its_key(adapted
     assert shop.paid == {}
 
 
-async def test_an_error_that_the_probe_confirms_is_a_refusal_with_the_servers_message(adapted: DemoEnv) -> None:
+async def test_an_error_can_be_declared_a_refusal_with_the_servers_message(adapted: DemoEnv) -> None:
     report = await adapted.run_plan(PlannedStep(tool="charge_in_words", args={"amount": 5000}))
 
     assert ended(report.steps[0]) == ("charge_in_words", Outcome.REFUSED, Compensation.NONE)

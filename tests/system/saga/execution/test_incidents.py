@@ -141,15 +141,17 @@ async def test_inc_23_a_cancel_before_the_mail_undoes_everything(saga_env: DemoE
     assert (await saga_env.world.operations()).count("mail.send") == INCIDENTS["inc-23"]["emails"]
 
 
-async def test_inc_25_a_failed_undo_is_reported_and_does_not_stop_the_others(runner: SagaRunner) -> None:
+async def test_inc_25_a_failed_undo_is_reported_with_the_undos_that_wait_for_it(runner: SagaRunner) -> None:
     finished = await runner.run(
         call("make_cluster"), call("hold_stock", undo=("refused",)), call("hold_money", "refused")
     )
 
     assert finished.report.state is SagaState.NEEDS_ATTENTION
-    assert [left.tool for left in finished.report.residuals] == ["hold_stock"]
-    assert len(await runner.world.active_effects()) == INCIDENTS["inc-25"]["reserved_A"]
-    assert finished.undone == [1]
+    residuals = [(left.tool, left.status) for left in finished.report.residuals]
+    assert residuals == [("make_cluster", "waiting"), ("hold_stock", "failed")]
+    kinds = [effect.kind for effect in await runner.world.active_effects()]
+    assert kinds.count("reservation") == INCIDENTS["inc-25"]["reserved_A"]
+    assert finished.undone == []
 
 
 async def test_inc_27_no_confirmation_is_sent_for_an_order_that_failed(saga_env: DemoEnv) -> None:

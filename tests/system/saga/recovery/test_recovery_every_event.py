@@ -157,7 +157,7 @@ async def test_residuals_are_held_wherever_the_workflow_is_terminated(saga_env: 
         await until(held)
         residuals = saga_env.client.get_workflow_handle_for(ResidualsWorkflow.run, f"{RESIDUALS}{handle.id}")
         report = (await residuals.query(ResidualsWorkflow.report)).saga
-        assert [residual.step_no for residual in report.residuals] == [ROUTE]
+        assert [residual.step_no for residual in report.residuals] == [2, 4, 5, 6, ROUTE]
 
     await asyncio.gather(*(residuals_after(index) for index in range(last - 12, last + 1, 1 if full else 8)))
 

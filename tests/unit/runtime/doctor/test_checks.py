@@ -6,6 +6,7 @@ import pytest
 
 from countermand.runtime.doctor.checks import Status, diagnose
 from countermand.runtime.doctor.facts import Facts, RedisFacts, TemporalFacts
+from countermand.saga.recovery.backlog import Backlog
 from countermand.saga.recovery.janitor_schedule import JanitorHealth
 
 TEMPORAL = TemporalFacts(
@@ -41,7 +42,7 @@ def test_a_good_installation_has_no_problem() -> None:
     findings = diagnose(GOOD)
 
     assert {finding.status for finding in findings} == {Status.OK}
-    assert len(findings) == 15
+    assert len(findings) == 16
 
 
 @pytest.mark.parametrize(
@@ -92,3 +93,17 @@ def test_embedded_servers_need_no_payload_key() -> None:
     findings = diagnose(GOOD.model_copy(update={"embedded": True, "payload_keys": ()}))
 
     assert {finding.status for finding in findings} == {Status.OK}
+
+
+@pytest.mark.parametrize(
+    ("backlog", "problem"),
+    [
+        (Backlog(needs_attention=1), ("rollbacks", Status.ERROR)),
+        (Backlog(rolling_back=1), ("rollbacks", Status.WARNING)),
+        (Backlog(audit_appends=1), ("audit log", Status.ERROR)),
+    ],
+)
+def test_unfinished_work_is_reported(backlog: Backlog, problem: tuple[str, Status]) -> None:
+    findings = diagnose(GOOD.model_copy(update=temporal(backlog=backlog)))
+
+    assert [(finding.check, finding.status) for finding in findings if finding.status is not Status.OK] == [problem]

@@ -5,6 +5,7 @@ from operator import attrgetter
 
 import pytest
 
+from countermand.testing.proofs.attempts import PROVIDERS, Mistake, Provider, violations
 from countermand.testing.proofs.rules import Rule
 from countermand.testing.proofs.search import Bounds
 from countermand.testing.proofs.tables import check
@@ -22,3 +23,13 @@ def test_no_state_of_one_step_with_one_fault_violates_an_invariant() -> None:
 
     assert result.states > 100
     assert not result.violated
+
+
+@pytest.mark.parametrize("provider", PROVIDERS, ids=str)
+def test_with_any_provider_the_report_is_true_and_nobody_is_harmed(provider: Provider) -> None:
+    assert not violations(provider)
+
+
+@pytest.mark.parametrize("mistake", Mistake, ids=attrgetter("name"))
+def test_each_mistake_with_weak_providers_is_found(mistake: Mistake) -> None:
+    assert any(violations(provider, mistake) for provider in PROVIDERS)

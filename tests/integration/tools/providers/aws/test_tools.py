@@ -142,3 +142,12 @@ async def test_throttling_is_retried_later(world: WorldUnderTest) -> None:
     with pytest.raises(ToolUnavailable, match="RequestLimitExceeded") as throttled:
         await launch_instances.forward(a_call(), await a_launch())
     assert throttled.value.retry_after
+
+
+async def test_a_route_replaces_no_record_of_another_host(world: WorldUnderTest) -> None:
+    await route_host_name.forward(a_call(), await a_route())
+    theirs = (await a_route()).model_copy(update={"hostname": "grace.example.dev"})
+    before = await world.ledger()
+    with pytest.raises(ToolRefused, match="is not an address of grace"):
+        await route_host_name.forward(a_call(), theirs)
+    assert await world.ledger() == before

@@ -141,3 +141,9 @@ async def test_the_probe_reports_what_landed(world: WorldUnderTest) -> None:
     held = await hold_card_payment.forward(call, args)
     assert (await hold_card_payment.probe(call, args)).result == held
     assert len(await world.ledger()) == 1
+
+
+async def test_a_part_in_another_currency_is_not_captured(world: WorldUnderTest) -> None:
+    with pytest.raises(ToolRefused, match="holds USD"):
+        await capture_card_payment.forward(a_call(), await a_capture(amount=Money(amount=5000, currency="jpy")))
+    assert CAPTURE not in await world.operations()

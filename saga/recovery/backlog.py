@@ -1,0 +1,33 @@
+"""Counts the work that sagas have left unfinished, for ``doctor``, the metrics and the page."""
+
+from datetime import UTC, datetime
+
+from pydantic import Field
+from temporalio.client import Client
+
+from countermand.saga.execution.alerts import SLOW_AFTER
+from countermand.saga.model.types import Frozen
+
+
+class Backlog(Frozen):
+    """Numbers of sagas."""
+
+    needs_attention: int = Field(default=0, description="With a step in doubt, or an undo that failed for good.")
+    rolling_back: int = Field(default=0, description="Whose rollback goes on after their caller got its answer.")
+    slow_rollbacks: int = Field(default=0, description="Of these, those that are older than five minutes.")
+    audit_appends: int = Field(default=0, description="Whose entries could not be appended to the audit log yet.")
+
+
+async def read_backlog(client: Client) -> Backlog:
+    """The backlog of the whole namespace."""
+
+    async def running(query: str) -> int:
+        return (await client.count_workflows(f"{query} AND ExecutionStatus = 'Running'")).count
+
+    healing = "WorkflowType = 'ResidualsWorkflow' AND SagaState = 'compensating'"
+    return Backlog(
+        needs_attention=await running("WorkflowType = 'ResidualsWorkflow' AND SagaState = 'needs_attention'"),
+        rolling_back=await running(healing),
+        slow_rollbacks=await running(f"{healing} AND StartTime < '{(datetime.now(UTC) - SLOW_AFTER).isoformat()}'"),
+        audit_appends=await running("WorkflowType = 'AuditSaga'"),
+    )

@@ -1,0 +1,44 @@
+"""A tool that blocks the worker's event loop for longer than a heartbeat may take."""
+
+import asyncio
+import threading
+
+import pytest
+from temporalio.client import Client
+
+from countermand import Frozen, Guarantees, PlannedStep, SagaState, StepContext, Undone, compensable
+from countermand.demo.testing import WorldUnderTest
+from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
+from tests.support.served_tools import served
+
+
+async def test_it_is_named_in_the_log_and_costs_no_saga_an_attempt(
+    temporal_local: Client, world: WorldUnderTest, caplog: pytest.LogCaptureFixture
+) -> None:
+    waiting, unblocked, attempts = asyncio.Event(), asyncio.Event(), list[int]()
+
+    async def undo(_call: StepContext, _args: Frozen, _result: Frozen | None) -> Undone:
+        return Undone(effective=True)
+
+    @compensable(undo=undo, guarantees=Guarantees(idempotent=True))
+    async def healthy(call: StepContext, args: Frozen) -> Frozen:
+        """Wait for the other tool."""
+        attempts.append(call.attempt)
+        waiting.set()
+        await unblocked.wait()
+        return args
+
+    @compensable(undo=undo, guarantees=Guarantees(idempotent=True, rejects_late_calls=True))
+    async def legacy_sdk(call: StepContext, args: Frozen) -> Frozen:
+        """Call a blocking library."""
+        attempts.append(call.attempt)
+        await waiting.wait()
+        threading.Event().wait(HEARTBEAT_TIMEOUT.total_seconds() + 2)
+        unblocked.set()
+        return args
+
+    async with served(temporal_local, world, healthy, legacy_sdk) as env:
+        reports = await asyncio.gather(*(env.run_plan(PlannedStep(tool=name)) for name in ("healthy", "legacy_sdk")))
+
+    assert ([report.state for report in reports], attempts) == ([SagaState.COMMITTED] * 2, [1, 1])
+    assert "legacy_sdk blocks the worker's event loop" in caplog.text

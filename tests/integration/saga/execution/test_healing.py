@@ -1,0 +1,163 @@
+"""Rollbacks outlast outages, in strict order, and people are told of those that don't."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
+from datetime import datetime, timedelta
+
+import pytest
+from temporalio import activity
+from temporalio.client import Client
+from temporalio.testing import WorkflowEnvironment
+
+from countermand import (
+    CountermandPlugin,
+    Execution,
+    Frozen,
+    PlannedStep,
+    SagaState,
+    StepContext,
+    ToolRefused,
+    Toolset,
+    ToolUnavailable,
+    Undone,
+    compensable,
+)
+from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.team.definition import Agent, Team
+from countermand.demo.testing import WorldUnderTest
+from countermand.operations import Choice, Decision, decide, settled
+from countermand.runtime.worker import build_worker
+from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.recovery.backlog import read_backlog
+from countermand.saga.recovery.recover import recover
+from countermand.testing import servers
+from countermand.testing.env import SagaEnv
+from countermand.testing.waiting import until
+from tests.support.chat_orders import calls
+from tests.support.served_tools import served
+from tests.support.webhooks import webhook
+
+
+class Entry(Frozen):
+    account: str
+
+
+TRANSFER = [PlannedStep(tool="post", args={"account": account}) for account in ("debit", "credit", "closed")]
+
+
+class Bank:
+    """It can't reverse a credit for as long as its outage lasts, by Temporal's clock."""
+
+    def __init__(self, outage: timedelta) -> None:
+        self.outage, self.reversed = outage, list[str]()
+        self._down_since: datetime | None = None
+
+        async def reverse(_call: StepContext, args: Entry, _result: Entry | None) -> Undone:
+            now = activity.info().scheduled_time
+            self._down_since = self._down_since or now
+            if args.account == "credit" and now - self._down_since < self.outage:
+                raise ToolUnavailable("down for customer Ada")
+            self.reversed.append(args.account)
+            return Undone(effective=True)
+
+        @compensable(undo=reverse, execution=Execution(undo_attempts=1))
+        async def post(_call: StepContext, args: Entry) -> Entry:
+            """Post an entry."""
+            if args.account == "closed":
+                raise ToolRefused("the account is closed")
+            return args
+
+        self.tools = Toolset(post)
+
+
+@asynccontextmanager
+async def skipping(bank: Bank, *urls: str) -> AsyncGenerator[tuple[SagaEnv, WorkflowEnvironment]]:
+    """A server of its own: it skips no more time once a child has outlived its parent (temporalio/sdk-java#1540)."""
+    async with servers.temporal_skipping(CountermandPlugin(bank.tools, notify=urls)) as server:
+        env = SagaEnv(client=server.client, task_queue="bank", visibility=False)
+        async with build_worker(env.client, task_queue=env.task_queue):
+            yield env, server
+        await env.replay()
+
+
+@pytest.mark.parametrize("outage", [timedelta(seconds=10), timedelta(minutes=10), timedelta(hours=6)], ids=str)
+async def test_a_rollback_outlasts_an_outage(outage: timedelta) -> None:
+    bank = Bank(outage)
+    async with skipping(bank) as (env, server):
+        report = await env.run_plan(*TRANSFER)
+        assert report.state is SagaState.COMPENSATING
+        assert [left.status for left in report.residuals] == ["waiting", "retrying"]
+
+        time_passes = asyncio.create_task(server.sleep(timedelta(days=1)))
+        ended = await env.client.get_workflow_handle_for(ResidualsWorkflow.run, f"residuals/{report.id}").result()
+        time_passes.cancel()
+
+    assert ended.saga.state is SagaState.COMPENSATED
+    assert bank.reversed == ["credit", "debit"]
+
+
+async def test_an_outage_of_25_hours_is_reported_to_every_receiver_once() -> None:
+    bank = Bank(timedelta(hours=25))
+    with webhook() as steady, webhook(rejects=2) as flaky:
+        async with skipping(bank, steady.url, flaky.url) as (env, server):
+            report = await env.run_plan(*TRANSFER)
+            env.started.append(f"residuals/{report.id}")
+
+            await server.sleep(bank.outage)
+
+            assert (await settled(env.client, report)).state is SagaState.NEEDS_ATTENTION
+            await until(lambda: flaky.has("needs attention"))
+    slow, attention = steady.received
+    assert flaky.received == [slow, attention]
+    assert "Rollbacks wait for" in slow
+    assert f"step 2 (post) could not be undone. See: countermand saga show {report.id}" in attention
+    assert "Ada" not in slow + attention
+    assert bank.reversed == []
+
+
+async def test_an_operator_can_settle_an_undo_that_is_retried(temporal_local: Client, world: WorldUnderTest) -> None:
+    bank = Bank(timedelta.max)
+    async with served(temporal_local, world, bank.tools) as env:
+        report = await env.run_plan(*TRANSFER)
+
+        async def is_counted() -> int:
+            return (await read_backlog(env.client)).rolling_back
+
+        await until(is_counted)
+        assert not await recover(env.client, report.id)
+        assert not (await decide(env.client, report.id, Decision(step_no=2, choice=Choice.RETRY, by="grace"))).settled
+        await decide(env.client, report.id, Decision(step_no=2, choice=Choice.DONE_BY_HAND, by="grace"))
+
+        assert (await settled(env.client, report)).state is SagaState.COMPENSATED
+    assert bank.reversed == ["debit"]
+
+
+async def test_a_rollback_heals_although_it_was_terminated(temporal_local: Client, world: WorldUnderTest) -> None:
+    bank = Bank(timedelta.max)
+    async with served(temporal_local, world, bank.tools) as env:
+        report = await env.run_plan(*TRANSFER)
+        await env.client.get_workflow_handle(f"residuals/{report.id}").terminate()
+        assert await recover(env.client, report.id)
+        bank.outage = timedelta()
+
+        assert (await settled(env.client, report)).state is SagaState.COMPENSATED
+    assert [*dict.fromkeys(bank.reversed)] == ["credit", "debit"]
+
+
+async def test_the_conversation_learns_the_end(
+    temporal_local: Client, world: WorldUnderTest, script: Callable[..., str]
+) -> None:
+    bank = Bank(timedelta.max)
+    model = script(calls(("post", {"account": "credit"})), calls(("abort", {"reason": "wrong account"})))
+    team = Team(agents=(Agent(name="teller", instructions="Post entries.", tools=("post",)),))
+    async with served(temporal_local, world, bank.tools) as env:
+        talk = env.chat(model=model, team=team)
+        assert "Still under way" in (await talk.say("credit it", confirmed=True)).text
+        bank.outage = timedelta()
+
+        async def is_told() -> bool:
+            context = await env.client.get_workflow_handle(talk.chat.session).query(ChatSession.context)
+            return "Nothing remains in effect" in str(context.messages[-1])
+
+        await until(is_told)
