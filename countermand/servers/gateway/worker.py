@@ -94,8 +94,8 @@ class Steps:
 class GatewayPlugin(CountermandPlugin):
     """Adds the gateway's workflow, and the steps of tools that are not known when the worker starts."""
 
-    def __init__(self, steps: Steps, audit: AuditLog, cipher: Cipher | None) -> None:
-        super().__init__(Toolset(), audit=audit, cipher=cipher)
+    def __init__(self, steps: Steps, audit: AuditLog, cipher: Cipher | None, notify: Sequence[str] = ()) -> None:
+        super().__init__(Toolset(), audit=audit, cipher=cipher, notify=notify)
         self._steps = steps
         steps.serving = self._serving
 
@@ -123,7 +123,8 @@ async def run_worker(config: GatewayConfig, settings: Settings, *, while_used: b
         audit = open_audit_log(settings)
         stack.callback(audit.close)
         steps = Steps(hub, servers)
-        client = await connect(endpoints, GatewayPlugin(steps, audit, load_cipher(settings.state_folder)))
+        notify = settings.notify_urls.get_secret_value().split()
+        client = await connect(endpoints, GatewayPlugin(steps, audit, load_cipher(settings.state_folder), notify))
         queue = queue_of(endpoints.task_queue, config.name)
         async with serving(config, client, steps, folder=folder, task_queue=queue):
             log.info("serving", gateway=config.name, task_queue=queue)
