@@ -56,6 +56,8 @@ FIGURES = (
     Figure(
         "A team's swarm, 500 ms model: throughput", "swarm.py --model-ms 500 --concurrency 6", "throughput_ratio", 0.95
     ),
+    Figure("One hot counter, against separate rows: throughput", "contention.py", "throughput_ratio", 0.8),
+    Figure("An uncontended lock, against a step: latency", "contention.py", "lock_ratio", 2),
     Figure("Context over MCP: latency", "context_cache.py", "mcp_p50_ratio", 1.25),
 )
 

@@ -1,5 +1,6 @@
 """Accounts in a database, and tools that many sagas use at once."""
 
+from dataclasses import replace
 from datetime import timedelta
 
 from countermand import Execution, Frozen, Pack, PlannedStep
@@ -53,8 +54,11 @@ def insert_card(rows: Rows, args: Posting) -> Posting:
     return args
 
 
+add_locked = replace(add_amount, name="add_locked", locks=("account:{account}",))
+
+
 def step(tool: str, account: int, amount: int = 0) -> PlannedStep:
     return PlannedStep(tool=tool, args={"account": account, "amount": amount})
 
 
-TOOLS = Pack(add_amount, update_balance, set_balance_now, insert_account, insert_card, pauses.TOOLS)
+TOOLS = Pack(add_amount, add_locked, update_balance, set_balance_now, insert_account, insert_card, pauses.TOOLS)

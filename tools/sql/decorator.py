@@ -41,7 +41,7 @@ def sql_tool(
         effect: ``read`` if the function writes nothing.
         cost: What a write costs, or ``"free"``.
         harmless: What may remain after an undo, in addition to the database's ``harmless``.
-        options: See ``@tool``.
+        options: See ``ToolOptions``.
 
     Raises:
         ToolDeclarationError: The function has other parameters, or lacks annotations.
@@ -86,11 +86,11 @@ def sql_tool(
 
 
 def _signature(function: Callable[[Rows, ArgsT], ResultT]) -> tuple[type[ArgsT], type[ResultT]]:
-    """The argument and result models in a function's annotations; ``@tool`` checks them."""
+    """The argument and result models in a function's annotations; the decorators check them."""
     name, hints = function.__name__, get_type_hints(function)
     parameters = list(inspect.signature(function).parameters)
     if inspect.iscoroutinefunction(function) or len(parameters) != 2 or hints.get(parameters[0]) is not Rows:  # noqa: PLR2004 - rows and args
         raise ToolDeclarationError(
             f"tool {name!r} must be a function (rows: Rows, args: <a pydantic model>), without async"
         )
-    return hints.get(parameters[1]), hints.get("return")  # pyright: ignore[reportReturnType] - checked by ``@tool``
+    return hints.get(parameters[1]), hints.get("return")  # pyright: ignore[reportReturnType] - checked there

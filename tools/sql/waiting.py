@@ -27,6 +27,9 @@ T = TypeVar("T")
 SWEEP_EVERY = 32
 """Writes between two sweeps. A sweep examines twice as many steps, so that held marks can't pile up."""
 
+_PLACE_SECONDS = 5.0
+"""How long the place of a killed worker's call stays in the queue."""
+
 _POLL_SECONDS = (0.02, 0.25)
 """The shortest and the longest pause between two looks at the holders."""
 
@@ -85,16 +88,17 @@ class _Waiter:
         self._transact, self._call, self._timeout = transact, call, timeout
         self._since = time.time()
         self._until = self._since + timeout.total_seconds()
-        self._queued = False
+        self._renewed = 0.0
 
     async def wait(self, busy: Busy) -> None:
         """Return when one of the steps in the way is gone."""
-        self._queued = True
         await self._transact(lambda tables: self._enqueue(tables, busy))
         pause, longest = _POLL_SECONDS
         while True:
             if time.time() >= self._until:
                 raise ToolBusy.timed_out(busy.mark.name, _blockers(busy)[0], self._timeout)
+            if time.time() > self._renewed + _PLACE_SECONDS / 3:
+                await self._transact(lambda tables: self._enqueue(tables, busy))
             await asyncio.sleep(pause)
             pause = min(1.5 * pause, longest)
             if await _release_ended(self._transact, busy.holders):
@@ -104,11 +108,12 @@ class _Waiter:
 
     async def leave(self) -> None:
         """Give up the place; if that fails, it expires."""
-        if self._queued:
+        if self._renewed:
             with suppress(ToolUnavailable):
                 await self._transact(self._dequeue)
 
     def _enqueue(self, tables: Tables, busy: Busy) -> None:
+        self._renewed = time.time()
         self._dequeue(tables)
         tables.connection.execute(
             WAITS.insert().values(
@@ -118,7 +123,7 @@ class _Waiter:
                 shared=busy.mark.shared,
                 waits_for=_blockers(busy),
                 since=self._since,
-                until=self._until,
+                until=self._renewed + _PLACE_SECONDS,
             )
         )
 

@@ -3,6 +3,7 @@
 import os
 import uuid
 from collections.abc import AsyncGenerator, Generator
+from pathlib import Path
 
 import pytest
 from sqlalchemy import make_url
@@ -24,8 +25,11 @@ async def postgresql_port() -> AsyncGenerator[int]:
 
 
 @pytest.fixture(params=["postgresql", *(["mysql"] if MYSQL else [])])
-def url(request: pytest.FixtureRequest, postgresql_port: int) -> Generator[str]:
+def url(request: pytest.FixtureRequest, postgresql_port: int, tmp_path: Path) -> Generator[str]:
     """An empty database."""
+    if request.param == "sqlite":
+        yield f"sqlite:///{tmp_path}/shop.db"
+        return
     is_mysql, name = request.param == "mysql", f"shop_{uuid.uuid4().hex}"
     address = str(MYSQL) if is_mysql else dsn(postgresql_port).replace("postgresql://", "postgresql+psycopg://")
     server = OtherProgram(address)

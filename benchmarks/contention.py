@@ -1,0 +1,121 @@
+"""What sharing data costs, each figure paired in one run.
+
+``throughput_ratio``: sagas that sell from one hot counter, against the same sagas on separate rows.
+``lock_ratio``: the latency that taking and releasing a free lock adds, against that of one more ordinary step.
+"""
+
+import argparse
+import asyncio
+import json
+import os
+import tempfile
+from statistics import median
+from time import perf_counter
+
+from sqlalchemy import create_engine
+
+from countermand import CountermandPlugin, Frozen, PlannedStep, SagaState, StepContext, Toolset, compensable
+from countermand.runtime.worker import build_worker
+from countermand.testing import SagaEnv
+from countermand.testing.servers import temporal_local
+from countermand.tools.sql import Database, Rows, sql_tool
+
+CONCURRENCY = 32
+STOCK = Database("BENCHMARK_DATABASE")
+
+
+class Item(Frozen):
+    """A row of the stock."""
+
+    no: int
+
+
+@sql_tool(STOCK, cost="free")
+def sell(rows: Rows, args: Item) -> Item:
+    """Take one from the stock."""
+    rows.add("bench_stock", args.no, stock=-1)
+    return args
+
+
+@compensable(undo=lambda: None)
+async def ordinary(_call: StepContext, args: Item) -> Item:
+    """Do nothing."""
+    return args
+
+
+@compensable(undo=lambda: None, locks="item:{no}")
+async def locking(_call: StepContext, args: Item) -> Item:
+    """Do nothing, under a lock."""
+    return args
+
+
+async def seconds_of(env: SagaEnv, *tools: str, no: int = 0) -> float:
+    """Run one saga."""
+    began = perf_counter()
+    report = await env.run_plan(*(PlannedStep(tool=tool, args={"no": no}) for tool in tools))
+    if report.state is not SagaState.COMMITTED:
+        raise SystemExit(f"a saga did not commit: {report.cause}")
+    return perf_counter() - began
+
+
+async def throughput(env: SagaEnv, each: int, *, hot: bool) -> float:
+    """Sagas per second. Each stays open for another step after its sale."""
+
+    async def customer(no: int) -> None:
+        for _ in range(each):
+            await seconds_of(env, "sell", "ordinary", no=0 if hot else no)
+
+    began = perf_counter()
+    await asyncio.gather(*map(customer, range(CONCURRENCY)))
+    return CONCURRENCY * each / (perf_counter() - began)
+
+
+async def one_round(env: SagaEnv, size: int, *, hot_first: bool) -> dict[str, float]:
+    """Measure both pairs."""
+    rates = {hot: await throughput(env, size, hot=hot) for hot in (hot_first, not hot_first)}
+    plans = (["ordinary"], ["ordinary"] * 3, ["locking"])
+    samples = [[await seconds_of(env, *plan) for plan in plans] for _ in range(8 * size)]
+    base, longer, locked = (1000 * median(seconds) for seconds in zip(*samples, strict=True))
+    step_ms, lock_ms = (longer - base) / 2, locked - base
+    return {
+        "hot_per_second": rates[True],
+        "separate_per_second": rates[False],
+        "throughput_ratio": rates[True] / rates[False],
+        "step_ms": step_ms,
+        "lock_ms": lock_ms,
+        "lock_ratio": lock_ms / step_ms,
+    }
+
+
+async def measure(url: str, *, quick: bool) -> dict[str, list[float]]:
+    """Each figure's value in each round."""
+    os.environ[STOCK.variable] = url
+    with create_engine(url).begin() as connection:
+        connection.exec_driver_sql("DROP TABLE IF EXISTS bench_stock")
+        connection.exec_driver_sql("CREATE TABLE bench_stock (id int PRIMARY KEY, stock int CHECK (stock >= 0))")
+        for no in range(CONCURRENCY):
+            connection.exec_driver_sql(f"INSERT INTO bench_stock VALUES ({no}, 1000000)")  # noqa: S608 - a number
+    plugin = CountermandPlugin(Toolset(sell, ordinary, locking))
+    async with temporal_local(plugin) as client, build_worker(client, task_queue="bench"):
+        env = SagaEnv(client, "bench")
+        await seconds_of(env, "sell", "locking")
+        rounds = [await one_round(env, 2 if quick else 6, hot_first=no % 2 == 0) for no in range(3 if quick else 6)]
+    return {name: [round(figures[name], 2) for figures in rounds] for name in rounds[0]}
+
+
+def main() -> None:
+    """Run the benchmark, and print its figures."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--database", help="the URL of a scratch database; by default a new SQLite file")
+    parser.add_argument("--quick", action="store_true", help="run fewer sagas and rounds")
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        rounds = asyncio.run(measure(options.database or f"sqlite:///{folder}/stock.db", quick=options.quick))
+    medians = {name: median(values) for name, values in rounds.items()}
+    lines = (f"{name}: {value:.2f}" for name, value in medians.items())
+    print(json.dumps({**medians, "rounds": rounds}) if options.json else "\n".join(lines))
+
+
+if __name__ == "__main__":
+    main()
