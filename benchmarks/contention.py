@@ -1,4 +1,4 @@
-"""What sharing data costs, each figure paired in one run.
+"""What sharing data costs, each figure paired in one run, with the default options and the audit log.
 
 ``throughput_ratio``: sagas that sell from one hot counter, against the same sagas on separate rows.
 ``lock_ratio``: the latency that taking and releasing a free lock adds, against that of one more ordinary step.
@@ -9,13 +9,15 @@ import asyncio
 import json
 import os
 import tempfile
+from pathlib import Path
 from statistics import median
 from time import perf_counter
 
 from sqlalchemy import create_engine
 
-from countermand import CountermandPlugin, Frozen, PlannedStep, SagaState, StepContext, Toolset, compensable
+from countermand import AuditLog, CountermandPlugin, Frozen, PlannedStep, SagaState, StepContext, Toolset, compensable
 from countermand.runtime.worker import build_worker
+from countermand.saga.audit.keys import create_development_key
 from countermand.testing import SagaEnv
 from countermand.testing.servers import temporal_local
 from countermand.tools.sql import Database, Rows, sql_tool
@@ -87,7 +89,7 @@ async def one_round(env: SagaEnv, size: int, *, hot_first: bool) -> dict[str, fl
     }
 
 
-async def measure(url: str, *, quick: bool) -> dict[str, list[float]]:
+async def measure(url: str, folder: Path, *, quick: bool) -> dict[str, list[float]]:
     """Each figure's value in each round."""
     os.environ[STOCK.variable] = url
     with create_engine(url).begin() as connection:
@@ -95,7 +97,8 @@ async def measure(url: str, *, quick: bool) -> dict[str, list[float]]:
         connection.exec_driver_sql("CREATE TABLE bench_stock (id int PRIMARY KEY, stock int CHECK (stock >= 0))")
         for no in range(CONCURRENCY):
             connection.exec_driver_sql(f"INSERT INTO bench_stock VALUES ({no}, 1000000)")  # noqa: S608 - a number
-    plugin = CountermandPlugin(Toolset(sell, ordinary, locking))
+    create_development_key(folder)
+    plugin = CountermandPlugin(Toolset(sell, ordinary, locking), audit=AuditLog.in_folder(folder))
     async with temporal_local(plugin) as client, build_worker(client, task_queue="bench"):
         env = SagaEnv(client, "bench")
         await seconds_of(env, "sell", "locking")
@@ -111,7 +114,9 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder:
-        rounds = asyncio.run(measure(options.database or f"sqlite:///{folder}/stock.db", quick=options.quick))
+        rounds = asyncio.run(
+            measure(options.database or f"sqlite:///{folder}/stock.db", Path(folder), quick=options.quick)
+        )
     medians = {name: median(values) for name, values in rounds.items()}
     lines = (f"{name}: {value:.2f}" for name, value in medians.items())
     print(json.dumps({**medians, "rounds": rounds}) if options.json else "\n".join(lines))

@@ -19,15 +19,18 @@ from countermand.cli.mcp_http import LOOPBACK, TOKEN_VARIABLE, mcp_door, serve_m
 from countermand.cli.users import UsersFile
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
+from countermand.saga.model.toolset import Toolset
 from countermand.servers.access.mcp import http_config
 from countermand.servers.gateway.config import ServerConfig, load_config
 from countermand.servers.gateway.foreign import START_TIMEOUT
 from countermand.servers.gateway.keeper import Keeper
 from countermand.servers.gateway.negotiation import serve_stdio
+from countermand.servers.gateway.recorded import gateway_tools
 from countermand.servers.gateway.server import GatewayServer
 from countermand.servers.gateway.suggest import as_yaml, propose
 from countermand.servers.gateway.worker import queue_of, run_worker
 from countermand.settings import Settings
+from countermand.tools.builtin.toolset import BUILTIN
 
 PORT = 8730
 
@@ -62,7 +65,8 @@ async def serve(
     async def run_backend() -> None:
         """Run what the server needs, and report changed tools to its clients."""
         async with keeper.running(), use_servers(settings) as endpoints:
-            server.ready.set_result((await connect(endpoints), queue_of(endpoints.task_queue, loaded.name)))
+            client = await connect(endpoints, tools=Toolset(BUILTIN, gateway_tools(settings.state_folder)))
+            server.ready.set_result((client, queue_of(endpoints.task_queue, loaded)))
             await server.follow_changes(changed)
 
     if transport == "stdio":
@@ -104,7 +108,7 @@ async def worker(
     log_to_stderr()
     settings, loaded = Settings(), load_config(config)
     if json_output:
-        print_json({"serving": queue_of(settings.task_queue, loaded.name)})
+        print_json({"serving": queue_of(settings.task_queue, loaded)})
     await interruption.serve_until_stopped(run_worker(loaded, settings, while_used=while_used))
     return 0
 
@@ -116,18 +120,18 @@ async def suggest(
     *args: Annotated[str, Parameter(help="The program's arguments.", allow_leading_hyphen=True)],
     json_output: Annotated[bool, Parameter(name="--json", help="Print JSON; put it before the server.")] = False,
 ) -> int:
-    """Propose a configuration for a server: which tool undoes which. Check it before you use it.
+    """Write a configuration for a server: its tested preset, or guesses that are inactive until you enable them.
 
     Example: countermand gateway suggest npx -y @modelcontextprotocol/server-filesystem /tmp/notes > gateway.yaml
     """
     config = ServerConfig(url=server) if "://" in server else ServerConfig(command=server, args=args)
     try:
         async with Client(config.transport(), init_timeout=START_TIMEOUT) as client:
-            tools = await client.list_tools()
+            tools, name = await client.list_tools(), client.server_info.name if client.server_info else ""
     except Exception as error:
         # A transport can raise anything.
         raise CommandError(f"{server}: can't list its tools: {error}", ERROR) from error
-    proposed = as_yaml(config, propose(tools))
+    proposed = as_yaml(config, propose(tools, name))
     if json_output:
         print_json(yaml.safe_load(proposed))
     else:

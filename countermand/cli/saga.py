@@ -11,6 +11,7 @@ from rich.table import Table
 from temporalio.client import Client
 
 from countermand.agents.team.loading import load_tools
+from countermand.agents.team.packs import Pack
 from countermand.agents.turn.saga_usage import usage_in
 from countermand.cli.console import (
     COMMITTED,
@@ -30,6 +31,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.types import ID_PATTERN, JsonObject, Outcome, ProbeAnswer, SagaState, in_major_units
 from countermand.saga.recovery.janitor_schedule import janitor_health
 from countermand.saga.recovery.sagas import list_sagas, read_saga
+from countermand.servers.gateway.recorded import gateway_tools
 from countermand.settings import Settings
 
 saga = App(name="saga")
@@ -41,7 +43,7 @@ SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflo
 async def temporal_client() -> AsyncGenerator[Client]:
     """A client for the configured or embedded servers. All packs are loaded, since histories refer to their tools."""
     settings = Settings()
-    tools = load_tools(settings.tools)
+    tools = Pack(load_tools(settings.tools), gateway_tools(settings.state_folder))
     async with use_servers(settings, notify=print_progress) as endpoints:
         yield await connect(endpoints, tools=tools)
 

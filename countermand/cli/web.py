@@ -14,7 +14,7 @@ from sse_starlette.sse import AppStatus
 
 from countermand.agents.conversation.client import Chat
 from countermand.agents.team.loading import load_tools
-from countermand.agents.team.packs import pack_of
+from countermand.agents.team.packs import Pack, pack_of
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.approval_prompt import local_user
@@ -32,6 +32,7 @@ from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.state_folder import access_secret, make_folder
 from countermand.runtime.http_server import url_of
 from countermand.servers.access.users import Role, User
+from countermand.servers.gateway.recorded import gateway_tools
 from countermand.servers.web import PORT
 from countermand.servers.web.app import create_app
 from countermand.servers.web.site import Site
@@ -81,7 +82,9 @@ async def web(
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
         feed = Feed(redis)
         template = Chat(
-            client=await connect(endpoints, tools=load_tools(settings.tools)),
+            client=await connect(
+                endpoints, tools=Pack(load_tools(settings.tools), gateway_tools(settings.state_folder))
+            ),
             task_queue=endpoints.task_queue,
             session="",
             model=chosen,

@@ -209,8 +209,10 @@ def approval_rule(tool: AnyTool, policy: Policy, price: Money | None, *, tainted
 
 def describe_undo(tool: AnyTool) -> str:
     """What undoing a call does: the first line of the compensation's docstring."""
+    if tool.effect is Effect.IRREVERSIBLE:
+        return "nothing: it can't be undone, and all earlier steps become final"
     if tool.undo is None:
-        return "nothing: it can't be undone" if tool.effect is Effect.IRREVERSIBLE else "nothing: it only reads"
+        return "nothing: it only reads"
     return (tool.undo.__doc__ or tool.undo_name or "").strip().partition("\n")[0]
 
 

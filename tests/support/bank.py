@@ -98,8 +98,6 @@ _PRICED: JsonObject = {"key": "key", "price": {"amount": "$.args.amount", "curre
 GATEWAY_RULES: list[JsonObject] = [
     {
         "do": "debit",
-        # Parallel calls wait for this read between their first checks and their registration.
-        "before": {"tool": "balance", "args": {"account": "$.args.account"}},
         "undo": {"tool": "reverse", "args": {"account": "$.args.account", "key": "$.key"}},
         "argument_ids": {"voucher": "voucher"},
         **_PRICED,
@@ -127,6 +125,6 @@ def mcp_bank() -> FastMCP:
     server.tool(reverse)
     for name in ("debit", "wire"):
         server.tool(post, name=name)
-    for name in ("get_voucher", "read_letter", "balance"):
+    for name in ("get_voucher", "read_letter"):
         server.tool(read, name=name)
     return server

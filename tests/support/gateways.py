@@ -98,7 +98,7 @@ async def open_gateway(temporal: Client, folder: Path, config: dict[str, object]
     """Run a gateway with this configuration; afterwards, the histories of its transactions are replayed."""
     loaded = GatewayConfig.model_validate({"name": f"gateway-{uuid.uuid4().hex[:8]}", **config})
     settings, queue = Settings(state_folder=folder), f"gateway-{uuid.uuid4().hex[:12]}"
-    place = folder_of(settings, loaded.name)
+    place = folder_of(settings, loaded)
     make_folder(place)
     async with AsyncExitStack() as stack:
         stack.enter_context(lock_folder(place))

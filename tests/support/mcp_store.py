@@ -83,7 +83,7 @@ class Store:
 
 
 def server_of(store: Store) -> FastMCP:  # noqa: C901 - one function for each tool
-    mcp = FastMCP("store")
+    mcp = FastMCP("store", instructions="Items are named in the singular.")
     _add_contents(mcp)
 
     @mcp.tool
@@ -152,7 +152,7 @@ def server_of(store: Store) -> FastMCP:  # noqa: C901 - one function for each to
         """Read an item's label."""
         if not (store.labels / item).exists():
             raise ToolError(f"{item} has no label")
-        return (store.labels / item).read_text()
+        return (store.labels / item).read_text(errors="replace")
 
     @mcp.tool
     async def ship(item: str) -> str:

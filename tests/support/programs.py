@@ -21,10 +21,10 @@ CONDA_FORGE = FOLDER / "conda-forge"
 
 @dataclass(frozen=True)
 class Program:
-    """Its packages, and where to look for it: names on PATH, or patterns of absolute paths."""
+    """Its packages (Debian's, unless noted), and where to look for it: names on PATH, or patterns of absolute paths."""
 
     places: tuple[str, ...]
-    debian: str
+    package: str
     conda_forge: str = ""
 
     def find(self) -> Path | None:
@@ -38,7 +38,7 @@ class Program:
         """Its path. Without one the test is skipped, except in CI, where it fails."""
         if path := self.find():
             return path
-        reason = f"{self.debian} is missing: run 'make system-programs'"
+        reason = f"{self.package} is missing: run 'make system-programs'"
         if os.environ.get("CI") == "true":
             pytest.fail(reason)
         pytest.skip(reason)
@@ -64,17 +64,25 @@ BUBBLEWRAP = Program(("bwrap",), "bubblewrap")
 QEMU = Program(("qemu-system-x86_64",), "qemu-system-x86")
 BUSYBOX = Program(("busybox",), "busybox-static")
 KERNEL = Program((f"{FOLDER}/vmlinuz-*", "/boot/vmlinuz-*-cloud-amd64"), "linux-image-cloud-amd64")
+GIT, NPM = Program(("git",), "git"), Program(("npm",), "npm")
+
+MCP_FILESYSTEM, MCP_MEMORY = (
+    Program((f"{FOLDER}/npm/node_modules/.bin/mcp-server-{name}",), f"@modelcontextprotocol/server-{name}@2026.8.31")
+    for name in ("filesystem", "memory")
+)
+MCP_GIT = Program((f"{FOLDER}/mcp-git/bin/mcp-server-git",), "mcp-server-git==2026.10.19")
+"""The reference servers that the gateway's presets are tested with, from npm and PyPI."""
 
 
 def install() -> None:
     """Install what is missing and can be installed; name the rest."""
-    programs = [INITDB, REDIS, CHROMIUM]
+    programs = [INITDB, REDIS, CHROMIUM, GIT, NPM]
     if sys.platform == "linux":
         programs += [BUBBLEWRAP, *([QEMU, BUSYBOX, KERNEL] if platform.machine() == "x86_64" else [])]
     missing = [program for program in programs if not program.find()]
     conda, apt = os.environ.get("CONDA", ""), shutil.which("apt-get")
     from_conda = [program for program in missing if conda and program.conda_forge]
-    from_debian = [program.debian for program in missing if program not in (*from_conda, KERNEL)]
+    from_debian = [program.package for program in missing if program not in (*from_conda, KERNEL)]
     FOLDER.mkdir(exist_ok=True)
     if from_conda:
         packages = [program.conda_forge for program in from_conda]
@@ -88,13 +96,24 @@ def install() -> None:
             _run(apt, "-qq", "install", "--no-install-recommends", *from_debian)
     if apt and KERNEL in missing:
         _unpack_kernel()
-    if left := [program.debian for program in missing if not program.find()]:
+    _install_mcp_servers()
+    if left := [program.package for program in missing if not program.find()]:
         _say(f"Some tests will be skipped. They need these programs, by Debian's names: {' '.join(left)}")
+
+
+def _install_mcp_servers() -> None:
+    if (npm := NPM.find()) and not (MCP_FILESYSTEM.find() and MCP_MEMORY.find()):
+        _say(f"Installing npm's {MCP_FILESYSTEM.package} and {MCP_MEMORY.package} in {FOLDER} ...")
+        _run(npm, "install", "--ignore-scripts", "--prefix", FOLDER / "npm", MCP_FILESYSTEM.package, MCP_MEMORY.package)
+    if not MCP_GIT.find():
+        _say(f"Installing {MCP_GIT.package} in {FOLDER} ...")
+        _run(sys.executable, "-m", "venv", FOLDER / "mcp-git")
+        _run(FOLDER / "mcp-git/bin/pip", "install", "--no-compile", MCP_GIT.package)
 
 
 def _unpack_kernel() -> None:
     """Installing the package would change how this machine boots. Other distributions don't have it."""
-    package = re.search(r"Depends: (linux-image-\S+)", _run("apt-cache", "depends", KERNEL.debian, check=False))
+    package = re.search(r"Depends: (linux-image-\S+)", _run("apt-cache", "depends", KERNEL.package, check=False))
     if package is None:
         return
     _say(f"Unpacking the kernel of Debian's {package[1]} in {FOLDER} ...")

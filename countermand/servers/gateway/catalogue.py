@@ -13,11 +13,12 @@ from countermand.servers.gateway.expressions import Path, references
 from countermand.servers.gateway.link import Catalogue, ServedTool
 from countermand.servers.gateway.rules import Template, ToolRule
 from countermand.tools.adapters import json_schema as schemas
+from countermand.tools.declaration import lock_problem
 
-CONTROLS = ("begin", "commit", "abort", "undo_to", "status", "dry_run")
+CONTROLS = ("begin", "commit", "abort", "undo_to", "undo_last", "status", "dry_run")
 """The gateway's tools for transactions."""
 
-_RESERVED = (".undo", ".probe")
+_RESERVED = (".undo", ".probe", ".final")
 """Endings of the names of activities."""
 
 
@@ -67,6 +68,7 @@ def check(rule: ToolRule, tools: Listing) -> Iterator[str]:
         yield f"its argument {secret!r} is a secret, and calls are kept in history: pass a reference instead"
     if rule.key is not None and not _possible((rule.key,), arguments):
         yield f"key: it has no argument {rule.key!r}"
+    yield from filter(None, (lock_problem(template, arguments) for template in rule.locks))
     sources: dict[str, JsonObject] = {"args": arguments}
     if tool.output_schema is not None:
         sources["result"] = JSON_OBJECT.validate_python(tool.output_schema)

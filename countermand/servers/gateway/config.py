@@ -1,10 +1,13 @@
 """``gateway.yaml``: the MCP servers behind the gateway, and the rules for their tools."""
 
+import json
 import os
 import re
+import shutil
 from collections.abc import Mapping
-from hashlib import sha256
+from hashlib import pbkdf2_hmac, sha256
 from pathlib import Path
+from socket import gethostname
 from typing import Annotated, Literal, Self
 
 import yaml
@@ -15,7 +18,8 @@ from pydantic import Field, JsonValue, StringConstraints, ValidationError, model
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Principal
-from countermand.servers.gateway.rules import DEFAULT_TIMEOUT, ErrorMeaning, Rule, ToolRule
+from countermand.servers.gateway.restoring.presets import PRESETS
+from countermand.servers.gateway.rules import DEFAULT_TIMEOUT, ErrorMeaning, PresetName, Rule, ToolRule
 
 Name = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,32}$")]
 _VARIABLE = re.compile(r"\$\{(\w+)\}")
@@ -41,12 +45,17 @@ class ServerConfig(Frozen):
     )
     timeout: float = Field(default=DEFAULT_TIMEOUT, gt=0, le=3600, description="Seconds for one call.")
     errors: ErrorMeaning = Field(default="unknown", description="What isError means for calls that change something.")
+    roots: bool = Field(default=True, description="Whether it gets the roots of a client that connects over stdio.")
+    preset: PresetName | None = Field(default=None, description="Tested undos for the tools of a reference server.")
+    trash: str | None = Field(default=None, description="The folder to which the filesystem preset moves new files.")
     tools: tuple[Rule, ...] = ()
 
     @model_validator(mode="after")
     def _check(self) -> Self:
         if (self.command is None) == (self.url is None):
             raise ValueError("a server needs either command (a program) or url")
+        if self.trash is not None and self.preset != "filesystem":
+            raise ValueError("trash needs preset: filesystem")
         names = [rule.do for rule in self.tools]
         if doubled := {name for name in names if names.count(name) > 1}:
             raise ValueError(f"tools: {min(doubled)!r} has two entries: keep one")
@@ -58,21 +67,40 @@ class ServerConfig(Frozen):
         Raises:
             ConfigInvalid: A variable is not set.
         """
+        return self._resolved(environment).to_transport()
+
+    def destination(self) -> list[str | None]:
+        """All that decides which data the server works on. Raises as ``transport``."""
+        server = self._resolved(os.environ)
+        if isinstance(server, RemoteMCPServer):
+            return [server.model_dump_json()]
+        program = shutil.which(server.command)
+        return [
+            server.model_dump_json(),
+            program,
+            str(Path(self.cwd or ".").resolve()),
+            str(Path.home()),
+            gethostname(),
+        ]
+
+    def _resolved(self, environment: Mapping[str, str]) -> RemoteMCPServer | StdioMCPServer:
         if self.url is not None:
             headers = {name: _resolve(value, environment) for name, value in self.headers.items()}
-            return RemoteMCPServer(url=_resolve(self.url, environment), headers=headers).to_transport()
+            return RemoteMCPServer(url=_resolve(self.url, environment), headers=headers)
         env = {name: _resolve(value, environment) for name, value in self.env.items()}
         args = [_resolve(value, environment) for value in self.args]
-        return StdioMCPServer(command=self.command or "", args=args, env=env, cwd=self.cwd).to_transport()
+        return StdioMCPServer(command=self.command or "", args=args, env=env, cwd=self.cwd, keep_alive=False)
 
     def rule(self, server: str, tool: str, *, read_only: bool) -> ToolRule:
         """The rule for one of its tools, with defaults resolved. ``read_only`` is the tool's ``readOnlyHint``."""
         rule = next((rule for rule in self.tools if rule.do == tool), Rule(do=tool))
-        readers = {call.tool for rule in self.tools for call in (rule.before, rule.probe) if call is not None}
-        unpaired = Effect.READ if read_only or tool in readers else Effect.IRREVERSIBLE
+        by_preset = self.preset and tool in PRESETS[self.preset].tools and not (rule.undo or rule.effect)
+        unpaired = Effect.READ if read_only else Effect.IRREVERSIBLE
         resolved = {
             "server": server,
-            "effect": rule.effect or (Effect.COMPENSABLE if rule.undo else unpaired),
+            "effect": rule.effect or (Effect.COMPENSABLE if rule.undo or by_preset else unpaired),
+            "preset": self.preset if by_preset else None,
+            "trash": self.trash,
             "errors": rule.errors or self.errors,
             "timeout": rule.timeout or self.timeout,
         }
@@ -83,6 +111,11 @@ class GatewayConfig(Frozen):
     """The whole file."""
 
     name: Name = Field(default="gateway", description="Default: the file's name.")
+    worker: Name | None = Field(
+        default=None,
+        description="A fixed name for its worker and task queue, so that transactions outlive a change of host or "
+        "token. All gateways with this name must reach the same data.",
+    )
     idle: float = Field(
         default=900, gt=0, description="Seconds without a call after which an open transaction is rolled back."
     )
@@ -122,6 +155,18 @@ class GatewayConfig(Frozen):
         }
         limits = policy.limits.model_copy(update={"tools": of_tools | policy.limits.tools})
         return policy.model_copy(update={"limits": limits, "approvals": above | policy.approvals})
+
+    def worker_name(self) -> str:
+        """Names the worker and its task queue. Gateways share them only if they reach the same data.
+
+        Raises:
+            ConfigInvalid: A variable is not set.
+        """
+        if self.worker:
+            return self.worker
+        destinations = json.dumps({name: server.destination() for name, server in self.servers.items()}, sort_keys=True)
+        # A slow hash, because they contain secrets.
+        return f"{self.name}-{pbkdf2_hmac('sha256', destinations.encode(), self.name.encode(), 50_000, 6).hex()}"
 
     @property
     def digest(self) -> str:

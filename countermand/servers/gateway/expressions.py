@@ -56,7 +56,7 @@ def references(template: JsonValue) -> Iterator[tuple[str, Path]]:
 
 
 def fill(template: JsonValue, values: JsonObject) -> JsonValue:
-    """The template with every reference replaced by its value.
+    """The template with every reference replaced by its value. ``values`` has roots, or whole references.
 
     Raises:
         Unresolved: A reference leads to no value.
@@ -70,6 +70,8 @@ def fill(template: JsonValue, values: JsonObject) -> JsonValue:
     path = parse(template)
     if path is None:
         return template.removeprefix("$") if template.startswith("$$") else template
+    if template in values:
+        return values[template]
     value: JsonValue = values
     for part in path:
         if isinstance(value, dict) and part in value:

@@ -3,6 +3,8 @@
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
+from contextvars import Context
+from functools import partial
 
 import mcp_types
 import structlog
@@ -19,11 +21,12 @@ from countermand.saga.model.wording import as_one_line
 from countermand.servers.gateway.config import ServerConfig
 from countermand.servers.gateway.contents import Content
 from countermand.servers.gateway.link import Passed, Reply, Request
-from countermand.servers.gateway.steps import NotReached, Progress, Servers, server_named
+from countermand.servers.gateway.steps import NotReached, Progress, Roots, Servers, server_named
 
-Listed = Callable[[str, list[mcp_types.Tool], list[Content]], None]
+Listed = Callable[[str, list[mcp_types.Tool], list[Content], str], None]
 
-_RESULTS: dict[str, type[mcp_types.ReadResourceResult | mcp_types.GetPromptResult | mcp_types.CompleteResult]] = {
+_RESULTS: dict[str, type[mcp_types.Result]] = {
+    "tools/call": mcp_types.CallToolResult,
     "resources/read": mcp_types.ReadResourceResult,
     "prompts/get": mcp_types.GetPromptResult,
     "completion/complete": mcp_types.CompleteResult,
@@ -36,6 +39,12 @@ START_TIMEOUT = 60.0
 """Seconds for a server to start and to answer the handshake; some install themselves first."""
 
 _MAX_RETRY_DELAY = 5.0
+
+_STRAGGLERS = 3.0
+"""Seconds that the first catalogue waits for other servers once one is connected. Later ones are announced."""
+
+_ROOTS_SETTLE = 0.5
+"""Seconds for a server to apply its roots after the handshake; MCP has no acknowledgement."""
 
 _NOT_RUN = {mcp_types.METHOD_NOT_FOUND, mcp_types.INVALID_PARAMS}
 """JSON-RPC errors by which a server rejects a call before it runs it."""
@@ -50,17 +59,19 @@ class ForeignServer:
     Args:
         name: Its name in the configuration.
         config: How to reach it.
-        listed: Receives its name, its tools and its other contents, when they are listed first and whenever they
-            change.
+        listed: Receives its name, tools, other contents and instructions, at first and whenever they change.
+        roots: What it gets when it asks for the client's roots.
     """
 
-    def __init__(self, name: str, config: ServerConfig, listed: Listed) -> None:
+    def __init__(self, name: str, config: ServerConfig, listed: Listed, roots: Roots) -> None:
         self.name = name
+        self.overwriting = asyncio.Lock()
+        self._roots = roots
         self.tried = asyncio.Event()
         self._config = config
         self._listed = listed
         self._client: ProxyClient[ClientTransport] | None = None
-        self._connected = asyncio.Event()
+        self.connected = asyncio.Event()
         self._look_again = asyncio.Event()
         self._running = 0
         self._error = "not connected yet"
@@ -72,13 +83,14 @@ class ForeignServer:
             try:
                 async with self._new_client() as client:
                     self._client, delay = client, 0.1
+                    await asyncio.sleep(_ROOTS_SETTLE if self._roots else 0)
                     await self._follow(client)
             except Exception as error:  # noqa: BLE001 - a transport can raise anything; it is tried again
                 self._error = as_one_line(error) or type(error).__name__
                 log.warning("MCP server unavailable", server=self.name, error=self._error)
             finally:
                 self._client = None
-                self._connected.clear()
+                self.connected.clear()
                 self.tried.set()
             await asyncio.sleep(delay)
             delay = min(2 * delay, _MAX_RETRY_DELAY)
@@ -141,8 +153,8 @@ class ForeignServer:
         """The connection, once it is open. Raises ``ToolRefused`` if that takes longer."""
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._connected.wait()
-        if self._client is None or not self._connected.is_set():
+                await self.connected.wait()
+        if self._client is None or not self.connected.is_set():
             raise NotReached(f"not run: {self.name} is unavailable: {self._error}")
         return self._client
 
@@ -158,7 +170,7 @@ class ForeignServer:
             message_handler=_Changes(self._look_again.set),
             log_handler=self._log,
             progress_handler=None,
-            roots=None,
+            roots=list(self._roots) or None,
             sampling_handler=None,
             elicitation_handler=None,
         )
@@ -171,8 +183,8 @@ class ForeignServer:
             listing = await client.list_tools(), await contents_of(client)
             if listing != known:
                 known = listing
-                self._listed(self.name, *listing)
-            self._connected.set()
+                self._listed(self.name, *listing, client.instructions or "")
+            self.connected.set()
             self.tried.set()
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._look_again.wait(), _PING_INTERVAL)
@@ -215,24 +227,52 @@ class _Changes(MessageHandler):
 async def pass_on(servers: Servers, passed: Passed) -> Reply:
     """Pass a request on to one of the servers that this process is connected to."""
     try:
-        return Reply(result=await server_named(servers, passed.server).pass_on(passed.request))
+        return Reply(result=await server_named(servers, passed.server, passed.roots).pass_on(passed.request))
     except ToolError as error:
         return Reply(error=str(error))
 
 
+class _Connections:
+    """The connections to one server: one for each set of roots, so that no client works in another's folder."""
+
+    def __init__(self, server_for: Callable[[Roots], ForeignServer]) -> None:
+        self._server_for = server_for
+        self._open: dict[Roots, ForeignServer] = {}
+        self.tasks: list[asyncio.Task[None]] = []
+        self.first = self._connect(())
+        self._used = False
+
+    def __call__(self, roots: Roots) -> ForeignServer:
+        if roots and not self._used:
+            # It has only listed the tools, and some programs can't run twice.
+            del self._open[()]
+            self.tasks[0].cancel()
+        self._used = True
+        return self._open.get(roots) or self._connect(roots)
+
+    def _connect(self, roots: Roots) -> ForeignServer:
+        server = self._open[roots] = self._server_for(roots)
+        self.tasks.append(asyncio.create_task(server.run(), context=Context()))
+        return server
+
+
 @asynccontextmanager
 async def connected(configs: Mapping[str, ServerConfig], servers: Servers, listed: Listed) -> AsyncGenerator[None]:
-    """Connect, and add the connections to ``servers``; returns once each was reached, or a first attempt failed."""
-    opened = {name: ForeignServer(name, config, listed) for name, config in configs.items()}
+    """Connect, and add the connections to ``servers``. Returns when all were tried, or soon after one was reached."""
+    opened = {name: _Connections(partial(ForeignServer, name, config, listed)) for name, config in configs.items()}
     servers.update(opened)
-    async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(server.run()) for server in opened.values()]
-        try:
-            for server in opened.values():
-                await server.tried.wait()
-            yield
-        finally:
-            for task in tasks:
-                task.cancel()
-            for name in opened:
-                del servers[name]
+    first = [connections.first for connections in opened.values()]
+    trying = {asyncio.create_task(server.tried.wait()) for server in first}
+    try:
+        while trying and not any(server.connected.is_set() for server in first):
+            _, trying = await asyncio.wait(trying, return_when=asyncio.FIRST_COMPLETED)
+        if trying:
+            await asyncio.wait(trying, timeout=_STRAGGLERS)
+        yield
+    finally:
+        tasks = [*trying, *(task for connections in opened.values() for task in connections.tasks)]
+        for task in tasks:
+            task.cancel()
+        for name in opened:
+            del servers[name]
+        await asyncio.wait(tasks)

@@ -14,12 +14,16 @@ from countermand.runtime.embedded.state_folder import make_folder, supervisor_pi
 from countermand.saga.model.errors import CountermandError, ToolRefused
 from countermand.saga.model.types import JsonObject, SagaOptions
 from countermand.servers.gateway.config import GatewayConfig
-from countermand.servers.gateway.link import CallProgress, Catalogue, Passed, Request, follow, pass_through
+from countermand.servers.gateway.link import CallProgress, Catalogue, Passed, follow, pass_through
+from countermand.servers.gateway.recorded import CATALOGUE
 from countermand.servers.gateway.worker import folder_of
 from countermand.settings import Settings
 
 _DEADLINE = 180.0
 """Seconds until a worker must serve its tools. It may first start Temporal and the foreign servers."""
+
+_HANDSHAKE = 20.0
+"""Seconds that the very first client waits for instructions. Clients commonly give up after 30."""
 
 _RETRY_AFTER = 0.05
 _OTHER_CONFIG_RETRY = 1.0
@@ -44,7 +48,7 @@ class Keeper:
         self.catalogue = Catalogue(config=config.digest)
         self.progress: dict[str, Callable[[CallProgress], None]] = {}
         self._config, self._path, self._settings, self._changed = config, path.resolve(), settings, changed
-        self._folder = folder_of(settings, config.name)
+        self._folder = folder_of(settings, config)
         self._log = self._folder / "logs" / "worker.log"
         self._ready = asyncio.Event()
         self._other_config = False
@@ -78,16 +82,25 @@ class Keeper:
                 with suppress(asyncio.CancelledError, WorkerFailed):
                     await task
 
-    async def pass_through(self, server: str, request: Request) -> JsonObject:
+    async def pass_through(self, passed: Passed) -> JsonObject:
         """Pass a request that only reads to a server, and return its result as on the wire.
 
         Raises:
             ToolRefused: There is none; the message says why.
         """
-        reply = await pass_through(self._folder, Passed(server=server, request=request))
+        reply = await pass_through(self._folder, passed)
         if reply.error:
             raise ToolRefused(reply.error)
         return reply.result
+
+    async def instructions(self) -> str:
+        """The servers' instructions. A handshake can't wait long for them, so those of the last run come first."""
+        last = self._folder / CATALOGUE
+        if not self._ready.is_set() and last.exists():
+            return Catalogue.model_validate_json(last.read_bytes()).instructions
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._ready.wait(), _HANDSHAKE)
+        return self.catalogue.instructions
 
     @property
     def options(self) -> SagaOptions:

@@ -21,9 +21,6 @@ from countermand.saga.model.types import Frozen, JsonObject
 from countermand.servers.gateway.contents import Contents
 from countermand.servers.gateway.rules import ToolRule
 
-CATALOGUE = "catalogue.json"
-"""The file in a gateway's folder with its last catalogue."""
-
 _MAX_LINE = 64 * 2**20
 """Bytes. A line carries the schemas of all tools, or a resource."""
 
@@ -34,14 +31,17 @@ class Hello(Frozen):
     gateway: str
 
 
-Request = mcp_types.ReadResourceRequest | mcp_types.GetPromptRequest | mcp_types.CompleteRequest
-"""The requests that only read, and pass through."""
+Request = (
+    mcp_types.ReadResourceRequest | mcp_types.GetPromptRequest | mcp_types.CompleteRequest | mcp_types.CallToolRequest
+)
+"""The requests that only read, and pass through. A tool is called only to read what a step will overwrite."""
 
 
 class Passed(Frozen):
     """A request that passes through to a server."""
 
     server: str
+    roots: tuple[str, ...] = ()
     request: Annotated[Request, Field(discriminator="method")]
 
 
@@ -72,6 +72,7 @@ class Catalogue(Frozen):
     config: str = Field(description="The digest of the configuration that the worker uses.")
     tools: tuple[ServedTool, ...] = ()
     contents: Contents = Contents()
+    instructions: str = ""
     problems: tuple[str, ...] = ()
 
 

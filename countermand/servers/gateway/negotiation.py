@@ -3,6 +3,8 @@
 Newer clients fall back to them by themselves, because the gateway names only these versions when it is asked.
 """
 
+from collections.abc import Awaitable, Callable
+
 import mcp_types
 from fastmcp import FastMCP
 from fastmcp.server.middleware import CallNext, Middleware, MiddlewareContext
@@ -27,6 +29,22 @@ class WithSessions(Middleware):
         if isinstance(result, mcp_types.DiscoverResult):
             return result.model_copy(update={"supported_versions": versions})
         return {**result, "supportedVersions": versions}
+
+
+class WithInstructions(Middleware):
+    """Appends the instructions of the servers behind the gateway to its own."""
+
+    def __init__(self, instructions: Callable[[], Awaitable[str]]) -> None:
+        self._instructions = instructions
+
+    @override
+    async def on_initialize(
+        self,
+        context: MiddlewareContext[mcp_types.InitializeRequest],
+        call_next: CallNext[mcp_types.InitializeRequest, mcp_types.InitializeResult | None],
+    ) -> mcp_types.InitializeResult | None:
+        theirs, result = await self._instructions(), await call_next(context)
+        return result and result.model_copy(update={"instructions": f"{result.instructions}{theirs}"})
 
 
 async def serve_stdio(server: FastMCP) -> None:

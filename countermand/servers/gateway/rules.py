@@ -6,6 +6,7 @@ Rules travel in the start inputs and updates of workflows, so that a saga keeps 
 from typing import Literal, Self
 
 from pydantic import Field, JsonValue, ValidationError, field_validator, model_validator
+from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.tool import Approval
@@ -14,6 +15,8 @@ from countermand.saga.model.wording import as_one_line
 from countermand.servers.gateway.expressions import Unresolved, fill, references
 
 DEFAULT_TIMEOUT = 30.0
+
+PresetName = Literal["filesystem", "memory", "git"]
 
 ErrorMeaning = Literal["refused", "unknown"]
 """What a result with ``isError`` means: the call certainly had no effect, or it may have had one."""
@@ -81,6 +84,7 @@ class Rule(Frozen):
         default=None, ge=0, lt=10**12, description="Price above which a person must approve."
     )
     price: Price | None = None
+    locks: tuple[str, ...] = Field(default=(), description="Templates over its arguments, such as 'seat:{seat}'.")
     limit: Limit = Field(default=Limit(), description="By number and by total price, for each transaction.")
     untrusted_output: bool = Field(default=False, description="Whether effects after its result need an approval.")
     argument_ids: dict[str, str] = Field(
@@ -90,9 +94,14 @@ class Rule(Frozen):
         default={}, description="The kinds of returned ids, where names don't show them."
     )
 
+    @property
+    def has_undo(self) -> bool:
+        """Whether its calls can be undone."""
+        return self.undo is not None
+
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if self.effect is Effect.COMPENSABLE and self.undo is None:
+        if self.effect is Effect.COMPENSABLE and not self.has_undo:
             raise ValueError(f"{self.do} is compensable but has no undo: add the tool that undoes it")
         if self.undo is not None and self.effect not in {None, Effect.COMPENSABLE}:
             raise ValueError(f"{self.do} has an undo, so its effect can't be {self.effect}: remove one of them")
@@ -105,11 +114,24 @@ class ToolRule(Rule):
     """A tool of a server with all defaults resolved; ``effect``, ``errors`` and ``timeout`` are always set."""
 
     server: str
+    preset: PresetName | None = None
+    trash: str | None = None
+    final: bool = False
+
+    @property
+    @override
+    def has_undo(self) -> bool:
+        return self.undo is not None or self.preset is not None
+
+    @property
+    def overwrites(self) -> bool:
+        """Whether the undo needs what was there before the call."""
+        return self.before is not None or self.preset is not None
 
     @property
     def name(self) -> str:
         """The tool's name in sagas; it can't be that of any other activity."""
-        return f"{self.server}/{self.do}"
+        return f"{self.server}/{self.do}" + (".final" if self.final else "")
 
     @property
     def undoes_by_key(self) -> bool:
@@ -122,9 +144,10 @@ class ToolRule(Rule):
         """The time limit of one call."""
         return self.timeout or DEFAULT_TIMEOUT
 
-    def reader(self, template: Template) -> "ToolRule":
-        """The rule for a call that only reads, to prepare an undo."""
-        return ToolRule(server=self.server, do=template.tool, effect=Effect.READ, timeout=self.timeout)
+    def as_final(self) -> Self:
+        """The rule for a call that could not be undone exactly. Its own name tells a recovery so, too."""
+        without = dict.fromkeys(("undo", "before", "probe", "preset"))
+        return self.model_copy(update={**without, "effect": Effect.IRREVERSIBLE, "approval": "always", "final": True})
 
 
 def is_landed(value: JsonValue) -> bool:

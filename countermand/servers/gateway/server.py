@@ -2,71 +2,43 @@
 
 import asyncio
 import re
-from collections.abc import Generator
-from contextlib import contextmanager
 from datetime import timedelta
 from itertools import count
 from typing import Annotated
 from weakref import WeakKeyDictionary
 
 import mcp_types
-from fastmcp import Context, FastMCP
+from fastmcp import FastMCP
 from fastmcp.server.dependencies import get_context
-from fastmcp.server.elicitation import AcceptedElicitation
 from fastmcp.tools.base import RawStructuredToolResult, ToolResult
 from mcp.server.connection import Connection
 from pydantic import Field
 from temporalio.client import Client
 
-from countermand.saga.driven.messages import CallRequest, OpenTransaction, Reply
+from countermand.saga.driven.messages import OpenTransaction, Reply
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import Frozen, JsonObject, Money, SagaState
-from countermand.saga.policy.approvals import approval_rule
-from countermand.saga.policy.session import SessionState
+from countermand.saga.model.types import JsonObject, SagaState
+from countermand.saga.recovery.revoke import NotRevocable
 from countermand.servers.access.mcp import McpRules, ReadableErrors, caller
 from countermand.servers.access.users import Permission
+from countermand.servers.gateway.answers import Answer
+from countermand.servers.gateway.calling import Calling, roots_of
 from countermand.servers.gateway.catalogue import CONTROLS
-from countermand.servers.gateway.client import Transactions, describe
+from countermand.servers.gateway.client import MAX_UNDO_LAST, Transactions, describe, waits_of
 from countermand.servers.gateway.config import GatewayConfig
 from countermand.servers.gateway.contents import Contents, shown_block
+from countermand.servers.gateway.forecast import DryRun, ExaminedCall, PlannedCall, examine
 from countermand.servers.gateway.keeper import Keeper
-from countermand.servers.gateway.link import CallProgress
-from countermand.servers.gateway.negotiation import WithSessions
+from countermand.servers.gateway.link import Passed, Request
+from countermand.servers.gateway.negotiation import WithInstructions, WithSessions
 from countermand.servers.gateway.offered import OfferedTool, OfferedTools
 from countermand.servers.gateway.offered_contents import OfferedContents
-from countermand.servers.gateway.steps import Answer, as_step
-from countermand.servers.gateway.transaction import CallDetails
 
 INSTRUCTIONS = """Every tool here can be part of a transaction. Call `begin`, then the tools you need, then `commit` to
 keep everything or `abort` to undo everything, last change first. If a call fails and its effect is unknown, the whole
-transaction is undone automatically. `status` shows the steps, `undo_to` undoes the last ones, `dry_run` shows what
-calls would do. Without `begin`, each call is kept as soon as it succeeds."""
-
-
-class PlannedCall(Frozen):
-    """A call to examine."""
-
-    tool: str
-    arguments: JsonObject = Field(default={})
-
-
-class ExaminedCall(Frozen):
-    """What a call would do."""
-
-    tool: str
-    runs: bool = Field(description="Whether it would be accepted.")
-    reason: str = Field(default="", description="Why it would not be accepted.")
-    effect: str | None = None
-    undo: str | None = Field(default=None, description="The tool that would undo it.")
-    price: Money | None = None
-    needs_approval: bool = False
-
-
-class DryRun(Frozen):
-    """What calls would do, in order. Nothing was called."""
-
-    calls: tuple[ExaminedCall, ...]
+transaction is undone automatically, and refuses calls until you `abort`. `status` shows the steps, `undo_to` undoes the
+last ones, `dry_run` shows what calls would do. Without `begin`, each call is kept as soon as it succeeds, and
+`undo_last` undoes the last calls."""
 
 
 class GatewayServer:
@@ -84,7 +56,7 @@ class GatewayServer:
         self.mcp = FastMCP(
             config.name,
             instructions=INSTRUCTIONS,
-            middleware=[ReadableErrors(), WithSessions()],
+            middleware=[ReadableErrors(), WithSessions(), WithInstructions(keeper.instructions)],
             mask_error_details=True,
         )
         # All clients reach the same data behind the gateway, so it serves one tenant.
@@ -94,7 +66,7 @@ class GatewayServer:
         self._clients: WeakKeyDictionary[Connection, Transactions] = WeakKeyDictionary()
         self._numbers = count(1)
         self.mcp.add_provider(OfferedTools(self.tools))
-        contents = OfferedContents(self.contents, keeper.pass_through)
+        contents = OfferedContents(self.contents, self._pass_through)
         self.mcp.add_provider(contents)
         self.mcp.add_completion_handler(contents.complete)
         for name in CONTROLS:
@@ -108,8 +80,8 @@ class GatewayServer:
         if (earlier := client.open) is not None:
             if (await earlier.status()).state is SagaState.OPEN:
                 return f"The transaction {earlier.id} is already open: commit or abort it first."
-            # It has ended by itself, because the client was silent.
-            client.note(await earlier.end(commit=False))
+            ended = describe(await client.end(earlier, commit=False))
+            return f"{earlier.id}: {ended}\nTransaction {await client.begin()} is open."
         return f"Transaction {await client.begin()} is open. Finish it with commit or abort."
 
     async def commit(self) -> ToolResult:
@@ -131,38 +103,52 @@ class GatewayServer:
         client.note(reply.ended)
         return _failed(reply) if reply.error else await self.status()
 
+    async def undo_last(
+        self, calls: Annotated[int, Field(ge=1, le=MAX_UNDO_LAST, description="How many; reads don't count.")] = 1
+    ) -> ToolResult:
+        """Undo your last calls that were made without begin, last change first."""
+        client = await self._client()
+        if client.open is not None:
+            return _error("a transaction is open: use undo_to or abort")
+        try:
+            reports = await client.undo_last(calls)
+        except (ToolRefused, NotRevocable) as error:
+            return _error(f"not undone: {error}")
+        lines = (f"{report.id}: {describe(report)}" for report in reports)
+        return ToolResult("\n".join(lines), is_error=reports[-1].state is not SagaState.COMPENSATED)
+
     async def status(self) -> ToolResult:
         """Show the open transaction and its steps."""
         client = await self._client()
         if client.open is None:
             return ToolResult("No transaction is open.")
         report = await client.open.status()
-        lines = [f"Transaction {report.id} is {report.state}."]
+        lines = [f"Transaction {report.id} is {report.state}.", *waits_of(report)]
         for step in report.steps:
             undone = f", undo: {step.compensation}" if step.undo_no else ""
             lines.append(f"{step.no}. {step.tool}: {step.outcome or 'running'}{undone}")
         return ToolResult("\n".join(lines), structured_content=report.model_dump(mode="json"))
 
     async def dry_run(self, calls: list[PlannedCall]) -> DryRun:
-        """Show what calls would do and how they would be undone, without running them."""
+        """Show what each call would do now and how it would be undone, without running any."""
         tools = {tool.name: tool for tool in await self.tools()}
-        session = (await self._client()).session
-        return DryRun(calls=tuple(_examine(tools.get(call.tool), call, self._policy, session) for call in calls))
+        client, examined = await self._client(), list[ExaminedCall]()
+        for call in calls:
+            if call.tool in tools:
+                details = await Calling(self._config, self._keeper, client, get_context()).details(
+                    tools[call.tool], call.arguments
+                )
+                examined.append(examine(call.tool, call.arguments, details, self._policy, client.session))
+            else:
+                examined.append(ExaminedCall(tool=call.tool, runs=False, reason="unknown tool"))
+        return DryRun(calls=tuple(examined))
 
     async def run(self, tool: OfferedTool, arguments: JsonObject) -> ToolResult:
         """Run a tool of a server behind the gateway."""
-        context, client, rule = get_context(), await self._client(), tool.served.rule
-        examined = _examine(tool, PlannedCall(tool=tool.name, arguments=arguments), self._policy, client.session)
-        asks_user = examined.runs and examined.needs_approval and self._can_ask(context)
-        request = CallRequest(
-            id=client.next_request(),
-            tool=rule.name,
-            args=arguments,
-            approved=await _approves(context, examined, arguments) if asks_user else None,
-            details=CallDetails(rule=rule, invalid=tool.problem(arguments)).model_dump(mode="json"),
-        )
-        with _forwarded_progress(self._keeper, request.id, context):
-            reply = await client.call(request)
+        client = await self._client()
+        if client.failed is not None:
+            return _error(f"not run: call abort first. {describe(client.failed)}")
+        reply = await Calling(self._config, self._keeper, client, get_context()).run(tool, arguments)
         if reply.error or reply.result is None:
             return _failed(reply)
         result = mcp_types.CallToolResult.model_validate(Answer.model_validate(reply.result).answer)
@@ -214,70 +200,21 @@ class GatewayServer:
             connection.exit_stack.push_async_callback(client.close)
         return self._clients[connection]
 
+    async def _pass_through(self, server: str, request: Request) -> JsonObject:
+        roots = await roots_of(get_context(), self._config.servers[server])
+        return await self._keeper.pass_through(Passed(server=server, roots=roots, request=request))
+
     async def _end(self, *, commit: bool, reason: str = "") -> ToolResult:
         client = await self._client()
         if client.open is None:
             return _no_transaction()
-        ended = await client.open.end(commit=commit, reason=reason)
-        client.note(ended)
-        report = ended.report
+        report = await client.end(client.open, commit=commit, reason=reason)
         wanted = (report.state == "committed") == commit
         return ToolResult(
-            describe(report, wanted=wanted), structured_content=report.model_dump(mode="json"), is_error=not wanted
+            describe(report, wanted=wanted),
+            structured_content=report.model_dump(mode="json"),
+            is_error=not wanted or report.state is SagaState.NEEDS_ATTENTION,
         )
-
-    def _can_ask(self, context: Context) -> bool:
-        """Whether the person at the client approves calls, and the client can ask."""
-        capabilities = context.session.client_capabilities
-        by_user = self._config.approvals == "client" and not self._policy.four_eyes
-        return by_user and capabilities is not None and capabilities.elicitation is not None
-
-
-async def _approves(context: Context, call: ExaminedCall, arguments: JsonObject) -> bool:
-    """Ask the person at the client to approve a call."""
-    cost = f" It costs {call.price}." if call.price else ""
-    undo = "" if call.undo else " It can't be undone."
-    answer = await context.elicit(f"Allow {call.tool} with {arguments}?{cost}{undo}", bool)
-    return isinstance(answer, AcceptedElicitation) and answer.data
-
-
-def _examine(tool: OfferedTool | None, call: PlannedCall, policy: Policy, session: SessionState) -> ExaminedCall:
-    """A forecast, for dry runs and to ask the user in advance. The transaction's guard decides."""
-    if tool is None:
-        return ExaminedCall(tool=call.tool, runs=False, reason="unknown tool")
-    rule = tool.served.rule
-    try:
-        problem, price = tool.problem(call.arguments), rule.price.of(call.arguments) if rule.price else None
-    except ToolRefused as error:
-        problem, price = str(error), None
-    return ExaminedCall(
-        tool=call.tool,
-        runs=not problem,
-        reason=problem and f"not run: {problem}",
-        effect=rule.effect,
-        undo=rule.undo.tool if rule.undo else None,
-        price=price,
-        needs_approval=approval_rule(as_step(rule), policy, price, tainted=session.tainted) is not None,
-    )
-
-
-@contextmanager
-def _forwarded_progress(keeper: Keeper, request: str, context: Context) -> Generator[None]:
-    """Send the progress of a call to the client that made it."""
-    reports: asyncio.Queue[CallProgress] = asyncio.Queue()
-
-    async def forward() -> None:
-        while True:
-            report = await reports.get()
-            await context.report_progress(report.progress, report.total, report.message)
-
-    keeper.progress[request] = reports.put_nowait
-    forwarding = asyncio.create_task(forward())
-    try:
-        yield
-    finally:
-        del keeper.progress[request]
-        forwarding.cancel()
 
 
 def _failed(reply: Reply) -> ToolResult:

@@ -1,15 +1,18 @@
 """Tools of the servers behind the gateway as steps of a saga: call, undo and probe by their rules."""
 
-from collections.abc import Awaitable, Callable
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
-from pydantic import Field, JsonValue, ValidationError
+from pydantic import Field
 
-from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.audit.entries import digest
+from countermand.saga.model.errors import ToolError, ToolRefused, ToolUnavailable
+from countermand.saga.model.ijson import map_texts
 from countermand.saga.model.retries import UNDO_POLICY, CallPolicy
-from countermand.saga.model.sizes import LARGEST_MAX_BYTES
+from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, truncated
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import (
     JSON_OBJECT,
@@ -22,7 +25,11 @@ from countermand.saga.model.types import (
     StepContext,
     Undone,
 )
+from countermand.servers.gateway.answers import Answer
 from countermand.servers.gateway.expressions import Unresolved, fill
+from countermand.servers.gateway.restoring.base import Reader, Restorer
+from countermand.servers.gateway.restoring.presets import reader_of
+from countermand.servers.gateway.restoring.templates import UNREADABLE
 from countermand.servers.gateway.rules import Price, Template, ToolRule, is_landed
 
 if TYPE_CHECKING:  # Each worker loads this module, and MCP's modules would take a third of its start.
@@ -32,39 +39,16 @@ _MARGIN = 5.0
 """Seconds that an activity may take in addition to the calls that it makes."""
 
 
-class Answer(Frozen):
-    """What a server returned: MCP's ``CallToolResult`` as on the wire."""
-
-    answer: JsonObject
-
-    @property
-    def is_error(self) -> bool:
-        """Whether the tool reported an error."""
-        return self.answer.get("isError") is True
-
-    @property
-    def text(self) -> str:
-        """The result's text."""
-        blocks = self.answer.get("content")
-        texts = [block.get("text") for block in blocks if isinstance(block, dict)] if isinstance(blocks, list) else []
-        return "\n".join(text for text in texts if isinstance(text, str))
-
-    @property
-    def data(self) -> JsonValue:
-        """The result's structured content; for a server that returns JSON as text, that JSON."""
-        if "structuredContent" in self.answer:
-            return self.answer["structuredContent"]
-        try:
-            return JSON_OBJECT.validate_json(self.text)
-        except ValidationError:
-            return {}
+Roots = tuple[str, ...]
+"""The URIs of a client's roots."""
 
 
 class CallArgs(Frozen):
-    """The arguments of a call, and what was read before it for its undo."""
+    """The arguments of a call, the state that it overwrites, and the roots under which it runs and is undone."""
 
     arguments: JsonObject
-    before: Answer | None = Field(default=None, exclude_if=lambda before: before is None)
+    before: JsonObject = Field(default={}, exclude_if=lambda before: not before)
+    roots: Roots = Field(default=(), exclude_if=lambda roots: not roots)
 
 
 class Progress(Protocol):
@@ -78,6 +62,8 @@ class Progress(Protocol):
 class Server(Protocol):
     """A server behind the gateway; see ``foreign.ForeignServer``."""
 
+    overwriting: asyncio.Lock
+
     async def call(self, tool: str, args: JsonObject, *, seconds: float, progress: Progress) -> JsonObject:
         """Call a tool and return the complete result, as on the wire."""
         ...
@@ -87,8 +73,8 @@ class Server(Protocol):
         ...
 
 
-Servers = dict[str, Server]
-"""The servers that a gateway's worker is connected to at the moment, by name."""
+Servers = dict[str, Callable[[Roots], Server]]
+"""The servers that a gateway's worker is connected to at the moment, by name and roots."""
 
 ForeignTool = Tool[CallArgs, Answer]
 Report = Callable[[StepContext, float, float | None, str | None], Awaitable[None]]
@@ -107,7 +93,7 @@ def as_step(rule: ToolRule, servers: Servers | None = None, report: Report = _ig
     """A tool of a server behind the gateway, as the saga's executor runs it; only a worker has ``servers``."""
     calls = _Calls(rule, {} if servers is None else servers, report)
     # Each request may first wait for a lost connection. An undo may probe before and after it.
-    forward, undo = (timedelta(seconds=times * rule.seconds + _MARGIN) for times in (2, 6))
+    forward, undo = (timedelta(seconds=times * rule.seconds + _MARGIN) for times in (4 if rule.overwrites else 2, 6))
     return Tool(
         name=rule.name,
         description=rule.name,
@@ -115,13 +101,14 @@ def as_step(rule: ToolRule, servers: Servers | None = None, report: Report = _ig
         args=CallArgs,
         result=Answer,
         forward=calls.forward,
-        undo=calls.described_undo() if rule.undo else None,
-        undo_name=f"{rule.name}.undo" if rule.undo else None,
-        probe=calls.probe if rule.probe and rule.effect is not Effect.READ else None,
+        undo=calls.described_undo() if rule.has_undo else None,
+        undo_name=f"{rule.name}.undo" if rule.has_undo else None,
+        probe=calls.probe if (rule.probe or rule.preset) and rule.effect is not Effect.READ else None,
         policy=CallPolicy(start_to_close=forward),
         undo_policy=UNDO_POLICY.model_copy(update={"start_to_close": undo}),
         on_failure="continue" if rule.effect is Effect.READ else "rollback",
         approval=rule.approval,
+        locks=tuple(template.replace("{", "{arguments.") for template in rule.locks),
         idempotent=rule.key is not None,
         undoes_by_key=rule.undoes_by_key,
         rejects_late_calls=rule.rejects_late_calls,
@@ -135,15 +122,23 @@ def as_step(rule: ToolRule, servers: Servers | None = None, report: Report = _ig
     )
 
 
+def steps_of(
+    rules: Iterable[ToolRule], servers: Servers | None = None, report: Report = _ignore
+) -> dict[str, ForeignTool]:
+    """The tools that calls by these rules can run as, by name."""
+    variants = (variant for rule in rules for variant in ((rule, rule.as_final()) if rule.overwrites else (rule,)))
+    return {rule.name: as_step(rule, servers, report) for rule in variants}
+
+
 async def _price(price: Price, args: CallArgs) -> Money:
     return price.of(args.arguments)
 
 
-def server_named(servers: Servers, name: str) -> Server:
+def server_named(servers: Servers, name: str, roots: Roots) -> Server:
     """A connected server. Raises ``ToolRefused`` if there is none of that name."""
     if name not in servers:
         raise ToolRefused(f"the gateway has no server {name!r}: add it to gateway.yaml and restart the gateway")
-    return servers[name]
+    return servers[name](roots)
 
 
 class _Calls:
@@ -155,13 +150,33 @@ class _Calls:
         self._report = report
 
     async def forward(self, call: StepContext, args: CallArgs) -> Answer:
-        """Call the tool. An error of a tool that only reads is a result like any other."""
-        rule = self._rule
-        given = args.arguments | ({rule.key: call.key} if rule.key else {})
-        answer = await self._send(call, rule.do, given)
-        if not answer.is_error or rule.effect is Effect.READ:
+        """Call the tool, unless the state that it overwrites has changed since it was read."""
+        if not args.before and not self._rule.preset:
+            return self._checked(await self._do(call, args))
+        reader = self._reader(call, args)
+        async with self._server(args).overwriting:
+            if call.attempt == 1 and await _state_or_none(reader) != args.before:
+                raise ToolRefused("not run: what it overwrites has changed meanwhile, or can't be read: check it first")
+            answer = await self._do(call, args)
+            if answer.is_error and self._rule.preset and await _state_or_none(reader) == args.before:
+                raise ToolRefused(answer.text)
+            self._checked(answer)
+            # Any other server may normalize what it stores.
+            after = (self._rule.preset and reader.expected(args.before)) or await _state_or_none(reader)
+        if self._rule.preset and json_bytes(answer.answer) > LARGEST_MAX_BYTES // 2:
+            # The diff of a long line: a result that can't be recorded would leave the call in doubt.
+            answer = Answer.model_validate({"answer": map_texts(answer.answer, truncated)})
+        return answer.model_copy(update={"after": digest(after)})
+
+    async def _do(self, call: StepContext, args: CallArgs) -> Answer:
+        key: JsonObject = {self._rule.key: call.key} if self._rule.key else {}
+        return await self._send(call, args, self._rule.do, args.arguments | key)
+
+    def _checked(self, answer: Answer) -> Answer:
+        """Raise for an error. That of a tool that only reads is a result like any other."""
+        if not answer.is_error or self._rule.effect is Effect.READ:
             return answer
-        if rule.errors == "refused":
+        if self._rule.errors == "refused":
             raise ToolRefused(answer.text)
         # It may be the server's own timeout, whose request lands after any probe.
         raise ToolUnavailable(f"{answer.text} (it is unknown whether the call had an effect)")
@@ -172,15 +187,38 @@ class _Calls:
         async def undo(call: StepContext, args: CallArgs, result: Answer | None) -> Undone:
             return await self.undo(call, args, result)
 
-        undo.__doc__ = f"Call {self._rule.undo.tool}." if self._rule.undo else None
+        undo.__doc__ = f"Call {self._rule.undo.tool}." if self._rule.undo else "Restore what it overwrites."
         return undo
 
     async def undo(self, call: StepContext, args: CallArgs, result: Answer | None) -> Undone:
-        """Undo the call with the tool that its rule names."""
+        """Undo the call: compare, restore, and check the result."""
+        if not args.before and not self._rule.preset:
+            return await self._call_undo(call, args, result)
+        reader = self._reader(call, args)
+        after = (result and result.after) or digest(reader.expected(args.before))
+        unchanged = after == digest(args.before)
+        if unchanged and self._rule.preset:
+            return Undone(effective=False, detail="the call changed nothing")
+        async with self._server(args).overwriting:
+            current = await reader.read()
+            # An undo by key also keeps a late call out.
+            if current == args.before and not unchanged and not self._rule.undoes_by_key:
+                return Undone(effective=False, detail="it is already as it was")
+            if current != args.before and digest(current) != after:
+                raise _conflict(args, current)
+            if isinstance(reader, Restorer):
+                await reader.restore(args.before, current)
+            else:
+                await self._call_undo(call, args, result)
+            if await reader.read() != args.before:
+                raise ToolRefused(f"the undo ran, but {_subject(args)} is not as it was before the call")
+        return Undone(effective=True)
+
+    async def _call_undo(self, call: StepContext, args: CallArgs, result: Answer | None) -> Undone:
         rule = self._rule
         if rule.undo is None:
             raise ToolRefused(f"{rule.name} has no undo in gateway.yaml any more: add it and restart the gateway")
-        answer = await self._send_or_retry(call, rule.undo.tool, self._filled(rule.undo, call, args, result))
+        answer = await self._send_or_retry(call, args, rule.undo.tool, self._filled(rule.undo, call, args, result))
         if answer.is_error:
             if (await self.probe(call, args)).answer is ProbeAnswer.NOT_LANDED:
                 return Undone(effective=False, detail="there was nothing left to undo")
@@ -189,10 +227,16 @@ class _Calls:
 
     async def probe(self, call: StepContext, args: CallArgs) -> Probed[Answer]:
         """Ask the server whether the call landed."""
+        if self._rule.preset:
+            reader = self._reader(call, args)
+            current = await reader.read()
+            if current not in (args.before, reader.expected(args.before)):
+                raise ToolRefused(f"{_subject(args)} has changed, by this call or by another party: check it")
+            return Probed(ProbeAnswer.NOT_LANDED if current == args.before else ProbeAnswer.LANDED)
         probe = self._rule.probe
         if probe is None:
             return Probed(ProbeAnswer.UNKNOWN)
-        answer = await self._send_or_retry(call, probe.tool, self._filled(probe, call, args, None))
+        answer = await self._send_or_retry(call, args, probe.tool, self._filled(probe, call, args, None))
         if answer.is_error:
             # It may mean "not found", or that the server's database is down.
             return Probed(ProbeAnswer.UNKNOWN)
@@ -202,18 +246,23 @@ class _Calls:
             landed = False
         return Probed(ProbeAnswer.LANDED, answer) if landed else Probed(ProbeAnswer.NOT_LANDED)
 
-    async def _send_or_retry(self, call: StepContext, tool: str, args: JsonObject) -> Answer:
+    def _reader(self, call: StepContext, args: CallArgs) -> Reader:
+        return reader_of(self._rule, args.arguments, partial(self._send_or_retry, call, args))
+
+    def _server(self, args: CallArgs) -> Server:
+        return server_named(self._servers, self._rule.server, args.roots)
+
+    async def _send_or_retry(self, call: StepContext, args: CallArgs, tool: str, given: JsonObject) -> Answer:
         try:
-            return await self._send(call, tool, args)
+            return await self._send(call, args, tool, given)
         except NotReached as error:
             raise ToolUnavailable(str(error)) from error
 
-    async def _send(self, call: StepContext, tool: str, args: JsonObject) -> Answer:
+    async def _send(self, call: StepContext, args: CallArgs, tool: str, given: JsonObject) -> Answer:
         async def report(progress: float, total: float | None, message: str | None) -> None:
             await self._report(call, progress, total, message)
 
-        server = server_named(self._servers, self._rule.server)
-        return Answer(answer=await server.call(tool, args, seconds=self._rule.seconds, progress=report))
+        return Answer(answer=await self._server(args).call(tool, given, seconds=self._rule.seconds, progress=report))
 
     def _filled(self, template: Template, call: StepContext, args: CallArgs, result: Answer | None) -> JsonObject:
         """The arguments of an undo or a probe.
@@ -231,8 +280,21 @@ def values(call: StepContext, args: CallArgs, result: Answer | None) -> JsonObje
     """What references are filled from."""
     undo_key = f"{call.key}:undo" if call.key == call.step_key else call.key
     known: JsonObject = {"args": args.arguments, "key": call.step_key, "undo_key": undo_key}
-    for name, answer in (("result", result), ("before", args.before)):
-        if answer is not None:
-            known[name] = answer.data
-            known["text" if name == "result" else "before_text"] = answer.text
-    return known
+    return known | args.before | ({"result": result.data, "text": result.text} if result else {})
+
+
+async def _state_or_none(reader: Reader) -> JsonObject | None:
+    try:
+        return await reader.read()
+    except ToolError:
+        return None
+
+
+def _subject(args: CallArgs) -> str:
+    """What a call has changed, for a message."""
+    return str(args.arguments.get("path") or args.arguments.get("destination") or "what it wrote")
+
+
+def _conflict(args: CallArgs, current: JsonObject) -> ToolRefused:
+    why = f"can't be read ({current[UNREADABLE]})" if UNREADABLE in current else "may have been changed since the call"
+    return ToolRefused(f"{_subject(args)} {why}; nothing was restored")

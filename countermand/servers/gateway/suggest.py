@@ -6,12 +6,14 @@ from dataclasses import dataclass, field
 
 import mcp_types
 import yaml
+from pydantic import ValidationError
 
 from countermand.saga.model.idempotency_keys import is_key, is_original_key
-from countermand.saga.model.types import JSON_OBJECT, Effect, JsonObject
-from countermand.servers.gateway.catalogue import check
+from countermand.saga.model.types import JSON_OBJECT, JsonObject
+from countermand.servers.gateway.catalogue import CONTROLS, check
 from countermand.servers.gateway.config import ServerConfig
-from countermand.servers.gateway.rules import Rule
+from countermand.servers.gateway.restoring.presets import PRESETS
+from countermand.servers.gateway.rules import PresetName, Rule
 
 _OPPOSITES = {
     "create": ("delete", "remove", "destroy", "close"),
@@ -45,7 +47,6 @@ _OPPOSITES = {
 }
 """Verbs, each with those that undo it; the best one first."""
 
-_READS = {"read", "get", "list", "find", "search", "show", "describe", "fetch", "view", "query", "count", "check"}
 _WRITES = {"write", "set", "update", "put", "edit", "replace", "change"}
 _MOVES = {"move", "rename"}
 _SWAPPED = (("source", "destination"), ("from", "to"), ("old", "new"), ("src", "dst"))
@@ -56,19 +57,29 @@ class Proposal:
     """What a person should check: rules, each with its reason, and why the other tools have none."""
 
     rules: list[tuple[Rule, str]] = field(default_factory=list[tuple[Rule, str]])
+    preset: PresetName | None = None
+    needs_prefix: bool = False
     unpaired: dict[str, str] = field(default_factory=dict[str, str])
 
 
-def propose(listed: Iterable[mcp_types.Tool]) -> Proposal:
-    """Propose a rule for every tool that changes something and has no ``readOnlyHint``."""
+def propose(listed: Iterable[mcp_types.Tool], server_name: str = "") -> Proposal:
+    """Choose the preset of a known server. For any other, guess an undo for each tool without ``readOnlyHint``."""
     listing = {tool.name: tool for tool in listed}
     tools = {name: _Described(tool) for name, tool in listing.items()}
-    proposal = Proposal()
+    known: list[PresetName] = [
+        name for name, preset in PRESETS.items() if preset.server == server_name and preset.tools.keys() <= tools.keys()
+    ]
+    proposal = Proposal(preset=known[0] if known else None, needs_prefix=not tools.keys().isdisjoint(CONTROLS))
     undone_by = set[str]()
     for tool in tools.values():
         if tool.tool.annotations is not None and tool.tool.annotations.read_only_hint:
             continue
-        rule, reason = _rule_for(tool, tools)
+        if proposal.preset and tool.name in PRESETS[proposal.preset].tools:
+            continue
+        try:
+            rule, reason = (None, "no tool undoes it") if proposal.preset else _rule_for(tool, tools)
+        except ValidationError:
+            rule, reason = None, "a reference can't name its arguments"
         if rule is None:
             proposal.unpaired[tool.name] = reason
             continue
@@ -85,23 +96,32 @@ def propose(listed: Iterable[mcp_types.Tool]) -> Proposal:
 
 
 def as_yaml(server: ServerConfig, proposal: Proposal) -> str:
-    """A ``gateway.yaml`` with the proposal, and with comments for the person who checks it."""
-    connection = server.model_dump(include={"command", "args", "url"}, mode="json", exclude_defaults=True)
-    lines = ["# Check each rule: the names and schemas of tools may mislead.", "servers:", f"  {_server_name(server)}:"]
-    lines += [
-        f"    {line}"
-        for line in yaml.safe_dump(connection, sort_keys=False, default_flow_style=None, width=200).splitlines()
-    ]
-    lines.append("    tools:" if proposal.rules else "    tools: []")
+    """A ``gateway.yaml`` that is safe as it is: guesses are comments until a person enables them."""
+    name = _server_name(server)
+    chosen = server.model_copy(
+        update={"preset": proposal.preset, "prefix": f"{name}_" if proposal.needs_prefix else ""}
+    )
+    lines = _yaml({"servers": {name: chosen.model_dump(mode="json", exclude_defaults=True)}}, inline=False)
+    comments: list[str] = []
+    if proposal.preset == "filesystem":
+        comments.append("trash: FOLDER  # lets the undo take new files away; the server must be able to write there")
+    if proposal.rules:
+        comments += ["# Guesses from names and schemas, which may mislead. Test each before you enable it.", "tools:"]
     for rule, reason in proposal.rules:
-        lines.append(f"      # {reason}")
-        shown = rule.model_dump(mode="json", exclude_defaults=True)
-        first, *others = yaml.safe_dump(shown, sort_keys=False, default_flow_style=None, width=200).splitlines()
-        lines += [f"      - {first}", *(f"        {line}" for line in others)]
+        comments += [
+            f"  # {reason}",
+            *(f"  {line}" for line in _yaml([rule.model_dump(mode="json", exclude_defaults=True)])),
+        ]
     if proposal.unpaired:
-        lines.append("      # These can't be undone, so a person must approve each call, unless you add a rule:")
-        lines += [f"      #   {name}: {reason}" for name, reason in proposal.unpaired.items()]
+        comments.append("# A person must approve each call of these. If one only reads, give it effect: read.")
+        comments += [f"#   {tool}: {reason}" for tool, reason in proposal.unpaired.items()]
+    # A server chooses the names of its tools, and a line break in one would end the comment.
+    lines += [f"    # {''.join(filter(str.isprintable, comment))}" for comment in comments]
     return "\n".join(lines) + "\n"
+
+
+def _yaml(value: object, *, inline: bool = True) -> list[str]:
+    return yaml.safe_dump(value, sort_keys=False, default_flow_style=None if inline else False, width=200).splitlines()
 
 
 def _server_name(server: ServerConfig) -> str:
@@ -155,8 +175,6 @@ def _rule_for(tool: _Described, tools: dict[str, _Described]) -> tuple[Rule | No
                 return _rule(tool, {"tool": other.name, "args": args}), f"undone by {other.name}{unsure}"
             reason = reason or f"{other.name} might undo it, but needs {', '.join(missing)}, which its result lacks"
         return None, reason or "no tool found that undoes it"
-    if tool.verb(_READS):
-        return Rule(do=tool.name, effect=Effect.READ), "only reads, by its name"
     return None, "no tool found that undoes it"
 
 

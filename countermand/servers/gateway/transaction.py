@@ -6,25 +6,34 @@ The tools of a gateway change while it runs, and an open transaction must still 
 from collections.abc import Mapping
 from dataclasses import replace
 
+from pydantic import Field
 from temporalio import workflow
 from typing_extensions import override
 
 from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction
 from countermand.saga.driven.workflow import DrivenSaga
-from countermand.saga.model.errors import PolicyRefused, ToolRefused
+from countermand.saga.model.errors import PolicyRefused
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.policy.calls import Call
-from countermand.servers.gateway.expressions import Unresolved, fill
 from countermand.servers.gateway.rules import ToolRule
-from countermand.servers.gateway.steps import Answer, CallArgs, as_step
+from countermand.servers.gateway.steps import CallArgs, Roots, as_step
 
 
 class CallDetails(Frozen):
-    """A call's rule, and what is wrong with its arguments: the schemas of servers stay out of histories."""
+    """A call's rule, and what the gateway has found out about it.
+
+    Attributes:
+        refusal: The check that it fails, and why. The schemas of servers stay out of histories.
+        before: The state that it overwrites.
+        inexact: Why that could not be restored, so that the rule is irreversible.
+    """
 
     rule: ToolRule
-    invalid: str = ""
+    refusal: tuple[str, str] | None = None
+    roots: Roots = ()
+    before: JsonObject = Field(default={})
+    inexact: str = ""
 
 
 @workflow.defn(name="GatewaySaga")
@@ -43,21 +52,12 @@ class GatewaySaga(DrivenSaga):
 
     @override
     async def _prepare(self, request: CallRequest) -> Call:
-        """Prepare a call, and read what it will change, so that its undo can restore that."""
-        guard, details = self._guard, CallDetails.model_validate(request.details)
-        rule, tool = details.rule, as_step(details.rule)
-        if details.invalid:
-            with guard.recording_refusal(tool, request.args, self._caller):
-                raise PolicyRefused("schema", details.invalid)
-        call = await guard.prepare(tool, CallArgs(arguments=request.args), self._caller)
-        if rule.before is None:
-            return call
-        try:
-            args = CallArgs.model_validate({"arguments": fill(rule.before.args, {"args": request.args})})
-        except Unresolved as error:
-            raise ToolRefused(f"not run: what it changes can't be read first: {error}") from error
-        read = await guard.prepare(as_step(rule.reader(rule.before)), args, self._caller)
-        before = Answer.model_validate(await guard.run(guard.admit(read)))
-        if before.is_error:
-            raise ToolRefused(f"not run: it could not be undone, because {rule.before.tool} returned: {before.text}")
-        return replace(call, args=CallArgs(arguments=request.args, before=before).model_dump(mode="json"))
+        details = CallDetails.model_validate(request.details)
+        tool = as_step(details.rule)
+        if details.refusal:
+            with self._guard.recording_refusal(tool, request.args, self._caller):
+                raise PolicyRefused(*details.refusal)
+        call = await self._guard.prepare(tool, CallArgs(arguments=request.args), self._caller)
+        # Added afterwards: the policy judges only what the client has chosen.
+        args = CallArgs(arguments=request.args, before=details.before, roots=details.roots)
+        return replace(call, args=args.model_dump(mode="json"))

@@ -34,8 +34,9 @@ from countermand.servers.gateway.catalogue import join, unprotected
 from countermand.servers.gateway.config import GatewayConfig
 from countermand.servers.gateway.contents import Content, join_contents
 from countermand.servers.gateway.foreign import connected, pass_on
-from countermand.servers.gateway.link import CATALOGUE, CallProgress, Catalogue, Hub, open_hub
-from countermand.servers.gateway.steps import Servers, as_step
+from countermand.servers.gateway.link import CallProgress, Catalogue, Hub, open_hub
+from countermand.servers.gateway.recorded import CATALOGUE
+from countermand.servers.gateway.steps import Servers, steps_of
 from countermand.servers.gateway.transaction import GatewaySaga
 from countermand.settings import Settings
 
@@ -47,14 +48,14 @@ _LISTING = TypeAdapter(dict[str, list[mcp_types.Tool]])
 log = structlog.get_logger()
 
 
-def folder_of(settings: Settings, name: str) -> Path:
+def folder_of(settings: Settings, config: GatewayConfig) -> Path:
     """The folder of a gateway's worker."""
-    return settings.state_folder / "gateways" / name
+    return settings.state_folder / "gateways" / config.worker_name()
 
 
-def queue_of(task_queue: str, name: str) -> str:
+def queue_of(task_queue: str, config: GatewayConfig) -> str:
     """The task queue of a gateway."""
-    return f"{task_queue}/gateway/{name}"
+    return f"{task_queue}/gateway/{config.worker_name()}"
 
 
 class Steps:
@@ -68,12 +69,9 @@ class Steps:
 
     def serve(self, catalogue: Catalogue) -> None:
         """Serve the tools of a catalogue, and send it to the gateways. Earlier tools remain, for their undos."""
-        tools = dict(self.serving.tools)
-        for served in catalogue.tools:
-            tool = as_step(served.rule, self.servers, self._report)
-            tools[tool.name] = tool
-            self._activities.update(activities_of([tool]))
-        self.serving.tools = Toolset(*tools.values())
+        tools = steps_of((served.rule for served in catalogue.tools), self.servers, self._report)
+        self._activities.update(activities_of(tools.values()))
+        self.serving.tools = Toolset(*{**self.serving.tools, **tools}.values())
         self._hub.publish(catalogue)
 
     @activity.defn(dynamic=True)
@@ -111,7 +109,7 @@ async def run_worker(config: GatewayConfig, settings: Settings, *, while_used: b
 
     Returns immediately if another worker serves this gateway.
     """
-    folder = folder_of(settings, config.name)
+    folder = folder_of(settings, config)
     make_folder(settings.state_folder)
     make_folder(folder)
     async with AsyncExitStack() as stack:
@@ -125,7 +123,7 @@ async def run_worker(config: GatewayConfig, settings: Settings, *, while_used: b
         steps = Steps(hub, servers)
         notify = settings.notify_urls.get_secret_value().split()
         client = await connect(endpoints, GatewayPlugin(steps, audit, load_cipher(settings.state_folder), notify))
-        queue = queue_of(endpoints.task_queue, config.name)
+        queue = queue_of(endpoints.task_queue, config)
         async with serving(config, client, steps, folder=folder, task_queue=queue):
             log.info("serving", gateway=config.name, task_queue=queue)
             await roll_back_abandoned(client, queue, hub, while_used=while_used)
@@ -158,11 +156,13 @@ class _Served:
         self._config, self._path, self._steps = config, path, steps
         self._listed = _LISTING.validate_json(path.read_bytes()) if path.exists() else {}
         self._contents: dict[str, list[Content]] = {}
+        self._instructions = dict.fromkeys(config.servers, "")
         self._catalogue: Catalogue | None = None
 
-    def update(self, server: str, tools: list[mcp_types.Tool], contents: list[Content]) -> None:
+    def update(self, server: str, tools: list[mcp_types.Tool], contents: list[Content], instructions: str) -> None:
         """A server has listed what it has."""
         self._listed[server], self._contents[server] = tools, contents
+        self._instructions[server] = instructions
         self._path.write_bytes(_LISTING.dump_json(self._listed, by_alias=True, exclude_none=True))
         if self._catalogue is not None:
             self.publish()
@@ -171,11 +171,17 @@ class _Served:
         """Serve the tools, and send the catalogue to the gateways if it changed."""
         contents, problems = join_contents(self._config, self._contents)
         catalogue = join(self._config, self._listed)
-        catalogue = catalogue.model_copy(update={"contents": contents, "problems": (*catalogue.problems, *problems)})
+        instructions = "".join(f"\n\n# {server}\n\n{text}" for server, text in self._instructions.items() if text)
+        catalogue = catalogue.model_copy(
+            update={"contents": contents, "instructions": instructions, "problems": (*catalogue.problems, *problems)}
+        )
         if catalogue == self._catalogue:
             return
         self._catalogue = catalogue
-        self._path.with_name(CATALOGUE).write_text(catalogue.model_dump_json(), "utf-8")
+        # Other processes read it at any time.
+        draft = self._path.with_name(f"{CATALOGUE}.new")
+        draft.write_text(catalogue.model_dump_json(), "utf-8")
+        draft.replace(self._path.with_name(CATALOGUE))
         self._steps.serve(catalogue)
         for problem in catalogue.problems:
             log.error("not served", problem=problem)

@@ -60,7 +60,14 @@ async def served(commands: Commands, running: Running, config: Path) -> AsyncGen
     process = await serving.start("gateway", str(config), "--transport", "http", "--port", "0", "--json")
     assert process.stdout is not None
     try:
-        yield json.loads(await process.stdout.readline())["url"], process.pid
+        url: str = json.loads(await process.stdout.readline())["url"]
+        async with Client(url, auth=BearerAuth(TOKEN), timeout=DEADLINE) as client:
+
+            async def serves_both() -> bool:
+                return {"one_reserve", "two_reserve"} <= {tool.name for tool in await client.list_tools()}
+
+            await until(serves_both)
+        yield url, process.pid
     finally:
         if process.returncode is None:
             process.terminate()

@@ -1,6 +1,7 @@
 """What passes through the gateway unchanged: schemas, results, progress, changed tools; and who approves calls."""
 
 import asyncio
+import sys
 from collections.abc import AsyncGenerator, Generator
 from pathlib import Path
 
@@ -271,3 +272,15 @@ async def test_a_held_transaction_waits_for_an_operator(
 
     assert report["report"]["state"] == "committed"
     assert store.items() == ["chair"]
+
+
+async def test_a_silent_server_keeps_back_neither_the_tools_nor_the_instructions_of_another(
+    temporal_local: Client, tmp_path: Path, opened: tuple[Store, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("countermand.servers.gateway.foreign.START_TIMEOUT", 86_400)
+    silent = {"command": sys.executable, "args": ["-c", "import sys; sys.stdin.read()"]}
+    config: dict[str, object] = {"servers": {"silent": silent, "store": {"url": opened[1]}}}
+
+    async with open_gateway(temporal_local, tmp_path, config) as running, running.connect() as client:
+        assert not (await call(client, "held")).is_error
+        assert "Items are named in the singular." in (client.instructions or "")

@@ -36,7 +36,7 @@ async def gateway(
     (_, one), (_, two) = stores
     config: dict[str, object] = {
         "servers": {
-            "one": {"url": one, "prefix": "one_", "tools": [RESERVE], "errors": "refused"},
+            "one": {"url": one, "prefix": "one_", "tools": [RESERVE | {"locks": ["item:{item}"]}], "errors": "refused"},
             "two": {"url": two, "prefix": "two_", "tools": [KEYED, LABEL]},
         }
     }
@@ -186,3 +186,65 @@ async def test_a_call_that_the_client_cancels_is_undone_and_the_transaction_stay
 
     assert not committed.is_error
     assert two.effects() == ["reserve table", "reserve lamp", "release lamp"]
+
+
+async def test_a_failed_transaction_refuses_calls_until_its_client_ends_it(client: Mcp, one: Store, two: Store) -> None:
+    await call(client, "begin")
+    two.set_fault("lose")
+    await call(client, "two_reserve", item="lamp")
+
+    refused, committed = await call(client, "one_reserve", item="chair"), await call(client, "commit")
+    await call(client, "one_reserve", item="table")
+
+    assert "call abort first" in text_of(refused)
+    assert (committed.is_error, one.effects()) == (True, ["reserve table"])
+
+
+async def test_an_undo_overwrites_no_later_change_and_a_lossy_read_stops_the_call(client: Mcp, two: Store) -> None:
+    (two.labels / "chair").write_text("old")
+    (two.labels / "menu").write_bytes(b"caf\xe9")
+    await call(client, "begin")
+    refused, _ = [await call(client, "two_write_label", item=item, text="new") for item in ("menu", "chair")]
+    (two.labels / "chair").write_text("by a person")
+
+    aborted = await call(client, "abort")
+
+    assert "not UTF-8" in text_of(refused)
+    assert aborted.is_error
+    assert "changed since the call; nothing was restored" in text_of(aborted)
+    assert [(two.labels / item).read_bytes() for item in ("menu", "chair")] == [b"caf\xe9", b"by a person"]
+
+
+async def test_a_client_without_a_transaction_undoes_its_last_calls(client: Mcp, one: Store) -> None:
+    for item in "abc":
+        await call(client, "one_reserve", item=item)
+    await call(client, "one_held")
+
+    undone, too_many = [await call(client, "undo_last", calls=2) for _ in range(2)]
+
+    assert not undone.is_error
+    assert "1 call can be undone" in text_of(too_many)
+    assert one.effects()[3:] == ["release c", "release b"]
+
+
+@pytest.mark.parametrize(
+    ("tool", "reason"), [("one_reserve", "the lock item:sofa"), ("one_ship", "countermand approvals")]
+)
+async def test_a_client_learns_why_it_waits(gateway: Gateway, client: Mcp, one: Store, tool: str, reason: str) -> None:
+    reasons = asyncio.Queue[str]()
+
+    async def report(progress: float, total: float | None, message: str | None) -> None:  # noqa: ARG001 - a protocol
+        reasons.put_nowait(message or "")
+
+    await call(client, "begin")
+    await call(client, "one_reserve", item="sofa")
+    async with gateway.connect() as other:
+        await call(other, "begin")
+        waiting = asyncio.create_task(other.call_tool_mcp(tool, {"item": "sofa"}, progress_handler=report))
+
+        assert reason in await reasons.get()
+
+        await call(other, "abort")
+        await waiting
+    await call(client, "abort")
+    assert one.effects() == ["reserve sofa", "release sofa"]

@@ -173,18 +173,35 @@ def test_pairs_are_proposed_by_names_and_schemas() -> None:
     assert "it undoes another tool" in proposal.unpaired["delete_issue"]
 
 
-def test_a_proposal_is_a_valid_configuration(tmp_path: Path) -> None:
-    tools = [tool("write_note", "name text"), tool("read_note", "name", reads=True)]
+def test_a_proposal_loads_and_enables_no_guess_until_it_is_uncommented(tmp_path: Path) -> None:
+    hostile = [tool("x\n    errors: refused"), tool("add_tag", "a.b/c"), tool("remove_tag", "a.b/c"), tool("status")]
+    tools = [tool("write_note", "name text"), tool("read_note", "name"), tool("write_query", "query"), *hostile]
     path = tmp_path / "gateway.yaml"
-    path.write_text(as_yaml(ServerConfig(command="npx", args=("-y", "@example/server-notes")), propose(tools)))
+    path.write_text(as_yaml(ServerConfig(command="npx", args=("-y", "@example/server-123")), propose(tools)))
 
-    loaded = load_config(path)
+    as_it_is = join(load_config(path), {"123": tools})
+    path.write_text(path.read_text().replace("\n    # ", "\n    "))
+    enabled = join(load_config(path), {"123": tools})
 
-    assert join(loaded, {"notes": tools}).problems == ()
-    assert loaded.servers["notes"].args == ("-y", "@example/server-notes")
+    assert as_it_is.problems == enabled.problems == ()
+    assert {(served.rule.effect, served.rule.errors) for served in as_it_is.tools} == {(Effect.IRREVERSIBLE, "unknown")}
+    assert [served.rule.do for served in enabled.tools if served.rule.effect is not Effect.IRREVERSIBLE] == [
+        "write_note"
+    ]
+
+
+def test_only_gateways_that_reach_the_same_data_share_a_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    files = GatewayConfig(servers={"files": ServerConfig(command="serve", args=(".",), env={"KEY": "${ACCOUNT}"})})
+    instances: list[str] = []
+    for folder, account in [(tmp_path, "a"), (tmp_path, "a"), (tmp_path.parent, "a"), (tmp_path, "b")]:
+        monkeypatch.chdir(folder)
+        monkeypatch.setenv("ACCOUNT", account)
+        instances.append(files.worker_name())
+
+    assert [instances.count(instance) for instance in instances] == [2, 2, 1, 1]
 
 
 def test_an_approval_says_which_tool_undoes_the_call() -> None:
-    rule = ToolRule(server="shop", do="charge", undo=Template(tool="refund"))
+    rule = ToolRule(server="shop", do="charge", effect=Effect.COMPENSABLE, undo=Template(tool="refund"))
 
     assert describe_undo(as_step(rule)) == "Call refund."
