@@ -15,6 +15,7 @@ from countermand.agents.turn.ending import Ending as Ending
 from countermand.agents.turn.workflow import TurnResult as TurnResult
 from countermand.application.block import TransactionBlock as TransactionBlock
 from countermand.application.front_door import Countermand as Countermand
+from countermand.application.graphs.middleware import SagaMiddleware as SagaMiddleware
 from countermand.cache.connection import Connection as Connection
 from countermand.cache.context import ContextCache as ContextCache
 from countermand.cache.encoding import Cipher as Cipher
@@ -37,6 +38,7 @@ from countermand.saga.model.policy import Limits as Limits
 from countermand.saga.model.policy import Policy as Policy
 from countermand.saga.model.retries import CallPolicy as CallPolicy
 from countermand.saga.model.serving import served_tools as served_tools
+from countermand.saga.model.tool import Declared as Declared
 from countermand.saga.model.tool import Tool as Tool
 from countermand.saga.model.toolset import Toolset as Toolset
 from countermand.saga.model.types import ApprovalRequest as ApprovalRequest
@@ -68,9 +70,11 @@ from countermand.saga.policy.model_budgets import Used as Used
 from countermand.saga.policy.session import SessionState as SessionState
 from countermand.saga.transaction import Saga as Saga
 from countermand.saga.transaction import transaction as transaction
+from countermand.settings import Settings as Settings
 from countermand.tools.adapters.external_tools import ExternalResult as ExternalResult
 from countermand.tools.adapters.mcp import from_mcp as from_mcp
 from countermand.tools.agent_sdks import tool_for as tool_for
+from countermand.tools.decorator import Decorator as Decorator
 from countermand.tools.decorator import compensable as compensable
 from countermand.tools.decorator import irreversible as irreversible
 from countermand.tools.decorator import read_only as read_only

@@ -3,12 +3,13 @@
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, replace
+from http import HTTPStatus
 from types import NoneType
 from typing import Any, Literal, cast, get_args
 
 from pydantic import BaseModel, RootModel
 
-from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import KEY, ORIGINAL_KEY
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject, Money, ProbeAnswer, Probed, StepContext, Undone
@@ -112,11 +113,21 @@ def _undo(
         result = results.restore(recorded) if recorded is not None and from_result else None
         fields = {name: _field(result, name) for name in from_result - {"result"}}
         returned = await callback({**_values(args, call), **fields, "result": result})
-        return returned if isinstance(returned, Undone) else Undone(effective=True)
+        return _as_undone(returned, effect_is_known=recorded is not None)
 
     # Whoever approves a call reads what its undo does.
     undo.__doc__ = inspect.getdoc(callback.function)
     return undo
+
+
+def _as_undone(returned: object, *, effect_is_known: bool) -> Undone:
+    """An undo is often a bare call of a client, and some clients return their failures."""
+    status = getattr(returned, "status_code", None)
+    if isinstance(status, int) and status >= HTTPStatus.BAD_REQUEST:
+        raise ToolUnavailable(f"the undo returned the HTTP status {status}")
+    if returned is False and effect_is_known:
+        raise ToolRefused("the undo returned False: if there was nothing to undo, return Undone(effective=False)")
+    return returned if isinstance(returned, Undone) else Undone(effective=returned is not False)
 
 
 def _field(result: object, name: str) -> object:

@@ -5,6 +5,7 @@ import hashlib
 import inspect
 import re
 import threading
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Self
@@ -141,6 +142,8 @@ class Countermand:
         return Transaction(self._running_engine(), terms, lease=self._lease, resume_within=self._resume_within)
 
     def _running_engine(self) -> Engine:
+        with suppress(RuntimeError):
+            self.activities.loop = asyncio.get_running_loop()
         with self._starting:
             if self._engine is None or not self._engine.running:
                 self._engine = Engine(self.settings, self.tools, self.activities, self.task_queue)

@@ -18,6 +18,7 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
 from countermand.saga.driven.workflow import HAS_ENDED, DrivenSaga
 from countermand.saga.history.requests import if_found
+from countermand.saga.history.search_attributes import initial_state
 from countermand.saga.model.types import CauseKind, SagaReport
 from countermand.saga.transaction import STATUS
 
@@ -62,6 +63,7 @@ class DrivenTransaction:
             task_queue=self._task_queue,
             id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
             id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+            search_attributes=initial_state(self._start.options, self._start.principal),
         )
         self._started = True
 
@@ -108,6 +110,7 @@ class DrivenTransaction:
                 task_queue=self._task_queue,
                 id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
                 id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+                search_attributes=initial_state(self._start.options, self._start.principal),
             )
             try:
                 return await self._client.execute_update_with_start_workflow(

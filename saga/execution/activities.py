@@ -73,7 +73,7 @@ def activities_of(
     Args:
         tools: The tools to serve.
         watcher: Called when an attempt at a call or an undo begins and ends; must not raise.
-        attempts: Shared by the activities of a worker that makes them anew for each call.
+        attempts: Shared by the activities of a worker that makes them again for each call.
     """
     served = {tool.name: tool for tool in tools}
     attempts = attempts or LateAttempts()

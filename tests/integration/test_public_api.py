@@ -13,13 +13,14 @@ ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
         Agent ApprovalRequest AuditLog BatchRecord Budget CallPolicy Cause CauseKind Chat Cipher Compensation Connection
-        ContextCache Cost Countermand CountermandError CountermandPlugin Effect EffectStatus Ending Execution
-        ExternalResult Feed Frozen Guarantees JsonObject Limit Limits ListedEffect ModelBudgets ModelCost ModelPrice
-        Money Monitoring NoTransaction Outcome Pack Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal
-        ProbeAnswer Probed Residual Saga SagaFailed SagaOptions SagaReport SagaRolledBack SagaState SagaTool Say
-        SessionState StepContext StepReport Team TemporalUnreachable Tool ToolDeclarationError ToolMissing ToolOptions
-        ToolRefused ToolUnavailable Toolset TransactionBlock Trust TurnResult TurnState TurnTicket Undone Usage Used
-        Verdict compensable from_mcp irreversible read_only served_tools tool_for transaction
+        ContextCache Cost Countermand CountermandError CountermandPlugin Declared Decorator Effect EffectStatus Ending
+        Execution ExternalResult Feed Frozen Guarantees JsonObject Limit Limits ListedEffect ModelBudgets ModelCost
+        ModelPrice Money Monitoring NoTransaction Outcome Pack Plan PlanLine PlannedSaga PlannedStep Policy
+        PolicyRefused Principal ProbeAnswer Probed Residual Saga SagaFailed SagaMiddleware SagaOptions SagaReport
+        SagaRolledBack SagaState SagaTool Say SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
+        ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
+        TurnResult TurnState TurnTicket Undone Usage Used Verdict compensable from_mcp irreversible read_only
+        served_tools tool_for transaction
     """,
     "countermand.operations": "Choice Decided Decision NotRevocable Signer decide revocable revoke",
     "countermand.telemetry": "TracingPlugin",

@@ -20,6 +20,7 @@ from countermand.tools.adapters.external_tools import ExternalTool, args_model
 from countermand.tools.callbacks import Declaration, arguments_of, complete
 from countermand.tools.functions import Function, hints_of
 from countermand.tools.langchain import catalog
+from countermand.tools.langchain.application_loop import on_application_loop
 from countermand.tools.langchain.invocation import code_of, error_in, parse, run_detached
 from countermand.tools.langchain.results import results_for
 from countermand.tools.langchain.saga_tool import Definition, SagaTool, StepParameters
@@ -55,7 +56,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
         result=results.model,
         forward=_forward(tool, parameters, results, refusals),
     )
-    step = complete(bare, declared, results)
+    step = complete(bare, _with_application_loop(declared), results)
     if step.undo_name and "." not in step.undo_name:
         # The function that undoes a call is often a tool of the same agent, too.
         step = replace(step, undo_name=f"{step.name}.{step.undo_name}")
@@ -69,7 +70,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
 
 
 def from_declaration(tool: AnyTool) -> SagaTool:
-    """A pack's tool for a graph. It runs beside the worker, where the connections of its toolset are open."""
+    """A pack's tool for a graph. It runs on the worker, where the connections of its toolset are open."""
     schema = tool.args.model_json_schema() | {"title": tool.name}
     shown = StructuredTool(name=tool.name, description=tool.description, args_schema=schema)
     catalog.add_served(tool)
@@ -83,6 +84,13 @@ def _wrap(tool: BaseTool, definition: Definition) -> SagaTool:
     return SagaTool(
         **{name: getattr(tool, name) for name in BaseTool.model_fields}, wrapped=tool, definition=definition
     )
+
+
+def _with_application_loop(declared: Declaration) -> Declaration:
+    undo, probe = (function and on_application_loop(function) for function in (declared.undo, declared.probe))
+    cost = declared.cost
+    cost = replace(cost, price=on_application_loop(cost.price)) if isinstance(cost, Cost) else cost
+    return replace(declared, undo=undo, probe=probe, cost=cost)
 
 
 def _as_tool(target: BaseTool | Function) -> BaseTool:

@@ -6,7 +6,7 @@ from countermand.application.calls.attempts import running_tool
 from countermand.application.calls.step import StepCall, Task
 from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.waiting import Mode, run_sync
-from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.errors import CountermandError, ToolDeclarationError
 from countermand.saga.model.types import Effect
 from countermand.tools.langchain.results import as_json
 from countermand.tools.langchain.saga_tool import Invocation, SagaTool
@@ -44,7 +44,13 @@ class CallScope:
             raise ToolDeclarationError(
                 f"tool {outer!r} calls the declared tool {invocation.tool.name!r}: declare only one of them"
             )
-        return await StepCall(self.transaction, self.task(invocation.config), invocation, mode).run()
+        task = self.task(invocation.config)
+        if not task.position and "__pregel_task_id" in invocation.config.get("configurable", {}):
+            # Its interrupts and retries would go unnoticed.
+            self.transaction.failure = CountermandError(
+                "the graph began outside the transaction: call stream() inside the block"
+            )
+        return await StepCall(self.transaction, task, invocation, mode).run()
 
     def _is_step(self, tool: SagaTool) -> bool:
         """A read is one only if a rule applies to it, or if it takes a step's key."""

@@ -1,5 +1,6 @@
 """The activities of an application's tools. They are dynamic, since tools are declared while its workers run."""
 
+import asyncio
 from collections import ChainMap
 from collections.abc import Sequence
 from datetime import timedelta
@@ -16,6 +17,7 @@ from countermand.saga.model.activity_inputs import REFUSED, UNAVAILABLE, StepInp
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.workflow_ids import saga_id_of
 from countermand.tools.langchain import catalog
+from countermand.tools.langchain.application_loop import application_loop
 
 
 class ToolActivities:
@@ -24,11 +26,13 @@ class ToolActivities:
     Attributes:
         handoffs: The calls that wait in this process, by the id of their request.
         used: By saga and name, the very tools that this process has called and may have to undo.
+        loop: The event loop on which the application has last used a transaction.
     """
 
     def __init__(self) -> None:
         self.handoffs: dict[str, Handoff] = {}
         self.used: dict[str, dict[str, AnyTool]] = {}
+        self.loop: asyncio.AbstractEventLoop | None = None
         self._attempts = LateAttempts()
 
     def find(self, name: str) -> AnyTool | None:
@@ -64,6 +68,7 @@ class ToolActivities:
                 next_retry_delay=timedelta(milliseconds=100 * activity.info().attempt),
             )
         input_type = next(iter(get_type_hints(served[name]).values()))
+        application_loop.set(self.loop)
         return await served[name](activity.payload_converter().from_payload(given[0].payload, input_type))
 
     def _tools(self, workflow_id: str) -> dict[str, AnyTool]:

@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import TypeVar
 
 from temporalio.client import Client
+from temporalio.exceptions import TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
@@ -20,6 +21,7 @@ from countermand.application.engine.activities import ToolActivities
 from countermand.runtime.approver import options_of
 from countermand.runtime.serving import serving
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
+from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import Toolset
@@ -97,10 +99,19 @@ class Engine:
         self._loop.close()
 
     async def _finish(self) -> None:
-        with suppress(TimeoutError):
+        with suppress(TimeoutError, TemporalError):
             async with asyncio.timeout(_EXIT_WITHIN.total_seconds()):
                 await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
+                if self._client.done() and self._client.exception() is None:
+                    await self._finish_others(self._client.result())
         self._stop.set()
+
+    async def _finish_others(self, client: Client) -> None:
+        """Wait for the rollbacks of dead processes that are under way: a short script would cut them off each time."""
+        running = f"TaskQueue = {quoted(self.task_queue)} AND ExecutionStatus = 'Running'"
+        query = f"{running} AND WorkflowType = 'ApplicationSaga' AND SagaState = 'compensating'"
+        async for saga in client.list_workflows(query, rpc_timeout=timedelta(seconds=2)):
+            await client.get_workflow_handle(saga.id).result()
 
     async def _serve(self) -> None:
         try:

@@ -5,17 +5,19 @@ from typing import Any, TypeAlias
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langgraph.channels import LastValue
-from langgraph.constants import END, START
-from langgraph.pregel import Pregel
+from langgraph.constants import END
+from langgraph.pregel import NodeBuilder, Pregel
 
 from countermand.application.engine.waiting import Mode
 from countermand.saga.model.types import Compensation, SagaReport, SagaState
 
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 
+_WRITER = "countermand_rollback"
+
 
 def notice_of(report: SagaReport) -> str:
-    """What became of a saga that did not commit."""
+    """The outcome of a saga that did not commit."""
     undone = ", ".join(step.tool for step in report.steps if step.compensation is Compensation.DONE)
     left = "; ".join(residual.message for residual in report.residuals) or "its effects"
     ending = {
@@ -50,7 +52,10 @@ async def tell_thread(graph: Graph, config: RunnableConfig, report: SagaReport, 
         ToolMessage(notice.text, tool_call_id=id_, name=name, status="error") for id_, name in unanswered.items()
     ]
     kept = messages if isinstance(graph.channels["messages"], LastValue) else []
+    # An update as one of the graph's own nodes would run that node's conditional edges.
+    writer = NodeBuilder().subscribe_only("messages").write_to("messages").build()
+    graph = graph.copy({"nodes": {**graph.nodes, _WRITER: writer}})
     # As END, an update keeps the writes of finished tasks, and drops the tasks that would run next.
-    for values, node in ((None, END), ({"messages": [*kept, *answers, notice]}, START), (None, END)):
+    for values, node in ((None, END), ([*kept, *answers, notice], _WRITER), (None, END)):
         config = await mode.call(graph.update_state, graph.aupdate_state, config, values, node)
     return config

@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from countermand.application.calls.approvals import Questions
 from countermand.application.calls.attempts import interrupts
-from countermand.application.calls.ledger import Level
+from countermand.application.calls.ledger import DETACHED, Level
 from countermand.application.calls.scope import CallScope
 from countermand.application.calls.step import Task
 from countermand.application.calls.transaction import Transaction
@@ -45,7 +45,7 @@ class GraphRun(CallScope, GraphCallbackHandler):
     def __init__(self, transaction: Transaction, graph: Graph, parent: Task, name: str) -> None:
         super().__init__(transaction, parent)
         self.graph, self.name = graph, name
-        self.resumable = parent.questions is not None
+        self.resumable = parent.questions is not None and not name.startswith(DETACHED)
         self.interrupted = self.stopped_at_interrupt = False
         self._id = uuid.uuid4().hex
         self._chains: dict[UUID | None, str | None] = {}
@@ -73,7 +73,9 @@ class GraphRun(CallScope, GraphCallbackHandler):
 
     async def end(self, error: BaseException | None, mode: Mode) -> None:  # noqa: ARG002 - for ``RootRun``
         """The run has ended."""
-        if error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error):
+        # The interrupt of a graph with its own thread does not pause the graph around it.
+        unfinished = self.stopped_at_interrupt and self.name.startswith(DETACHED)
+        if unfinished or (error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error)):
             self.transaction.ledger.set_failed(self._block.position, self.name, failed=True)
 
     @override

@@ -109,7 +109,7 @@ async def join_task(transaction: Transaction, settings: dict[str, Any], mode: Mo
     """Whether a transaction begins in a task of a graph that has none. If the task runs again, its saga continues."""
     if (scratchpad := settings.get("__pregel_scratchpad")) is None:
         return False
-    # LangGraph's count of a task's calls starts over when the task is resumed, but goes on when it is retried.
+    # LangGraph's count of a task's calls starts over when the task is resumed, but continues when it is retried.
     numbers = range(scratchpad.call_counter() + 1)
     *before, saga_id = (f"run-{digest([settings['__pregel_task_id'], number])[-32:]}" for number in numbers)
     if settings["__pregel_runtime"].execution_info.node_attempt > 1:

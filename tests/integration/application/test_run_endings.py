@@ -242,3 +242,23 @@ async def test_an_undo_gets_what_it_names_also_under_a_running_loop(sagas: Count
         raise LookupError(hold())
 
     assert (raised.value.report.state, held, list(hold.args)) == (SagaState.COMPENSATED, set(), ["seats"])
+
+
+async def test_an_async_undo_runs_on_the_loop_of_its_client(sagas: Countermand) -> None:
+    loops: list[object] = []
+
+    async def connect() -> None:
+        loops.append(asyncio.get_running_loop())
+
+    with pytest.raises(SagaRolledBack):
+        async with sagas.transaction():
+            raise LookupError(await compensable(undo=connect)(connect)())
+
+    assert loops == [asyncio.get_running_loop()] * 2
+
+
+def test_an_undo_that_returns_a_failure_has_not_undone(sagas: Countermand, desk: Desk) -> None:
+    with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
+        raise LookupError(compensable(undo=lambda: False)(desk.reserve)("seat"))
+
+    assert raised.value.report.state is SagaState.NEEDS_ATTENTION

@@ -1,0 +1,39 @@
+# pyright: basic
+"""Parallel branches by ``Send``. One fails, and the others are undone."""
+
+import operator
+from typing import Annotated, TypedDict
+
+import travel
+from langgraph.graph import START, StateGraph
+from langgraph.types import Send
+
+from countermand import Countermand, SagaRolledBack, compensable
+
+sagas = Countermand()
+
+
+@compensable(undo=lambda result: travel.cancel("u42", result["booking_id"]))
+def book(kind: str) -> dict:
+    """Book a flight, a hotel or a car."""
+    return travel.book("u42", kind, "Oslo")
+
+
+class Trip(TypedDict):
+    """What to book, and what is booked."""
+
+    kinds: list[str]
+    bookings: Annotated[list, operator.add]
+
+
+builder = StateGraph(Trip).add_node("book", lambda state: {"bookings": [book(*state["kinds"])]})
+builder.add_conditional_edges(START, lambda state: [Send("book", {"kinds": [kind]}) for kind in state["kinds"]])
+graph = builder.compile()
+
+if __name__ == "__main__":
+    try:
+        with sagas.transaction():
+            graph.invoke({"kinds": ["flight", "hotel", "car"], "bookings": []})
+    except SagaRolledBack as rolled_back:
+        print(f"{rolled_back.report.state}: {rolled_back.message}")
+    travel.show()

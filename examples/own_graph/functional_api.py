@@ -1,0 +1,35 @@
+# pyright: basic
+"""LangGraph's functional API, with a plain function as the tool."""
+
+import travel
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.func import entrypoint, task
+
+from countermand import Countermand, SagaRolledBack, compensable
+
+sagas = Countermand()
+
+
+@compensable(undo=lambda result: travel.cancel("u42", result["booking_id"]))
+def book(kind: str) -> dict:
+    """Book a flight, a hotel or a car."""
+    return travel.book("u42", kind, "Oslo")
+
+
+@task
+def arrange(kind: str) -> dict:
+    return book(kind)
+
+
+@entrypoint(checkpointer=InMemorySaver())
+def trip(kinds: list[str]) -> list[dict]:
+    return [arrange(kind).result() for kind in kinds]
+
+
+if __name__ == "__main__":
+    try:
+        with sagas.transaction():
+            trip.invoke(["flight", "hotel", "car"], {"configurable": {"thread_id": "1"}})
+    except SagaRolledBack as rolled_back:
+        print(f"{rolled_back.report.state}: {rolled_back.message}")
+    travel.show()

@@ -1,0 +1,114 @@
+"""An application that kills itself at a given moment. Its provider is a folder: each booking is a file."""
+
+import json
+import os
+import signal
+import sys
+import uuid
+from contextlib import nullcontext, suppress
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from langchain.agents import create_agent
+from langchain.agents.middleware import wrap_tool_call
+from langgraph.checkpoint.sqlite import SqliteSaver
+
+from countermand import Countermand, Guarantees, Principal, StepContext, compensable
+from tests.support.own_graphs import GO, THREAD, Scripted
+
+LEASE = timedelta(seconds=8)
+NO_DELAY = timedelta(milliseconds=100)
+
+sagas = Countermand(name="killed")
+kill_at: list[str] = []
+
+
+class Case(NamedTuple):
+    """``durability`` is None without a checkpointer."""
+
+    tool: str
+    call: str
+    moment: str
+    durability: str | None
+    resumed: bool
+
+    @property
+    def name(self) -> str:
+        return "-".join(map(str, self))
+
+
+def _reach(moment: str, what: str) -> None:
+    if kill_at == [moment, Path(what).name]:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _book(what: str, key: str, number: str) -> str:
+    _reach("begun", what)
+    Path(f"{what}.{key}.{number}.booked").touch()
+    _reach("landed", what)
+    return f"{what}.{key}.{number}.booked"
+
+
+def _find(what: str, key: str) -> str | None:
+    return next(map(str, Path(what).parent.glob(f"*.{key}.*.booked")), None)
+
+
+def _cancel(result: str) -> None:
+    with suppress(FileNotFoundError):
+        Path(result).rename(f"{result}.cancelled")
+
+
+def _cancel_by_key(what: str, key: str) -> None:
+    if booking := _find(what, key):
+        _cancel(booking)
+
+
+@compensable(undo=_cancel)
+def bare(what: str) -> str:
+    return _book(what, "", uuid.uuid4().hex)
+
+
+@compensable(undo=_cancel, probe=_find, guarantees=Guarantees(late_calls_within=NO_DELAY))
+def probed(what: str, call: StepContext) -> str:
+    return _book(what, call.key, uuid.uuid4().hex)
+
+
+@compensable(undo=_cancel_by_key, guarantees=Guarantees(idempotent=True, late_calls_within=NO_DELAY))
+def keyed(what: str, idempotency_key: str) -> str:
+    return _book(what, idempotency_key, "once")
+
+
+@wrap_tool_call
+def _around(request: Any, handler: Any) -> Any:
+    _reach("before", request.tool_call["args"]["what"])
+    answer = handler(request)
+    _reach("after", request.tool_call["args"]["what"])
+    return answer
+
+
+def run(application: Countermand, case: Case, folder: Path, *, resume: bool) -> None:
+    """Book a flight and a hotel. With a checkpointer, the run pauses once, so that there is a checkpoint to resume."""
+    model = Scripted(script=[f"{case.tool}:{folder / what}" for what in ("flight", "hotel")])
+    middleware: list[Any] = [application.middleware(principal=Principal(user=case.name)), _around]
+    with SqliteSaver.from_conn_string(str(folder / "threads.db")) if case.durability else nullcontext() as saver:
+        agent: Any = create_agent(model, [bare, probed, keyed], middleware=middleware, checkpointer=saver)
+        if not resume:
+            agent.invoke(GO, THREAD, interrupt_before=["model"] if saver else None)
+        agent.invoke(None, THREAD, durability=case.durability)
+
+
+def _serve_cases() -> None:
+    """Fork a victim for each line of the input, which saves its imports, and answer with its exit code."""
+    for line in sys.stdin:
+        folder, *fields = json.loads(line)
+        case = Case(*fields)
+        if (victim := os.fork()) == 0:
+            kill_at[:] = [case.moment, case.call]
+            run(Countermand(name="killed", lease=LEASE), case, Path(folder), resume=False)
+            os._exit(1)
+        os.write(1, b"%d\n" % os.waitstatus_to_exitcode(os.waitpid(victim, 0)[1]))
+
+
+if __name__ == "__main__":
+    _serve_cases()

@@ -1,0 +1,118 @@
+"""SIGKILL around each call of a user's agent: it ends complete, undone or in doubt, and never with a second effect."""
+
+import asyncio
+import json
+import os
+import signal
+import sys
+from collections import Counter
+from collections.abc import AsyncGenerator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, suppress
+from itertools import product
+from pathlib import Path
+
+from temporalio.client import Client
+
+from countermand import Countermand, SagaRolledBack, SagaState
+from countermand.operations import settled
+from countermand.saga.driven.messages import Ended
+from countermand.settings import Settings
+from tests.support.own_graphs import settings_for
+from tests.system.application import killed_app
+from tests.system.application.killed_app import Case
+
+CASES = [
+    Case(tool, call, moment, *ending)
+    for tool, call, moment, ending in product(
+        ("bare", "probed", "keyed"),
+        ("flight", "hotel"),
+        ("before", "begun", "landed", "after"),
+        # "exit" loses every checkpoint of the run, which "async" does only by chance.
+        ((None, False), ("async", False), ("async", True), ("exit", True)),
+    )
+]
+
+
+@asynccontextmanager
+async def _module(
+    settings: Settings, *arguments: str
+) -> AsyncGenerator[tuple[asyncio.StreamWriter, asyncio.StreamReader]]:
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        sys.executable,
+        "-m",
+        *arguments,
+        stdin=pipe,
+        stdout=pipe,
+        env=os.environ | settings.environment,
+        cwd=Path(__file__).parents[3],
+    )
+    assert process.stdin
+    assert process.stdout
+    try:
+        yield process.stdin, process.stdout
+    finally:
+        process.terminate()
+        await process.communicate()
+
+
+async def _kill(victims: tuple[asyncio.StreamWriter, asyncio.StreamReader], case: Case, folder: Path) -> None:
+    await asyncio.to_thread(folder.mkdir)
+    victims[0].write(json.dumps([str(folder), *case]).encode() + b"\n")
+    assert int(await victims[1].readline()) == -signal.SIGKILL, case
+
+
+def _things(folder: Path, pattern: str) -> list[str]:
+    return sorted(path.name.partition(".")[0] for path in folder.glob(pattern))
+
+
+async def _judge(client: Client, case: Case, folder: Path) -> str:
+    states: set[SagaState] = set()
+    async for saga in client.list_workflows(f"SagaUser = '{case.name}' AND WorkflowType = 'ApplicationSaga'"):
+        ended: Ended = await client.get_workflow_handle(saga.id, result_type=Ended).result()
+        states.add((await settled(client, ended.report)).state)
+    booked, made = _things(folder, "*.booked"), _things(folder, "*.booked*")
+    if case.tool == "bare" and case.moment in {"begun", "landed"}:
+        assert (states, booked) == ({SagaState.NEEDS_ATTENTION}, [case.call] * (case.moment == "landed")), case
+        return "in doubt"
+    # Only a run whose first saga was undone completely may start over.
+    assert len(made) == len(set(made)) or states == {SagaState.COMPENSATED, SagaState.COMMITTED}, case
+    if SagaState.COMMITTED in states:
+        assert (booked, case.resumed) == (["flight", "hotel"], True), case
+        return "complete"
+    assert (booked, states - {SagaState.COMPENSATED}) == ([], set()), case
+    return "undone"
+
+
+async def test_the_report_is_true_after_every_kill(temporal_local: Client, tmp_path: Path, full: bool) -> None:
+    settings, cases = settings_for(temporal_local, tmp_path), CASES if full else CASES[4::9]
+
+    def resume(case: Case) -> None:
+        with suppress(SagaRolledBack):
+            killed_app.run(survivor, case, tmp_path / case.name, resume=True)
+
+    async with (
+        _module(settings, killed_app.__name__) as victims,
+        Countermand(name="killed", settings=settings) as survivor,
+    ):
+        with ThreadPoolExecutor(len(cases)) as threads:
+            resumes: list[asyncio.Future[None]] = []
+            for case in cases:
+                await _kill(victims, case, tmp_path / case.name)
+                if case.resumed:
+                    resumes.append(asyncio.wrap_future(threads.submit(resume, case)))
+            await asyncio.gather(*resumes)
+        endings = Counter([await _judge(temporal_local, case, tmp_path / case.name) for case in cases])
+
+    print(endings)  # noqa: T201 - the figures in the guide
+    assert endings.keys() == {"complete", "undone", "in doubt"}
+
+
+async def test_the_worker_command_undoes_what_a_dead_process_left(temporal_local: Client, tmp_path: Path) -> None:
+    settings, case = settings_for(temporal_local, tmp_path), Case("bare", "hotel", "after", "sync", resumed=False)
+    async with _module(settings, killed_app.__name__) as victims:
+        await _kill(victims, case, tmp_path / "case")
+
+    async with _module(settings, "countermand", "worker", f"{killed_app.__name__}:sagas"):
+        assert await _judge(temporal_local, case, tmp_path / "case") == "undone"
