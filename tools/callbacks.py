@@ -76,7 +76,7 @@ def arguments_of(args: BaseModel) -> dict[str, object]:
     return dict(cast("RootModel[JsonObject]", args).root) if isinstance(args, RootModel) else dict(iter(args))
 
 
-def _defaults(model: type[BaseModel]) -> dict[str, object]:
+def _defaults(model: type[BaseModel]) -> Mapping[str, object]:
     """All arguments, each with its value if a call omits it. A model fills in its defaults; a JSON schema does not."""
     if not issubclass(model, RootModel):
         return dict.fromkeys(model.model_fields)

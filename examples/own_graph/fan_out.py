@@ -26,8 +26,12 @@ class Trip(TypedDict):
     bookings: Annotated[list, operator.add]
 
 
-builder = StateGraph(Trip).add_node("book", lambda state: {"bookings": [book(*state["kinds"])]})
-builder.add_conditional_edges(START, lambda state: [Send("book", {"kinds": [kind]}) for kind in state["kinds"]])
+def arrange(state: Trip) -> dict:
+    return {"bookings": [book(*state["kinds"])]}
+
+
+builder = StateGraph(Trip).add_node(arrange)
+builder.add_conditional_edges(START, lambda state: [Send("arrange", {"kinds": [kind]}) for kind in state["kinds"]])
 graph = builder.compile()
 
 if __name__ == "__main__":

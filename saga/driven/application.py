@@ -77,10 +77,9 @@ class ApplicationSaga(DrivenSaga):
     async def run(self, start: OpenTransaction) -> Ended:
         return await super().run(start)
 
-    @workflow.update(name="countermand.call")
     @override
-    async def call(self, request: CallRequest) -> Reply:
-        reply = await super().call(request)
+    async def _answer(self, request: CallRequest) -> Reply:
+        reply = await super()._answer(request)
         if question := self._questions.get(str(request.details["identity"])):
             await asyncio.sleep(0)  # lets a new question's task register it
             pending = (approval for approval in self._guard.approvals.pending if approval.id == question[0])

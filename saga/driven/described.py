@@ -1,7 +1,7 @@
 """A tool without its code. A workflow that is given one replays on any worker, and after the tool has changed."""
 
 from dataclasses import MISSING, fields
-from typing import Any, NoReturn
+from typing import Any, NoReturn, cast
 
 from pydantic import RootModel, TypeAdapter
 
@@ -15,7 +15,7 @@ AnyObject = RootModel[JsonObject]
 _DATA = [
     field for field in fields(Tool) if field.repr and field.init and field.name not in {"args", "result", "description"}
 ]
-_ADAPTERS = {field.name: TypeAdapter[Any](field.type) for field in _DATA}
+_ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA}
 
 
 class DescribedTool(Frozen):

@@ -63,7 +63,7 @@ class DrivenSaga:
     @workflow.update(name="countermand.call")
     async def call(self, request: CallRequest) -> Reply:
         """Run one tool call as a step."""
-        return await self._serve(lambda: self._run(request))
+        return await self._answer(request)
 
     @workflow.update(name="countermand.undo_to")
     async def undo_to(self, step_no: int) -> Reply:
@@ -99,6 +99,9 @@ class DrivenSaga:
     def _tools(self) -> Mapping[str, AnyTool]:
         """The tools that requests can name."""
         return served_tools()
+
+    async def _answer(self, request: CallRequest) -> Reply:
+        return await self._serve(lambda: self._run(request))
 
     async def _prepare(self, request: CallRequest) -> Call:
         self._guard.check_policy()

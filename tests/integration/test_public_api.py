@@ -51,10 +51,21 @@ def test_the_public_names_are_unchanged_and_can_be_imported(package: str) -> Non
         assert getattr(module, name).__module__, name
 
 
-OPAQUE = {"AgentSaga", "AuditLog", "Connection", "ContextCache", "Feed", "SessionState"}
+OPAQUE = {
+    "AgentSaga",
+    "AuditLog",
+    "Connection",
+    "ContextCache",
+    "Feed",
+    "SessionState",
+    "Decorator",
+    "SagaMiddleware",
+    "SagaTool",
+    "Settings",
+}
 """Users only pass these on: their members are not public."""
 
-GIVEN = {"Rows.__init__", "Saga.__init__"}
+GIVEN = {"Rows.__init__", "Saga.__init__", "TransactionBlock.__init__"}
 """Users receive these objects, and never create them."""
 
 

@@ -1,3 +1,4 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
 """A user's application in miniature: a provider, a scripted model, and settings for a test's Temporal."""
 
 from collections.abc import Sequence

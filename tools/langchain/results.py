@@ -5,7 +5,7 @@ import base64
 import dataclasses
 import json
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 from langchain_core.load import Serializable
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
@@ -30,7 +30,7 @@ def results_for(annotation: object) -> Results:
         and not issubclass(annotation, Serializable | RootModel)
     ):
         return Results(annotation)
-    return AnyResults(annotation)
+    return AnyResults(cast("object", annotation))
 
 
 class AnyResults(Results):
@@ -44,7 +44,7 @@ class AnyResults(Results):
         self._serializer = JsonPlusSerializer()
         self._adapter: TypeAdapter[Any] = TypeAdapter(Any)
         with suppress(PydanticUserError):
-            self._adapter = TypeAdapter(annotation)
+            self._adapter = TypeAdapter(cast("Any", annotation))
 
     @override
     def record(self, value: object) -> BaseModel:

@@ -4,6 +4,7 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count
+from typing import cast
 
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import ToolException
@@ -16,7 +17,7 @@ from countermand.application.calls.ledger import Entry, Position
 from countermand.application.calls.transaction import Transaction, logger
 from countermand.application.engine.waiting import Mode
 from countermand.saga.driven.application import CallDetails
-from countermand.saga.driven.described import describe
+from countermand.saga.driven.described import AnyObject, describe
 from countermand.saga.driven.messages import CallRequest, Reply
 from countermand.saga.model.errors import PolicyRefused, ToolRefused
 from countermand.saga.model.sizes import json_bytes, over_limit
@@ -158,11 +159,9 @@ class StepCall:
             # A model that was asked again has given the call another id.
             message.tool_call_id = self._invocation.call_id
         if tool.response_format == "content_and_artifact":
-            match result:
-                case [content, artifact]:
-                    return content, artifact
-                case _:
-                    return result, None
+            # A probe may return the content alone.
+            pair = cast("Sequence[object]", result) if isinstance(result, list | tuple) else (result, None)
+            return tuple(pair)
         return result
 
     def _refusal(self, reply: Reply) -> object:
@@ -184,7 +183,7 @@ def _recorded_arguments(invocation: Invocation) -> JsonObject:
     if invocation.tool.definition.on_worker:
         args = parse_arguments(tool.args, to_jsonable_python(given))
     elif issubclass(tool.args, RootModel):
-        args = tool.args.model_construct(to_jsonable_python(given))
+        args = AnyObject(to_jsonable_python(given))
     else:
         fields = tool.args.model_fields
         args = tool.args.model_construct(

@@ -86,7 +86,7 @@ class RemoteSaga:
         """Take the saga over; None if it does not exist."""
 
         async def take_over(driven: DrivenTransaction) -> Progress | None:
-            progress = await if_found(driven.handle.execute_update(ApplicationSaga.resume))
+            progress = await if_found(driven.handle.execute_update("countermand.resume", result_type=Progress))
             if progress is None and await if_found(driven.handle.result()):
                 return await driven.handle.query(ApplicationSaga.progress)
             return progress

@@ -1,3 +1,4 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
 """The middleware that makes each run of an agent a saga."""
 
 from collections.abc import Awaitable, Callable

@@ -1,3 +1,4 @@
+# pyright: reportMissingTypeStubs=false
 """Tells a thread what was undone, so that its model does not go on as if it were still in effect."""
 
 from typing import Any, TypeAlias

@@ -1,3 +1,4 @@
+# pyright: reportUnknownArgumentType=false
 """``RootRun``: the outermost graph run of a transaction, which finds its saga, and pauses or ends it."""
 
 import time

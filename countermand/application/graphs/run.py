@@ -2,7 +2,7 @@
 
 import uuid
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 
 from langchain_core.runnables import RunnableConfig, ensure_config
@@ -125,8 +125,8 @@ class GraphRun(CallScope, GraphCallbackHandler):
         match inputs:
             case [{"type": "tool_call", "name": str(only_call)}] | {"tool_call": {"name": str(only_call)}}:
                 pass
-            case {"messages": [*messages]} | object(messages=[*messages]):
-                self._messages = messages
+            case {"messages": object() as messages} | object(messages=object() as messages):
+                self._messages = cast("list[object]", messages) if isinstance(messages, list) else ()
             case _:
                 pass
         code = self.graph.nodes[node].bound if node in self.graph.nodes else None

@@ -1,3 +1,4 @@
+# pyright: reportMissingTypeStubs=false
 """Whatever LangGraph runs again gets the recorded result, and not a second effect."""
 
 from contextlib import suppress

@@ -1,3 +1,4 @@
+# pyright: reportUnknownVariableType=false
 """Tools as people write them: the model sees the same as without Countermand, and the undo gets the same result."""
 
 from contextlib import suppress
@@ -35,7 +36,7 @@ def returns_none(what: str) -> None:
     assert what
 
 
-def tool_runtime(what: str, runtime: ToolRuntime) -> str:
+def tool_runtime(what: str, runtime: ToolRuntime[None, Any]) -> str:
     return f"{what} {runtime.tool_call_id}"
 
 
@@ -71,7 +72,7 @@ def returns_documents(what: str) -> object:
     return [Document(what)]
 
 
-def returns_command(what: str, runtime: ToolRuntime) -> Command[Any]:
+def returns_command(what: str, runtime: ToolRuntime[None, Any]) -> Command[Any]:
     return Command(update={"messages": [ToolMessage(what, tool_call_id=runtime.tool_call_id)]})
 
 

@@ -1,0 +1,96 @@
+# pyright: basic
+"""The graph of ``own_graph.py``, and the saga that its peers write by hand."""
+
+import operator
+from collections import Counter
+from collections.abc import Callable
+from datetime import timedelta
+from functools import partial
+from typing import Annotated, TypedDict
+
+from langchain_core.tools import BaseTool, tool
+from langgraph.graph import END, START, StateGraph
+from langgraph.pregel import Pregel
+from temporalio import activity, workflow
+from temporalio.langgraph import graph
+
+SCRIPT = ["look_up"] * 4 + ["book", None]
+BOOKINGS = Counter[str]()
+
+
+class State(TypedDict):
+    """Plain JSON, which every contender can store."""
+
+    messages: Annotated[list[dict], operator.add]
+
+
+START_STATE: State = {"messages": [{"role": "user", "content": "A flight to Oslo"}]}
+
+
+@tool
+async def look_up(city: str) -> dict:
+    """List offers."""
+    return {"offer_id": f"to-{city}", "price": 420}
+
+
+@tool
+async def book(city: str) -> dict:
+    """Book a flight."""
+    BOOKINGS["made"] += 1
+    return {"booking_id": f"{city}-{BOOKINGS['made']}"}
+
+
+@activity.defn
+async def cancel(result: dict) -> None:
+    BOOKINGS[f"cancelled {result['booking_id']}"] += 1
+
+
+async def think(state: State) -> State:
+    return {"messages": [{"role": "assistant", "call": SCRIPT[len(state["messages"]) // 2]}]}
+
+
+async def _use(write: BaseTool, state: State) -> State:
+    chosen = write if state["messages"][-1]["call"] == write.name else look_up
+    return {"messages": [{"role": "tool", "name": chosen.name, "result": await chosen.ainvoke({"city": "Oslo"})}]}
+
+
+async def use_tool(state: State) -> State:
+    return await _use(book, state)
+
+
+def tools_node(write: BaseTool) -> Callable:
+    """``use_tool``, with another tool for the write."""
+    return partial(_use, write)
+
+
+async def _route(state: State) -> str:
+    return "tools" if state["messages"][-1]["call"] else END
+
+
+def build(model: Callable, tools: Callable, metadata: dict | None = None) -> StateGraph:
+    builder = StateGraph(State).add_node("model", model, metadata=metadata).add_node("tools", tools, metadata=metadata)
+    return builder.add_edge(START, "model").add_edge("tools", "model").add_conditional_edges("model", _route)
+
+
+async def run_or_undo(agent: Pregel, undo: Callable) -> None:
+    messages = []
+    try:
+        async for state in agent.astream(START_STATE, stream_mode="values"):
+            messages = state["messages"]
+    except BaseException:
+        for message in reversed(messages):
+            if message.get("name") == book.name:
+                await undo(message["result"])
+        raise
+
+
+# Temporal's sandbox would import this module again for each run, which is no fair cost.
+@workflow.defn(sandboxed=False)
+class HandWrittenSaga:
+    """Each node is an activity."""
+
+    @workflow.run
+    async def run(self) -> None:
+        """Run the graph."""
+        undo = partial(workflow.execute_activity, cancel, start_to_close_timeout=timedelta(seconds=10))
+        await run_or_undo(graph("agent").compile(), undo)
