@@ -131,6 +131,10 @@ class ScriptedModel(OfflineModel):
     Args:
         steps: The script.
         source: The script's name in errors.
+
+    Example::
+
+        agent = create_agent(ScriptedModel(steps=(ScriptStep(say="Hello."),)), tools)
     """
 
     steps: tuple[ScriptStep, ...]

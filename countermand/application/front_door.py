@@ -10,6 +10,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Self
 
+from temporalio.client import Client
+from temporalio.worker import Interceptor
+
 from countermand.agents.team.loading import import_named
 from countermand.agents.team.packs import Pack
 from countermand.application.block import TransactionBlock
@@ -66,6 +69,7 @@ class Countermand:
         self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
         self.task_queue = f"{self.settings.task_queue}-app-{name or _default_name()}"
         self._lease, self._resume_within = lease, resume_within
+        self.interceptors: list[Interceptor] = []
         self._engine: Engine | None = None
         self._starting = threading.Lock()
 
@@ -117,6 +121,11 @@ class Countermand:
         instrument()
         return TransactionBlock(self._begin, Terms(principal, policy, on_refusal))
 
+    async def client(self) -> Client:
+        """Its Temporal client, for ``countermand.operations``. Raises ``TemporalUnreachable``."""
+        engine = self._running_engine()
+        return await Mode.ASYNC.wait(engine.submit(engine.client()))
+
     def close(self) -> None:
         """Roll back the runs that are still going on, and stop the worker. Interrupted runs stay open."""
         if self._engine is not None:
@@ -131,8 +140,7 @@ class Countermand:
         self.close()
 
     async def __aenter__(self) -> Self:
-        engine = self._running_engine()
-        await Mode.ASYNC.wait(engine.submit(engine.client()))
+        await self.client()
         return self
 
     async def __aexit__(self, *_error: object) -> None:
@@ -146,7 +154,7 @@ class Countermand:
             self.activities.loop = asyncio.get_running_loop()
         with self._starting:
             if self._engine is None or not self._engine.running:
-                self._engine = Engine(self.settings, self.tools, self.activities, self.task_queue)
+                self._engine = Engine(self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
                 # It connects while the model thinks, and takes up the rollbacks that an earlier process has left.
                 self._engine.submit(self._engine.client())
             return self._engine

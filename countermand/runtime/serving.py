@@ -6,6 +6,7 @@ from typing import cast
 
 from temporalio.client import Client
 from temporalio.runtime import Runtime
+from temporalio.worker import Interceptor
 
 from countermand.agents.models.files import model_grants_in
 from countermand.agents.models.usage import load_prices
@@ -34,6 +35,7 @@ async def serving(
     task_queue: str,
     *,
     activities: Sequence[Activity] = (),
+    interceptors: Sequence[Interceptor] = (),
     queues: Queues = "all",
     build_id: str | None = None,
     runtime: Runtime | None = None,
@@ -61,6 +63,7 @@ async def serving(
             cipher=cipher,
         )
         plugin.activities = [*cast("list[Activity]", plugin.activities), *activities]
+        plugin.interceptors = [*(plugin.interceptors or ()), *interceptors]
         client = await connect(endpoints, plugin, patience=patience, runtime=runtime)
         workers = run_workers(
             client,

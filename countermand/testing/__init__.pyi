@@ -1,6 +1,7 @@
 from countermand.agents.models.scripted import Expect as Expect
 from countermand.agents.models.scripted import RawCall as RawCall
 from countermand.agents.models.scripted import ScriptCall as ScriptCall
+from countermand.agents.models.scripted import ScriptedModel as ScriptedModel
 from countermand.agents.models.scripted import ScriptStep as ScriptStep
 from countermand.agents.team.files import load_team as load_team
 from countermand.agents.team.loading import load_tools as load_tools
@@ -14,8 +15,9 @@ from countermand.testing.contract import check_tool as check_tool
 from countermand.testing.databases import DatabaseUnderTest as DatabaseUnderTest
 from countermand.testing.env import SagaEnv as SagaEnv
 from countermand.testing.env import Talk as Talk
-from countermand.testing.prove import FaultPoint as FaultPoint
-from countermand.testing.prove import Moment as Moment
+from countermand.testing.faults import FaultPoint as FaultPoint
+from countermand.testing.faults import Moment as Moment
+from countermand.testing.models import load_model as load_model
 from countermand.testing.prove import prove_rollback as prove_rollback
 from countermand.testing.servers import temporal_local as temporal_local
 from countermand.testing.servers import temporal_skipping as temporal_skipping

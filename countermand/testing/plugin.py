@@ -16,6 +16,7 @@ import yaml
 from temporalio.client import Client
 from temporalio.testing import WorkflowEnvironment
 
+import countermand
 from countermand.agents.models.cassette import cassette_at
 from countermand.agents.models.files import MODEL_FOLDER
 from countermand.agents.models.names import ALLOW_REQUESTS
@@ -23,6 +24,7 @@ from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.loading import load_tools
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
+from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
 from countermand.testing import servers
@@ -61,6 +63,31 @@ async def temporal_skipping(toolset: Toolset) -> AsyncGenerator[WorkflowEnvironm
     """The time-skipping server: timers fire at once. It has no search attributes and can't list workflows."""
     async with servers.temporal_skipping(CountermandPlugin(toolset)) as env:
         yield env
+
+
+@pytest.fixture(scope="session")
+def application() -> "countermand.Countermand":
+    """The object that ``sagas`` connects. Override it in your ``conftest.py`` to return your application's."""
+    return countermand.Countermand()
+
+
+@pytest.fixture(scope="session")
+def sagas(
+    application: "countermand.Countermand", temporal_local: Client, tmp_path_factory: pytest.TempPathFactory
+) -> "Generator[countermand.Countermand]":
+    """The ``application`` on the tests' Temporal, with an audit log of its own and no cache, whatever its settings."""
+    folder = tmp_path_factory.mktemp("state")
+    create_development_key(folder)
+    application.close()
+    # Unlike the constructor, this reads no variables, which may name production's servers.
+    application.settings = Settings.model_construct(
+        temporal_host=temporal_local.service_client.config.target_host,
+        namespace=temporal_local.namespace,
+        redis_url="redis://127.0.0.1:1",
+        state_folder=folder,
+    )
+    with application:
+        yield application
 
 
 @pytest.fixture

@@ -19,7 +19,10 @@ from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import JsonObject, LeftOut, SagaOptions, StepContext
 from countermand.saga.model.workflow_ids import workflow_ids_of
 
-OWN_WORKFLOWS = {"AgentSaga", "ApplicationSaga", "DrivenSaga", "GatewaySaga", PLANNED_SAGA}
+APPLICATION_WORKFLOWS = {"ApplicationSaga"}
+"""The workflows that receive their tools as data."""
+
+OWN_WORKFLOWS = {"AgentSaga", *APPLICATION_WORKFLOWS, "DrivenSaga", "GatewaySaga", PLANNED_SAGA}
 """Countermand's own workflows that run a saga. Their start input contains the saga's options."""
 
 _CACHED_SAGAS = 4

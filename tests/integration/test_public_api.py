@@ -26,9 +26,9 @@ PUBLIC = {
     "countermand.telemetry": "TracingPlugin",
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
-        AgentSaga DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Rule SagaEnv
-        ScriptCall ScriptStep Talk TurnResult check_tool load_team load_tools prove_rollback temporal_local
-        temporal_skipping until
+        AgentSaga DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Rule SagaEnv ScriptCall
+        ScriptStep ScriptedModel Talk TurnResult check_tool load_model load_team load_tools prove_rollback
+        temporal_local temporal_skipping until
     """,
 }
 """Removing a name breaks users' code: mention it in the changelog."""

@@ -6,7 +6,7 @@ import contextvars
 import os
 import threading
 import uuid
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
@@ -15,7 +15,7 @@ from typing import TypeVar
 from temporalio.client import Client
 from temporalio.exceptions import TemporalError
 from temporalio.service import RPCError, RPCStatusCode
-from temporalio.worker import Worker
+from temporalio.worker import Interceptor, Worker
 
 from countermand.application.engine.activities import ToolActivities
 from countermand.runtime.approver import options_of
@@ -46,7 +46,15 @@ class Engine:
         before_exit: By saga, what has to be finished before the workers stop.
     """
 
-    def __init__(self, settings: Settings, tools: Toolset, activities: ToolActivities, task_queue: str) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        tools: Toolset,
+        activities: ToolActivities,
+        task_queue: str,
+        interceptors: Sequence[Interceptor],
+    ) -> None:
+        self._interceptors = interceptors
         self.task_queue, self.own_queue = task_queue, f"{task_queue}-calls-{uuid.uuid4().hex[:12]}"
         self.activities, self.options = activities, SagaOptions()
         self.before_exit: dict[object, Callable[[], Awaitable[object]]] = {}
@@ -116,7 +124,11 @@ class Engine:
     async def _serve(self) -> None:
         try:
             async with serving(
-                self._settings, self._tools, self.task_queue, activities=[self.activities.recorded]
+                self._settings,
+                self._tools,
+                self.task_queue,
+                activities=[self.activities.recorded],
+                interceptors=self._interceptors,
             ) as client:
                 self.options = options_of(self._settings)
                 await _check_namespace(client)
@@ -134,6 +146,7 @@ class Engine:
             Client(client.service_client, namespace=client.namespace, data_converter=client.data_converter),
             task_queue=self.own_queue,
             activities=[self.activities.forward],
+            interceptors=self._interceptors,
             max_concurrent_activities=_CONCURRENT_CALLS,
             max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
         )

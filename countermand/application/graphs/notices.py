@@ -9,6 +9,7 @@ from langgraph.channels import LastValue
 from langgraph.constants import END
 from langgraph.pregel import NodeBuilder, Pregel
 
+from countermand.agents.context.messages import Notice, as_notice
 from countermand.application.engine.waiting import Mode
 from countermand.saga.model.types import Compensation, SagaReport, SagaState
 
@@ -39,7 +40,7 @@ async def tell_thread(graph: Graph, config: RunnableConfig, report: SagaReport, 
         return config
     state = await mode.call(graph.get_state, graph.aget_state, config)
     messages: list[object] = list(state.values.get("messages", ()))
-    notice = AIMessage(notice_of(report), id=f"{report.id}-rollback")
+    notice = as_notice(AIMessage(notice_of(report), id=f"{report.id}-rollback"), Notice.ROLLBACK)
     if any(isinstance(message, BaseMessage) and message.id == notice.id for message in messages):
         return config
     # Model providers reject a conversation in which a call has no answer.

@@ -7,13 +7,12 @@ from temporalio.client import Client
 from temporalio.worker import Replayer
 
 from countermand import Countermand, CountermandPlugin, Toolset
-from tests.support.own_graphs import Desk, settings_for
+from tests.support.own_graphs import Desk
 
 
 @pytest.fixture(scope="session")
-async def sagas(temporal_local: Client, tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[Countermand]:
-    async with Countermand(settings=settings_for(temporal_local, tmp_path_factory.mktemp("state"))) as sagas:
-        yield sagas
+async def sagas(sagas: Countermand, temporal_local: Client) -> AsyncGenerator[Countermand]:
+    yield sagas
     runs = temporal_local.list_workflows(f"TaskQueue = '{sagas.task_queue}' AND WorkflowType = 'ApplicationSaga'")
     await Replayer(workflows=[], plugins=[CountermandPlugin(Toolset())]).replay_workflows(runs.map_histories())
 

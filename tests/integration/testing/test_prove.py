@@ -11,7 +11,7 @@ from countermand.demo.testing import DemoEnv
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
-from countermand.testing.prove import Moment, prove_rollback
+from countermand.testing import Moment, prove_rollback
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees
 

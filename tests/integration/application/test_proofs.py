@@ -1,0 +1,59 @@
+"""``prove_rollback``, scripts and cassettes on a user's graph."""
+
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from langchain.agents import create_agent
+
+from countermand import Countermand, Guarantees, compensable
+from countermand.testing import Moment, ScriptCall, ScriptedModel, ScriptStep, load_model, prove_rollback
+from tests.support.own_graphs import GO, Desk
+
+STEPS = (ScriptStep(calls=(ScriptCall(tool="book", args={"what": "flight"}),)), ScriptStep(say="Booked."))
+
+
+async def test_a_tool_with_a_probe_survives_every_fault(sagas: Countermand) -> None:
+    booked: dict[str, str] = {}
+
+    def cancel(what: str) -> None:
+        booked.pop(what, None)
+
+    def find(what: str) -> str | None:
+        return booked.get(what)
+
+    @compensable(undo=cancel, probe=find, guarantees=Guarantees(late_calls_within=timedelta(milliseconds=1)))
+    def book(what: str) -> str:
+        return booked.setdefault(what, "seat 1")
+
+    agent = create_agent(ScriptedModel(steps=STEPS), [book], middleware=[sagas.middleware()])
+
+    points = await prove_rollback(sagas, lambda: agent.ainvoke(GO), stage=booked.clear, snapshot=lambda: booked)
+
+    assert [point.moment for point in points] == [*Moment]
+
+
+async def test_a_lost_response_without_a_probe_fails_the_proof(sagas: Countermand, desk: Desk) -> None:
+    agent = desk.agent("book:flight", middleware=[sagas.middleware()])
+
+    with pytest.raises(AssertionError, match=r"failed after its effect: .*bookings was 1, is 2") as failure:
+        await prove_rollback(
+            sagas,
+            lambda: agent.invoke(GO),
+            snapshot=lambda: {"bookings": len(desk.booked)},
+            moments=[Moment.AFTER, Moment.CANCEL],
+        )
+
+    assert Moment.CANCEL not in str(failure.value)
+
+
+def test_a_cassette_records_and_replays_an_agent(
+    sagas: Countermand, script: Callable[..., str], tmp_path: Path
+) -> None:
+    name = f"cassette:{tmp_path / 'trip.jsonl'}"
+    for model in (f"{name}?mode=once&model={script(*STEPS)}", name):
+        desk = Desk()
+        state = create_agent(load_model(model), [desk.book], middleware=[sagas.middleware()]).invoke(GO)
+
+        assert (state["messages"][-1].text, desk.booked) == ("Booked.", ["flight"])
