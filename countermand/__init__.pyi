@@ -2,8 +2,8 @@ from countermand.agents.conversation.client import Chat as Chat
 from countermand.agents.conversation.state import Say as Say
 from countermand.agents.conversation.state import TurnState as TurnState
 from countermand.agents.conversation.state import TurnTicket as TurnTicket
+from countermand.agents.models.prices import ModelPrice as ModelPrice
 from countermand.agents.models.usage import ModelCost as ModelCost
-from countermand.agents.models.usage import ModelPrice as ModelPrice
 from countermand.agents.models.usage import Usage as Usage
 from countermand.agents.team.definition import Agent as Agent
 from countermand.agents.team.definition import ModelBudgets as ModelBudgets

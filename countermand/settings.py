@@ -193,7 +193,7 @@ class Settings(BaseSettings):
         description="Maximum calls per second to providers, over all workers, such as stripe=20,route53=4.",
     )
     model_prices: Annotated[Path, AfterValidator(_absolute)] | None = Field(
-        default=None, description="A YAML file of model prices; it overrides the built-in list."
+        default=None, description="A YAML file of model prices; it overrides the list prices."
     )
     tools: str = Field(default="", description="Your toolsets and packs as `module:attribute`, comma-separated.")
     sandbox: SandboxName = Field(

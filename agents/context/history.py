@@ -1,15 +1,51 @@
-"""The content of a session's context: the agents' instructions, then the newest turns of the conversation."""
+"""The content of a session's context: the agents' instructions, a summary of the older turns, and the newest ones."""
 
 from collections.abc import Sequence
+from typing import Annotated
 
-from langchain_core.messages import AnyMessage, HumanMessage, SystemMessage
+from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolMessage
+from pydantic import Field
 
-from countermand.agents.context.messages import Messages, Notice, is_notice
+from countermand.agents.context.messages import Messages, Notice, as_notice, cut_text, is_notice
 from countermand.agents.team.definition import Agent, Team
 from countermand.saga.audit.entries import digest
+from countermand.saga.model.types import Frozen
 
-MAX_CONVERSATION_BYTES = 300_000
-"""How much of the conversation a model receives; the oldest turns are dropped first. A payload holds 2 MB."""
+MAX_CONVERSATION_BYTES = 600_000
+"""How much of its conversation a session keeps; a payload holds 2 MB. From half of this, it is summarized."""
+
+_CUT_RESULT = 500
+
+
+class Compaction(Frozen):
+    """How a turn shortens its prompt.
+
+    Attributes:
+        replaced: How many of the earlier turns' messages the summary replaces. The session adopts this.
+        cut: Among how many of the turn's own messages long results are cut.
+    """
+
+    replaced: int = 0
+    summary: str = ""
+    cut: int = 0
+
+    def of_earlier(self, messages: Sequence[AnyMessage]) -> list[AnyMessage]:
+        """The earlier turns, shortened. The summary has an answer, since some providers require alternating roles."""
+        exchange: list[AnyMessage] = [HumanMessage(self.summary), AIMessage("Understood.")] if self.replaced else []
+        return [*(as_notice(message, Notice.SUMMARY) for message in exchange), *messages[self.replaced :]]
+
+    def of_current(self, messages: Sequence[AnyMessage]) -> list[AnyMessage]:
+        """The turn's own messages, shortened."""
+        return [
+            message.model_copy(update={"content": cut_text(message.text, _CUT_RESULT)})
+            if place < self.cut and isinstance(message, ToolMessage)
+            else message
+            for place, message in enumerate(messages)
+        ]
+
+
+Compacted = Annotated[Compaction, Field(exclude_if=lambda compaction: not (compaction.replaced or compaction.cut))]
+"""Not serialized if nothing was shortened."""
 
 
 def instruction_messages(team: Team) -> list[AnyMessage]:
@@ -29,13 +65,18 @@ def find_instructions(agent: Agent, context: Sequence[AnyMessage]) -> str:
     return {digest(text): text for text in texts}.get(agent.instructions, agent.instructions)
 
 
-def drop_oldest_turns(context: Sequence[AnyMessage]) -> list[AnyMessage]:
-    """A context within ``MAX_CONVERSATION_BYTES``: whole turns are dropped, but never the last one."""
-    starts = [
+def turn_starts(context: Sequence[AnyMessage]) -> list[int]:
+    """The places of the messages that the user wrote."""
+    return [
         place
         for place, message in enumerate(context)
-        if isinstance(message, HumanMessage) and not is_notice(message, Notice.REMINDER)
+        if isinstance(message, HumanMessage) and not any(is_notice(message, notice) for notice in Notice)
     ]
+
+
+def drop_oldest_turns(context: Sequence[AnyMessage]) -> list[AnyMessage]:
+    """A context within ``MAX_CONVERSATION_BYTES``, even if no model summarized it. The last turn is always kept."""
+    starts = turn_starts(context)
     sizes = [len(Messages.dump_json([message])) for message in context]
     kept = [place for place in starts if sum(sizes[place:]) <= MAX_CONVERSATION_BYTES] or starts[-1:]
     return [*context[: starts[0]], *context[kept[0] :]] if kept else [*context]

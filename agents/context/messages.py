@@ -40,6 +40,7 @@ class Notice(StrEnum):
 
     REMINDER = "reminder"
     ROLLBACK = "rollback"
+    SUMMARY = "summary"
     SETTLEMENT = "settlement"
 
 
@@ -115,7 +116,7 @@ def provider_messages(messages: Sequence[AnyMessage]) -> list[AnyMessage]:
             case AIMessage() if not message.tool_calls and not message.text.strip():
                 joined.append(AIMessage(_NO_TEXT))
             case HumanMessage() if not message.text.strip():
-                joined.append(HumanMessage(_NO_TEXT))
+                joined.append(message.model_copy(update={"content": _NO_TEXT}))
             case _:
                 joined.append(message)
     return joined
@@ -141,9 +142,10 @@ def _truncated_json(result: BaseModel) -> str:
     longest = MAX_RESULT
     while len(text) > MAX_RESULT and longest > 1:
         longest //= 2
-        text = json.dumps(map_texts(json.loads(whole), partial(_cut, longest=longest)), ensure_ascii=False)
+        text = json.dumps(map_texts(json.loads(whole), partial(cut_text, longest=longest)), ensure_ascii=False)
     return text[:MAX_RESULT]
 
 
-def _cut(text: str, longest: int) -> str:
+def cut_text(text: str, longest: int) -> str:
+    """The beginning of a long text, with a note that it was cut."""
     return f"{text[:longest]} ... (cut: it had {len(text):,} characters)" if len(text) > longest else text

@@ -1,6 +1,7 @@
 """The client's side of a conversation: send a message, watch its saga, and receive the answer."""
 
 import asyncio
+import mimetypes
 import uuid
 from collections.abc import AsyncGenerator
 from contextlib import suppress
@@ -17,6 +18,11 @@ from temporalio.common import Priority, WorkflowIDConflictPolicy, WorkflowIDReus
 from temporalio.exceptions import ApplicationError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.agents.context.attachments import (
+    Attachment,
+    Attachments,
+    store_file,
+)
 from countermand.agents.context.step_feed import TEXT
 from countermand.agents.conversation.state import Say, SessionInput, TurnTicket
 from countermand.agents.conversation.workflow import BUSY, ChatSession
@@ -120,10 +126,24 @@ class Chat:
                 raise TeamNotServed(f"the team can't run: {refused.message}") from error
             raise SessionClosed(f"session {self.session!r} is closed: choose another --session") from error
 
-    async def plan(self, text: str, *, by: str | None = None) -> TurnResult:
+    async def attach(self, name: str, content: bytes) -> Attachment:
+        """Store an image or another file for ``Say(attachments=...)``; the extension of ``name`` gives its type.
+
+        Raises:
+            CountermandError: Its type is unknown, or it is empty or has over 20 MB.
+        """
+        mime_type, _ = mimetypes.guess_type(name)
+        if mime_type is None:
+            raise CountermandError(f"the type of {name!r} is unknown: give it an extension such as .png, .pdf or .txt")
+        return await store_file(
+            self.client, content, name=name, mime_type=mime_type, tenant=self.tenant, task_queue=self.task_queue
+        )
+
+    async def plan(self, text: str, *, by: str | None = None, attachments: Attachments = ()) -> TurnResult:
         """Plan a confirmed request ``by`` a user, without effects. The turn is not part of the session."""
         turn = TurnInput(
             text=text,
+            attachments=attachments,
             model=self.model,
             team=self.team,
             principal=Principal(user=by, tenant=self.tenant),

@@ -8,6 +8,7 @@ from typing import Annotated
 
 from pydantic import Field
 
+from countermand.agents.context.attachments import Attachments
 from countermand.agents.context.messages import Message
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.request import BudgetUsed
@@ -38,6 +39,7 @@ class Say(Frozen):
     turn_id: str = Field(pattern=ID_PATTERN)
     # Masked first: masking may lengthen the text, whose length is checked again in the workflow.
     text: Annotated[Masked, Field(min_length=1, max_length=MAX_TEXT)]
+    attachments: Attachments = ()
     confirmed: bool = False
     by: Sender = None
 
@@ -62,6 +64,7 @@ class SessionInput(Frozen):
     conversation: tuple[Message, ...] = ()
     version: int = 0
     turn_ids: tuple[str, ...] = ()
+    turns_with_effects: tuple[int, ...] = ()
     queued: tuple[Say, ...] = ()
     closed: bool = False
     facts: tuple[Fact, ...] = ()

@@ -4,12 +4,20 @@ import asyncio
 from collections import deque
 from datetime import timedelta
 
-from langchain_core.messages import AIMessage, HumanMessage
+from langchain_core.messages import AIMessage
 from temporalio import workflow
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, ChildWorkflowError, WorkflowAlreadyStartedError
 
-from countermand.agents.context.history import drop_oldest_turns, instruction_messages, with_instruction_digests
+from countermand.agents.context.attachments import (
+    user_message,
+)
+from countermand.agents.context.history import (
+    drop_oldest_turns,
+    instruction_messages,
+    with_instruction_digests,
+)
+from countermand.agents.context.ledger_note import TRANSACTIONS
 from countermand.agents.context.messages import Notice, as_json, as_notice
 from countermand.agents.conversation.state import Say, SessionInput, SessionStatus, TurnState, TurnTicket
 from countermand.agents.turn.request import TurnInput
@@ -54,6 +62,7 @@ class ChatSession:
         self._conversation = [*start.conversation]
         self._version = start.version
         self._turns = {turn_id: turn for turn, turn_id in enumerate(start.turn_ids, start=1)}
+        self._turns_with_effects = [*start.turns_with_effects]
         self._queue = deque(start.queued)
         self._ended_turns = len(start.turn_ids) - len(start.queued)
         self._team = with_instruction_digests(start.team)
@@ -139,6 +148,11 @@ class ChatSession:
         """The conversation that the next turn continues."""
         return self._context()
 
+    @workflow.query(name=TRANSACTIONS)
+    def transactions(self) -> list[str]:
+        """The ids of the sagas that may have had effects, oldest first."""
+        return [self._saga_id(turn) for turn in self._turns_with_effects]
+
     @workflow.query(name="countermand.facts")
     def facts(self) -> Facts:
         """The facts that tools and MCP clients stored."""
@@ -199,6 +213,7 @@ class ChatSession:
         saga_id = self._saga_id(turn)
         request = TurnInput(
             text=message.text,
+            attachments=message.attachments,
             model=self._start.model,
             team=self._team,
             session=workflow.info().workflow_id,
@@ -256,12 +271,19 @@ class ChatSession:
         except ChildWorkflowError as error:
             # It was terminated: recovery undoes it, and the conversation continues without it.
             workflow.logger.warning("turn %s ended without an answer: %s", saga_id, error)
-            return
-        if result is None:
-            return
+            result = None
+        if result is None or (result.saga.steps and not result.no_effect):
+            self._turns_with_effects.append(request.turn)
+        if result is not None:
+            self._continue_from(request, result)
+
+    def _continue_from(self, request: TurnInput, result: TurnResult) -> None:
         self._session_state = result.session_state
         self._budget_used = result.budget_used
-        self._conversation = drop_oldest_turns([*self._conversation, HumanMessage(request.text), *result.conversation])
+        # A file that the provider did not accept would make every later turn fail too.
+        said = user_message(request.text, request.attachments if result.usage else ())
+        earlier = result.compaction.of_earlier(self._conversation)
+        self._conversation = drop_oldest_turns([*earlier, said, *result.conversation])
         self._version += 1
         self._ref = self._context().ref
 
@@ -279,6 +301,7 @@ class ChatSession:
                 "conversation": tuple(self._conversation),
                 "version": self._version,
                 "turn_ids": tuple(self._turns),
+                "turns_with_effects": tuple(self._turns_with_effects),
                 "queued": tuple(self._queue),
                 "closed": self._closed,
                 "facts": tuple(self._facts.values()),

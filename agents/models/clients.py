@@ -3,7 +3,7 @@
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Annotated, Any, cast
+from typing import Annotated, Any, TypeVar, cast
 
 from langchain.chat_models import init_chat_model
 from langchain_core.language_models import BaseChatModel
@@ -15,10 +15,15 @@ from countermand.agents.models.scripted import ScriptedModel, load_script
 from countermand.saga.model.wording import as_one_line
 
 TIMEOUT = "COUNTERMAND_MODEL_TIMEOUT"
-"""The variable for the timeout of a provider in seconds, by default 60; Temporal retries."""
+"""The variable for the seconds that a model may be silent; an answer that keeps arriving may take longer."""
 
-MAX_TIMEOUT = 80
-"""Seconds; ``think``, which calls the model once, has a timeout of 90."""
+WINDOW = "COUNTERMAND_MODEL_WINDOW"
+"""The variable for the tokens that a request may have; by default they are read from the model's profile."""
+
+_SECONDS = TypeAdapter[float](Annotated[float, Field(gt=0, le=3_600)])
+_TOKENS = TypeAdapter[int | None](Annotated[int, Field(ge=1_000)] | None)
+
+T = TypeVar("T")
 
 
 def _with_timeout(timeout: float) -> Mapping[str, Any]:
@@ -27,12 +32,12 @@ def _with_timeout(timeout: float) -> Mapping[str, Any]:
 
 def _openai_options(timeout: float) -> Mapping[str, Any]:
     # Without this, the client omits usage from streams if a base URL is set.
-    return {**_with_timeout(timeout), "stream_usage": True}
+    return {**_with_timeout(timeout), "stream_usage": True, "stream_chunk_timeout": timeout}
 
 
 def _ollama_options(timeout: float) -> Mapping[str, Any]:
-    # It ignores the options of the other clients, and never retries.
-    return {"client_kwargs": {"timeout": timeout}}
+    # It ignores the options of the other clients, and never retries. Its server cuts a prompt over num_ctx silently.
+    return {"client_kwargs": {"timeout": timeout}, "num_ctx": configured_window()}
 
 
 _OPTIONS: Mapping[str, Callable[[float], Mapping[str, Any]]] = {"openai": _openai_options, "ollama": _ollama_options}
@@ -61,21 +66,28 @@ def create_client(name: str) -> BaseChatModel:
     kind = name.partition(":")[0]
     options = _OPTIONS.get(kind, _with_timeout)
     try:
-        return cast("BaseChatModel", init_chat_model(name, **options(_timeout())))
+        return cast("BaseChatModel", init_chat_model(name, **options(silence_timeout())))
     except Exception as error:
         # Every client raises other errors for a missing key or an unknown name.
         raise ModelUnavailable(f"{name}: {as_one_line(error)}") from error
 
 
-def _timeout() -> float:
-    value = os.environ.get(TIMEOUT, "60")
+def silence_timeout() -> float:
+    """The value of ``TIMEOUT``. Raises ``ModelUnavailable``."""
+    return _read_variable(TIMEOUT, _SECONDS, 120, "seconds, such as 300")
+
+
+def configured_window() -> int | None:
+    """The value of ``WINDOW``. Raises ``ModelUnavailable``."""
+    return _read_variable(WINDOW, _TOKENS, None, "tokens, such as 32768")
+
+
+def _read_variable(name: str, valid: TypeAdapter[T], default: T, unit: str) -> T:
     try:
-        return TypeAdapter(Annotated[float, Field(gt=0, le=MAX_TIMEOUT)]).validate_python(value)
+        return valid.validate_python(os.environ.get(name) or default)
     except ValidationError as error:
         reason = error.errors()[0]["msg"]
-        raise ModelUnavailable(
-            f"{TIMEOUT}: {reason}: set it to a number of seconds, such as 60, where the worker runs"
-        ) from error
+        raise ModelUnavailable(f"{name}: {reason}: set it to a number of {unit}, where the worker runs") from error
 
 
 def scripted_model(name: str, path: Path) -> ScriptedModel:

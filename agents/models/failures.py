@@ -2,7 +2,9 @@
 
 from collections.abc import Mapping
 from datetime import timedelta
+from http import HTTPStatus
 
+from langchain_core.exceptions import ContextOverflowError
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.model.errors import CountermandError
@@ -27,9 +29,17 @@ def as_failure(error: Exception) -> ApplicationError:
     return ApplicationError(
         as_one_line(error) or type(error).__name__,
         type=type(error).__name__,
-        non_retryable=refused or isinstance(error, ModelUnavailable),
+        non_retryable=refused or is_overflow(error) or isinstance(error, ModelUnavailable),
         next_retry_delay=_retry_after(error),
     )
+
+
+def is_overflow(error: Exception) -> bool:
+    """Whether a request was too long for its model."""
+    if isinstance(error, ContextOverflowError) or _status(error) == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        return True
+    # LangChain knows neither llama.cpp's error nor vLLM's.
+    return getattr(error, "type", "") == "exceed_context_size_error" or getattr(error, "param", "") == "input_tokens"
 
 
 # These errors have no common base class: OpenAI's and Anthropic's have status and response, Ollama's only the status.

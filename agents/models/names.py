@@ -39,13 +39,15 @@ def check_model_name(name: str, models: Models) -> None:
     """
     kind, _, rest = name.partition(":")
     if kind in models:
-        if rest:
-            models[kind](rest)
+        if rest and callable(create := models[kind]):
+            create(rest)
     elif kind in _OFFLINE:
         # Only for these: the base class of all models takes a second to load.
         from countermand.agents.models.clients import check_file  # noqa: PLC0415
 
         check_file(name)
+    elif "@" in kind:
+        raise ModelUnavailable(f"the worker does not have the model {name[:80]!r}: serve its team with Pack(teams=...)")
     elif not re.fullmatch(r"[a-z0-9_]+:\S+", name):
         forms = ", ".join([*models, "script:PATH", "cassette:PATH", "provider:model (openai:gpt-5)"])
         raise ModelUnavailable(f"{name[:80]!r} is not a model's name: use one of {forms}")

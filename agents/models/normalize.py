@@ -15,9 +15,10 @@ from langchain_core.messages import AIMessage, AIMessageChunk
 from langchain_core.messages import ToolCall as ModelCall
 from pydantic import Field, JsonValue, TypeAdapter
 
+from countermand.agents.context.history import Compacted, Compaction
 from countermand.agents.context.messages import WithoutDefaults, as_json
 from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish, finish_of, refusal_of
-from countermand.agents.models.usage import ModelPrice, Usage, usage_of
+from countermand.agents.models.usage import Usage
 from countermand.saga.model.ijson import MAX_DEPTH, violation, well_formed
 from countermand.saga.model.types import Frozen, JsonObject
 
@@ -61,7 +62,8 @@ class Thought(Frozen):
     """The model's answer, the digest of its prompt, and its usage.
 
     ``malformed`` has the calls whose arguments are not valid JSON, by call id; ``invalid`` has those that can't run for
-    another reason. ``originals`` has the original form of calls that had to be changed.
+    another reason. ``originals`` has the original form of calls that had to be changed. ``compaction`` is how the
+    prompt was shortened.
     """
 
     message: Annotated[AIMessage, WithoutDefaults]
@@ -71,6 +73,7 @@ class Thought(Frozen):
     originals: tuple[OriginalCall, ...] = ()
     finish: Finish = Finish.COMPLETE
     usage: Usage = Usage(requests=1)
+    compaction: Compacted = Compaction()
 
     @property
     def reply(self) -> JsonObject:
@@ -84,7 +87,6 @@ def normalize_answer(
     answer: AIMessage,
     *,
     prompt: str,
-    price: ModelPrice | None,
     used: Collection[str] = (),
     reason_expected: bool = False,
 ) -> Thought:
@@ -93,7 +95,6 @@ def normalize_answer(
     Args:
         answer: As the provider's client returned it, or its merged chunks.
         prompt: The digest of the prompt.
-        price: The model's price, if known.
         used: The ids of earlier calls in the conversation.
         reason_expected: Whether the provider gives every complete answer a finish reason.
     """
@@ -131,7 +132,6 @@ def normalize_answer(
         invalid=invalid,
         originals=tuple(originals),
         finish=finish,
-        usage=usage_of(answer, price),
     )
 
 

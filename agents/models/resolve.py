@@ -1,6 +1,7 @@
 """Creates chat models by name."""
 
 from pathlib import Path
+from typing import cast
 
 from langchain_core.language_models import BaseChatModel
 
@@ -20,7 +21,9 @@ def resolve_model(name: str, models: Models) -> BaseChatModel:
     check_provider(name, models)
     kind, _, rest = name.partition(":")
     if kind in models:
-        return models[kind](rest)
+        model = models[kind]
+        # With fallbacks or a config it is no BaseChatModel, but forwards to one.
+        return cast("BaseChatModel", model(rest) if callable(model) else model)
     if kind == "script":
         return scripted_model(name, Path(rest))
     if kind == "cassette":

@@ -1,8 +1,16 @@
 """The team as data: the agents, their tools and their handoffs. It is part of a workflow's start input."""
 
-from typing import Annotated, Self
+from typing import Annotated, Protocol, Self
 
-from pydantic import Field, StringConstraints, model_validator
+from pydantic import (
+    Field,
+    GetPydanticSchema,
+    StringConstraints,
+    ValidatorFunctionWrapHandler,
+    WrapValidator,
+    field_serializer,
+    model_validator,
+)
 
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import Frozen, Limit
@@ -21,8 +29,28 @@ AgentName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,48}$")]
 """Also part of the name of the tool that hands over to the agent, in which model providers allow no dots."""
 
 
+class ChatModel(Protocol):
+    """A chat model of LangChain, optionally with fallbacks and callbacks. Its base class takes a second to load."""
+
+    def get_name(self) -> str:
+        """The name of its class."""
+        ...
+
+
+def _name_or_model(value: object, as_name: ValidatorFunctionWrapHandler) -> object:
+    return value if callable(getattr(value, "get_name", None)) else as_name(value)
+
+
+_ModelChoice = Annotated[
+    str | ChatModel | None, GetPydanticSchema(lambda _, schema_of: schema_of(str | None)), WrapValidator(_name_or_model)
+]
+
+
 class Agent(Frozen):
     """One agent: its instructions, its model, its tools, and the agents that it may hand over to.
+
+    ``model`` is a name such as ``openai:gpt-5``, or a configured chat model. Such an object stays in its process, so
+    the worker needs the team too: ``Pack(..., teams={...})``.
 
     Example::
 
@@ -33,8 +61,20 @@ class Agent(Frozen):
     instructions: str = Field(min_length=1, max_length=20_000)
     tools: tuple[str, ...] = ()
     handoffs: tuple[AgentName, ...] = ()
-    model: str | None = Field(default=None, description="The turn's model if None.")
+    model: _ModelChoice = Field(default=None, description="The turn's model if None.")
     limits: dict[str, Limit] = Field(default={}, description="By tool; for this agent's calls in one saga.")
+
+    @property
+    def model_name(self) -> str | None:
+        """The name by which a worker finds the agent's own model."""
+        if self.model is None or isinstance(self.model, str):
+            return self.model
+        version = getattr(self.model, "model_name", None) or getattr(self.model, "model", None)
+        return f"{self.name}@{version if isinstance(version, str) else self.model.get_name()}".replace(":", "-")
+
+    @field_serializer("model")
+    def _by_name(self, _model: object) -> str | None:
+        return self.model_name
 
 
 class ModelBudgets(Frozen):
@@ -55,6 +95,7 @@ class Team(Frozen):
     agents: tuple[Agent, ...] = Field(min_length=1, max_length=20)
     policy: Policy = Field(default_factory=Policy)
     model_budgets: ModelBudgets = Field(default=ModelBudgets(), exclude_if=lambda budgets: budgets == ModelBudgets())
+    max_model_calls: int = Field(default=40, ge=1, le=1_000, description="A turn that needs more is rolled back.")
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
@@ -79,6 +120,12 @@ class Team(Frozen):
     def tools(self) -> set[str]:
         """The tools of all agents."""
         return {tool for agent in self.agents for tool in agent.tools}
+
+    @property
+    def configured_models(self) -> dict[str, ChatModel]:
+        """The models that agents were given as objects, by name."""
+        models = {agent.model_name or "": agent.model for agent in self.agents}
+        return {name: model for name, model in models.items() if model is not None and not isinstance(model, str)}
 
     def agent(self, name: str) -> Agent:
         """The agent with this name. Raises ``KeyError``."""

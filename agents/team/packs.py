@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from temporalio.client import Client
 
-from countermand.agents.team.definition import Team
+from countermand.agents.team.definition import ChatModel, Team
 from countermand.agents.team.simulator import Simulator
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
 from countermand.saga.model.serving import tools_of
@@ -19,8 +19,8 @@ if TYPE_CHECKING:  # loading it takes a second
 
 T = TypeVar("T")
 
-Models = Mapping[str, Callable[[str], "BaseChatModel"]]
-"""Factories by kind. Each takes the rest of a model's name, and raises ``ModelUnavailable`` if that is unknown."""
+Models = Mapping[str, ChatModel | Callable[[str], "BaseChatModel"]]
+"""Models by name, or factories by kind, which take the rest of a name and raise ``ModelUnavailable``."""
 
 
 class BatchRecord(Frozen, ABC):
@@ -48,7 +48,7 @@ class Pack(Toolset):
         lifespan: See ``Toolset``.
         teams: Teams by name (``--team``); the first is the default.
         batch_record: The fields of a batch's line; without one, lines are free text.
-        models: More kinds of models, by the part of their names before the colon.
+        models: Configured chat models by name (``--model``), or factories by the part of a name before the colon.
         examples: What a user may say to the default team; shown at the beginning of a chat.
         simulator: Returns the controls of a team's simulated providers at a URL; None if it uses others.
 
@@ -73,6 +73,8 @@ class Pack(Toolset):
         super().__init__(*members, lifespan=lifespan)
         self.teams: Mapping[str, Team] = teams or {}
         self.models: Models = models or {}
+        for team in self.teams.values():
+            self.models = _merged("models", self.models, team.configured_models)
         self.batch_record: type[BatchRecord] | None = batch_record
         self.examples: tuple[str, ...] = examples
         self._simulator: Callable[[Team, str], Simulator | None] | None = simulator

@@ -16,11 +16,13 @@ from countermand.agents.team.definition import Agent
 from countermand.agents.turn.dry_run import DryRun
 from countermand.agents.turn.script import ScriptRunner
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolError
+from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Cause, CauseKind, Effect, SagaState
 from countermand.saga.policy.arguments import parse_arguments
 from countermand.saga.policy.calls import Admitted, Call
 from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.limits import too_many_calls
+from countermand.saga.policy.ownership import used_ids
 from countermand.saga.policy.simulated_values import is_simulated
 from countermand.tools.builtin.plan_script import run_plan_script
 
@@ -63,20 +65,23 @@ class MessageCalls:
         """Return the results, and the agent that continues. Raises ``SagaFailed``."""
         results: list[ToolMessage] = []
         for group in _in_groups([(call, await self._check(call)) for call in self.calls]):
-            if why := self._why_skipped(results):
-                for call, action in group:
-                    if isinstance(action, Admitted):
-                        action.refuse(f"not run, since {why}")
-                    results.append(refusal_message(call, f"not run, since {why}"))
-            else:
-                results += await asyncio.gather(*(self._answer(call, action) for call, action in group))
+            actions = [(call, self._unless_skipped(call, action, results)) for call, action in group]
+            results += await asyncio.gather(*(self._answer(call, action) for call, action in actions))
         return results, self._next_agent
 
-    def _why_skipped(self, results: list[ToolMessage]) -> str:
+    def _unless_skipped(self, call: ModelCall, action: _Action, results: list[ToolMessage]) -> _Action:
+        if not (why := self._why_skipped(action, results)):
+            return action
+        if isinstance(action, Admitted):
+            action.refuse(f"not run, since {why}")
+        return refusal_message(call, f"not run, since {why}")
+
+    def _why_skipped(self, action: _Action, results: list[ToolMessage]) -> str:
         if results and self.guard.saga.state is SagaState.COMMITTED:
             return _COMMITTED
-        if any(result.status == "error" for result in results):
-            return "an earlier call of the same message was refused"
+        for call, result in zip(self.calls, results, strict=False):
+            if result.status == "error" and _depends_on(action, call):
+                return f"it depends on {call['name']}, which was refused"
         return "" if self._next_agent == self.agent.name else f"the conversation was handed over to {self._next_agent}"
 
     async def _check(self, request: ModelCall) -> _Action:
@@ -135,6 +140,24 @@ class MessageCalls:
         except ToolError as error:
             return refusal_message(call, str(error))
         return result_message(call, self.guard.report())
+
+
+def _depends_on(action: _Action, refused: ModelCall) -> bool:
+    """Whether a call must wait until the model has seen the refusal of an earlier one in its message."""
+    if not isinstance(action, Admitted):
+        # A commit or a handover relies on everything before it.
+        return not isinstance(action, ToolMessage)
+    tool, other = action.call.tool, served_tools().get(refused["name"])
+    if tool.effect is Effect.IRREVERSIBLE or refused["name"] in {*tool.after, tool.paid_by}:
+        return True
+    if tool.effect is Effect.READ:
+        return False
+    if other is None or not refused["args"]:
+        # What the refused call was about is unknown.
+        return True
+    # The same subject. One shared id is not enough: two orders can be paid with the same card.
+    own, others = {*used_ids(tool, action.call.args)}, {*used_ids(other, refused["args"])}
+    return bool(own and others) and (own <= others or others <= own)
 
 
 def _in_groups(checked: list[tuple[ModelCall, _Action]]) -> list[list[tuple[ModelCall, _Action]]]:

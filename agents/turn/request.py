@@ -6,6 +6,7 @@ from typing import Annotated
 from pydantic import Field
 from temporalio import activity
 
+from countermand.agents.context.attachments import Attachments
 from countermand.agents.team.definition import Team
 from countermand.cache.values import ContextRef
 from countermand.saga.history.start_input import read_start_input
@@ -26,6 +27,7 @@ class TurnInput(Frozen):
     """
 
     text: Masked
+    attachments: Attachments = ()
     model: str
     team: Team
     session: str | None = None

@@ -5,6 +5,7 @@ from datetime import timedelta
 from temporalio import workflow
 from temporalio.common import RetryPolicy
 
+from countermand.agents.context.history import Compacted, Compaction
 from countermand.agents.context.messages import Message
 from countermand.agents.models.normalize import Thought
 from countermand.agents.team.definition import AgentName
@@ -29,6 +30,7 @@ class ThinkRequest(Frozen):
     agent: AgentName
     model: str
     delta: list[Message]
+    compaction: Compacted = Compaction()
 
 
 async def think(request: ThinkRequest) -> Thought:
@@ -39,7 +41,8 @@ async def think(request: ThinkRequest) -> Thought:
         request,
         result_type=Thought,
         summary=f"{request.agent} thinks",
-        start_to_close_timeout=timedelta(seconds=90),
+        # Only for an answer that never ends: the activity notices a silent model, and heartbeats a lost worker.
+        start_to_close_timeout=timedelta(hours=1),
         heartbeat_timeout=HEARTBEAT_TIMEOUT,
         retry_policy=RetryPolicy(maximum_attempts=3),
     )

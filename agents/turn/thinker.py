@@ -2,44 +2,42 @@
 
 import asyncio
 import json
-from datetime import timedelta
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 
-from langchain_core.language_models import BaseChatModel, LanguageModelInput
-from langchain_core.messages import AIMessage, AIMessageChunk, AnyMessage, HumanMessage, SystemMessage
-from langchain_core.runnables import Runnable
+from langchain_core.messages import AnyMessage, SystemMessage
 from pydantic import BaseModel
+from pydantic.json_schema import GenerateJsonSchema
 from temporalio import activity
 from temporalio.exceptions import ApplicationError
+from typing_extensions import override
 
+from countermand.agents.context.attachments import (
+    AttachmentReader,
+    user_message,
+)
 from countermand.agents.context.history import drop_oldest_turns, find_instructions
-from countermand.agents.context.messages import as_json, call_ids, provider_messages
+from countermand.agents.context.messages import provider_messages
 from countermand.agents.context.reader import ContextReader
 from countermand.agents.context.step_feed import TEXT
-from countermand.agents.models.failures import as_failure
+from countermand.agents.models.failures import as_failure, is_overflow
+from countermand.agents.models.fallbacks import Candidate, candidates_of
 from countermand.agents.models.files import check_model_files, script_version
-from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS
-from countermand.agents.models.names import reports_finish_reason
-from countermand.agents.models.normalize import Thought, normalize_answer
-from countermand.agents.models.offline import OfflineModel
+from countermand.agents.models.normalize import Thought
+from countermand.agents.models.prices import Prices
+from countermand.agents.models.requests import ModelRequests
 from countermand.agents.models.resolve import resolve_model
-from countermand.agents.models.usage import PRICES, Prices, measure_usage
 from countermand.agents.team.builtin_tools import BUILTINS, Transfer, transfers
 from countermand.agents.team.definition import CONFIRMED, Agent
 from countermand.agents.team.packs import Pack
-from countermand.agents.turn.request import TurnInputs
+from countermand.agents.turn.compactor import Compactor
+from countermand.agents.turn.request import TurnInput, TurnInputs
 from countermand.agents.turn.think import THINK, TOOL_MISSING, ThinkRequest
 from countermand.cache.feed import Feed
-from countermand.cache.values import ContextRef
-from countermand.saga.audit.entries import digest
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ijson import well_formed
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject
-
-_EMPTY_ANSWER_DELAY = timedelta(milliseconds=100)
-"""The delay before the retry of a model that returned no answer."""
 
 
 class Thinker:
@@ -48,105 +46,94 @@ class Thinker:
     Args:
         contexts: Reads conversations.
         feed: Receives the words of an answer as they arrive; None if no one watches.
-        prices: The prices of models.
+        prices: Replace the list prices of models.
         served: The tools and kinds of models that the worker serves.
     """
 
     def __init__(
-        self, contexts: ContextReader, feed: Feed | None = None, prices: Prices = PRICES, *, served: Pack
+        self, contexts: ContextReader, feed: Feed | None = None, prices: Prices | None = None, *, served: Pack
     ) -> None:
         self._contexts = contexts
         self._served = served
         self._feed = feed
-        self._prices = prices
+        self._prices = prices or {}
+        self._files = AttachmentReader()
         # Providers' clients are slow to create.
         self._model_named = lru_cache(maxsize=8)(self._create_model)
         self._inputs = TurnInputs()
 
     @activity.defn(name=THINK)
     async def think(self, request: ThinkRequest) -> Thought:
-        """Call the model once; Temporal retries."""
+        """Get the model's next answer; Temporal retries."""
         async with heartbeats():
             turn = await self._inputs.read()
             # Only before the turn's first effect: a turn that has started continues without the tool.
             if not request.delta and (missing := turn.team.tools.difference(self._served)):
                 raise ApplicationError(str(ToolMissing(*missing)), type=TOOL_MISSING, non_retryable=True)
-            agent, ref, tenant = turn.team.agent(request.agent), turn.context, turn.principal.tenant
-            base: list[AnyMessage] = await self._contexts.read(ref, tenant) if ref else []
-            instructions = find_instructions(agent, base) + (f"\n{CONFIRMED}\n" if turn.confirmed else "")
-            earlier = [message for message in base if not isinstance(message, SystemMessage)]
-            said: list[AnyMessage] = [HumanMessage(turn.text), *request.delta]
-            prompt: list[AnyMessage] = [SystemMessage(instructions), *provider_messages([*earlier, *said])]
+            ref, tenant = turn.context, turn.principal.tenant
+            context: list[AnyMessage] = await self._contexts.read(ref, tenant) if ref else []
             try:
-                check_model_files(request.model)
-                # Loading a provider's client takes seconds, and heartbeats must continue meanwhile.
-                model = await asyncio.to_thread(self._model_named, request.model, script_version(request.model))
-                if isinstance(model, OfflineModel):
-                    model = model.model_copy(update={"agent": agent.name})
-                bound = model.bind_tools(tool_schemas(agent, transfers(agent, turn.team), self._served))
-                answer = await self._call_model(bound, prompt, ref, tenant)
+                return await self._answer(request, turn, context)
             except ApplicationError:
                 # Countermand's own models decide themselves whether Temporal retries.
                 raise
             except Exception as error:
                 raise as_failure(error) from error
-            thought = normalize_answer(
-                answer,
-                prompt=digest([*as_json(prompt)]),
-                price=self._prices.get(request.model),
-                used=call_ids(prompt),
-                reason_expected=reports_finish_reason(request.model, streamed=isinstance(answer, AIMessageChunk)),
-            )
-            measure_usage(request.model, thought.usage)
-            if thought.finish.retryable and activity.info().attempt == 1:
-                raise ApplicationError(
-                    FINISH_DESCRIPTIONS[thought.finish], type="NoAnswer", next_retry_delay=_EMPTY_ANSWER_DELAY
-                )
-            if ref is not None and not thought.message.tool_calls:
-                await self._contexts.cache_next(ref, tenant, drop_oldest_turns([*base, *said, thought.message]))
-            return thought
 
-    def _create_model(self, name: str, _version: int) -> BaseChatModel:
-        return resolve_model(name, self._served.models)
+    async def _answer(self, request: ThinkRequest, turn: TurnInput, context: list[AnyMessage]) -> Thought:
+        """Ask the model, with a shorter prompt whenever it does not fit."""
+        agent, tenant, model = turn.team.agent(request.agent), turn.principal.tenant, await self._model_for(request)
+        instructions = find_instructions(agent, context) + (f"\n{CONFIRMED}\n" if turn.confirmed else "")
+        tools = tool_schemas(agent, transfers(agent, turn.team), self._served)
+        earlier = [message for message in context if not isinstance(message, SystemMessage)]
+        current: list[AnyMessage] = [user_message(turn.text, turn.attachments), *request.delta]
+        compactor, compaction = Compactor(model, turn.session, earlier, current), request.compaction
+        if compactor.is_due(compaction, instructions, tools):
+            compaction = await compactor.shorten(compaction) or compaction
+        while True:
+            messages = provider_messages([*compaction.of_earlier(earlier), *compaction.of_current(current)])
+            prompt = [SystemMessage(instructions), *[await self._files.inline(message, tenant) for message in messages]]
+            try:
+                thought = await model.ask(prompt, tools, partial(self._publish, turn))
+                break
+            except Exception as error:
+                if not is_overflow(error) or (compaction := await compactor.shorten(compaction)) is None:
+                    raise
+        if turn.context is not None and not thought.message.tool_calls:
+            conversation = drop_oldest_turns([*compaction.of_earlier(earlier), *current, thought.message])
+            system = [message for message in context if isinstance(message, SystemMessage)]
+            await self._contexts.cache_next(turn.context, tenant, [*system, *conversation])
+        return thought.model_copy(update={"usage": model.usage, "compaction": compaction})
 
-    async def _call_model(
-        self,
-        model: Runnable[LanguageModelInput, AIMessage],
-        messages: list[AnyMessage],
-        ref: ContextRef | None,
-        tenant: str,
-    ) -> AIMessage:
-        if activity.info().attempt > 1:
-            # A client may omit from a stream what it includes in a complete answer, such as the text of a refusal.
-            return await _invoke(model, messages)
-        whole: AIMessageChunk | None = None
-        async for chunk in model.astream(messages):
-            if chunk.text and self._feed is not None and ref is not None:
-                text = well_formed(chunk.text)
-                await self._feed.for_tenant(tenant).append(ref.session, TEXT, {"saga": _saga_id(), "text": text})
-            if not isinstance(chunk, AIMessageChunk):
-                # A model that can't stream returns its complete answer.
-                return chunk
-            whole = chunk if whole is None else whole + chunk
-        return whole or AIMessage("")
+    async def _model_for(self, request: ThinkRequest) -> ModelRequests:
+        check_model_files(request.model)
+        # Loading a provider's client takes seconds, and heartbeats must continue meanwhile.
+        candidates = await asyncio.to_thread(self._model_named, request.model, script_version(request.model))
+        return ModelRequests(request.model, request.agent, candidates, self._prices)
 
+    def _create_model(self, name: str, _version: int) -> list[Candidate]:
+        return [*candidates_of(resolve_model(name, self._served.models))]
 
-async def _invoke(model: Runnable[LanguageModelInput, AIMessage], messages: list[AnyMessage]) -> AIMessage:
-    try:
-        return await model.ainvoke(messages)
-    except IndexError:
-        # langchain raises it for a response without choices.
-        return AIMessage("")
+    async def _publish(self, turn: TurnInput, text: str) -> None:
+        info = activity.info()
+        # A retry would repeat the words that the user has seen.
+        if self._feed is not None and turn.context is not None and info.attempt == 1:
+            event: JsonObject = {"saga": info.workflow_id, "text": well_formed(text)}
+            await self._feed.for_tenant(turn.principal.tenant).append(turn.context.session, TEXT, event)
 
 
-def _saga_id() -> str:
-    return activity.info().workflow_id or ""
+class _WithoutTitles(GenerateJsonSchema):
+    @override
+    def field_title_should_be_set(self, schema: object) -> bool:
+        return False
 
 
 @cache
 def _schema(args: type[BaseModel]) -> str:
     """Cached, because creating a schema takes a millisecond; as text, because clients may modify their input."""
-    return json.dumps(args.model_json_schema())
+    schema = args.model_json_schema(schema_generator=_WithoutTitles)
+    # They only repeat the tool's name and description, in every request.
+    return json.dumps({key: value for key, value in schema.items() if key not in {"title", "description"}})
 
 
 def tool_schemas(agent: Agent, transfers: dict[str, str], served: Toolset) -> list[JsonObject]:

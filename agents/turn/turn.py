@@ -3,8 +3,10 @@
 from dataclasses import dataclass, field
 
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage
+from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError
 
+from countermand.agents.context.history import Compaction
 from countermand.agents.context.messages import Messages, Notice, as_notice
 from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish
 from countermand.agents.models.normalize import InvalidCall
@@ -16,12 +18,12 @@ from countermand.agents.turn.model_budgets import BudgetKeeper
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import TOOL_MISSING, ThinkRequest, think
 from countermand.saga.model.errors import SagaFailed
+from countermand.saga.model.sizes import HISTORY_BYTES
 from countermand.saga.model.types import Cause, CauseKind, SagaState
 from countermand.saga.policy.guard import Guard
 
-MAX_THOUGHTS = 40
 MAX_REFUSALS = 6
-"""The limits of a turn: model calls, and messages with refused calls."""
+"""How many messages with refused calls end a turn."""
 
 COMMITTED_BEFORE = "The task was already complete: the transaction is committed."
 
@@ -43,6 +45,7 @@ class Turn:
     finish: Finish = Finish.COMPLETE
     usage: dict[str, Usage] = field(default_factory=dict)
     dry_run: DryRun = field(default_factory=DryRun)
+    compaction: Compaction = field(default_factory=Compaction)
     budgets: BudgetKeeper = field(init=False)
 
     def __post_init__(self) -> None:
@@ -62,13 +65,16 @@ class Turn:
                 or the worker does not serve all tools of the team.
         """
         self.thoughts += 1
-        if self.thoughts > MAX_THOUGHTS:
-            raise _failure(CauseKind.LIMIT, f"the turn was stopped after {MAX_THOUGHTS} model calls")
+        if self.thoughts > (limit := self.request.team.max_model_calls):
+            raise _failure(CauseKind.LIMIT, f"the turn was stopped after {limit} model calls (max_model_calls)")
+        if workflow.info().get_current_history_size() > HISTORY_BYTES:
+            raise _failure(CauseKind.LIMIT, f"the turn was stopped: its history has over {HISTORY_BYTES:,} bytes")
         if len(Messages.dump_json(delta)) > MAX_BYTES:
             raise _failure(CauseKind.LIMIT, f"the turn was stopped: its messages have over {MAX_BYTES:,} bytes")
         agent = self.request.team.agent(name)
         await self.budgets.admit_call(agent)
-        request = ThinkRequest(agent=name, model=agent.model or self.request.model, delta=delta)
+        model = agent.model_name or self.request.model
+        request = ThinkRequest(agent=name, model=model, delta=delta, compaction=self.compaction)
         try:
             thought = await think(request)
         except ActivityError as error:
@@ -79,6 +85,7 @@ class Turn:
                 raise _failure(CauseKind.INVALID, error.cause.message) from error
             raise _failure(CauseKind.MODEL, f"the model call failed: {error.cause or error}") from error
         self.malformed, self.invalid, self.finish = thought.malformed, thought.invalid, thought.finish
+        self.compaction = thought.compaction
         self.usage[request.model] = self.usage.get(request.model, Usage()).plus(thought.usage)
         self.saga.journal.record_decision(name, model=request.model, prompt=thought.prompt, reply=thought.reply)
         await self.budgets.count(request.model, thought.usage)

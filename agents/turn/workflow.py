@@ -5,12 +5,13 @@ from pydantic import Field
 from temporalio import activity, workflow
 from temporalio.client import WorkflowFailureError
 
+from countermand.agents.context.history import Compacted, Compaction
 from countermand.agents.context.messages import Message, Notice, as_notice, open_calls, refuse_open_calls
 from countermand.agents.models.usage import Usage
 from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.request import BudgetUsed, TurnInput
-from countermand.agents.turn.turn import COMMITTED_BEFORE, MAX_THOUGHTS, Turn
+from countermand.agents.turn.turn import COMMITTED_BEFORE, Turn
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.errors import SagaRolledBack
@@ -28,7 +29,7 @@ class TurnResult(Frozen):
     """The result of a turn.
 
     ``messages`` follow the user's message, in a form that the next model call accepts. ``verdicts`` are the
-    guard's, in order; ``session_state`` and ``budget_used`` are for the session's next turn.
+    guard's, in order; ``session_state``, ``budget_used`` and ``compaction`` are for the session's next turn.
     """
 
     session: str | None
@@ -38,6 +39,7 @@ class TurnResult(Frozen):
     usage: dict[str, Usage] = Field(default={}, description="By model.")
     session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
+    compaction: Compacted = Compaction()
     plan: tuple[PlanLine, ...] = Field(default=(), description="What a dry run would do.")
     no_effect: bool = Field(
         default=False,
@@ -86,7 +88,7 @@ class AgentSaga:
                     {"messages": messages, "active": request.team.entry.name},
                     context=turn,
                     stream_mode="values",
-                    config={"recursion_limit": 4 * MAX_THOUGHTS},
+                    config={"recursion_limit": 4 * request.team.max_model_calls},
                 )
                 async for state in steps:
                     messages = state["messages"]
@@ -113,6 +115,7 @@ class AgentSaga:
             session_state=guard.session_state(),
             plan=tuple(turn.dry_run.plan),
             budget_used=turn.budgets.in_session,
+            compaction=turn.compaction,
             no_effect=report.state is SagaState.COMMITTED and not turn.left_effects,
             messages=messages[1:],
         )

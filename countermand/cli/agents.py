@@ -90,7 +90,7 @@ def _unchecked_ids(team: Team, tools: Toolset) -> list[str]:
 
 def _row(agent: Agent) -> list[str]:
     limits = "\n".join(f"{tool}: {_format_limit(limit)}" for tool, limit in agent.limits.items())
-    return [agent.name, "\n".join(agent.tools), "\n".join(agent.handoffs), agent.model or "default", limits]
+    return [agent.name, "\n".join(agent.tools), "\n".join(agent.handoffs), agent.model_name or "default", limits]
 
 
 def _format_limit(limit: Limit) -> str:

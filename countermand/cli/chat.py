@@ -8,12 +8,15 @@ import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack, aclosing, suppress
 from itertools import count
+from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
+from cyclopts.types import ExistingFile
 from pydantic import ValidationError
 from temporalio.service import RPCError
 
+from countermand.agents.context.attachments import MAX_ATTACHMENTS, Attachment
 from countermand.agents.conversation.client import (
     Chat,
     SessionBusy,
@@ -80,6 +83,9 @@ def chat(
             name=["-m", "--message"], allow_leading_hyphen=True, help="Send this message and exit; can be repeated."
         ),
     ] = (),
+    attach: Annotated[
+        tuple[ExistingFile, ...], Parameter(help="Send this image or file with the first message; can be repeated.")
+    ] = (),
     yes: Annotated[bool, Parameter(name="--yes", help="Confirm the request in advance.")] = False,
     json_output: Annotated[
         bool, Parameter(name="--json", help="Print one JSON object per turn, and one per call that waits for approval.")
@@ -95,6 +101,8 @@ def chat(
     settings = Settings()
     name = f"chat-{uuid.uuid4().hex[:8]}" if session is None else session
     _check(name, message)
+    if len(attach) > MAX_ATTACHMENTS:
+        raise CommandError(f"--attach: a message can have at most {MAX_ATTACHMENTS} files", USAGE)
     # An existing session keeps its model and team: the defaults are only needed for a new one.
     chosen = choose_model(model, settings) if model or session is None else None
     agents = check_team(resolve_team(team, settings), settings) if team or session is None else None
@@ -104,6 +112,8 @@ def chat(
         try:
             talk, simulator = run_in(runner, _connect(stack, settings, session=name, model=chosen, team=agents))
             terminal = Terminal(runner, talk, simulator, yes=yes, as_json=json_output, dry_run=dry_run)
+            for file in attach:
+                terminal.attach(file)
             return terminal.say_all(message) if message else terminal.converse()
         finally:
             run_in(runner, stack.aclose())
@@ -175,6 +185,11 @@ class Terminal:
         self._stopped = False
         self._rolling_back: list[SagaReport] = []
         self._announced: set[str] = set()
+        self._attachments: tuple[Attachment, ...] = ()
+
+    def attach(self, file: Path) -> None:
+        """Store a file, to be sent with the next message."""
+        self._attachments += (run_in(self._runner, self._talk.attach(file.name, file.read_bytes())),)
 
     def say_all(self, messages: Iterable[str]) -> int:
         """Send the messages one after another until Ctrl-C; returns the exit code of the worst turn."""
@@ -241,12 +256,15 @@ class Terminal:
 
     def _turn(self, text: str) -> int:
         self._show_settlements()
+        files, self._attachments = self._attachments, ()
         try:
-            say = Say(turn_id=uuid.uuid4().hex, text=text, confirmed=self._yes, by=local_user())
+            say = Say(turn_id=uuid.uuid4().hex, text=text, attachments=files, confirmed=self._yes, by=local_user())
             if say.text != text:
                 self._console.print(_MASKED, style="yellow", soft_wrap=True)
             result = (
-                run_in(self._runner, self._talk.plan(say.text, by=say.by)) if self._dry_run else self._run_turn(say)
+                run_in(self._runner, self._talk.plan(say.text, by=say.by, attachments=files))
+                if self._dry_run
+                else self._run_turn(say)
             )
         except ValidationError:
             return self._fail(f"a message must have 1 to {MAX_TEXT:,} characters")
@@ -255,7 +273,7 @@ class Terminal:
         except RPCError as error:
             return self._fail(f"Temporal: {error.message}")
         if self._as_json:
-            fields = result.model_dump(mode="json", exclude={"messages", "spent", "tainted", "no_effect"})
+            fields = result.model_dump(mode="json", exclude={"messages", "session_state", "compaction", "no_effect"})
             text = NOTHING_DONE if result.plan else result.text
             print_json({"text": text, "ending": result.ending, **fields})
         elif self._dry_run:

@@ -56,7 +56,10 @@ def check_team(team: Team, settings: Settings) -> Team:
     """
     agents = [
         agent.model_copy(
-            update={"model": agent.model and check_model(agent.model, settings, source=f"--team: agent {agent.name}")}
+            update={
+                "model": agent.model_name
+                and check_model(agent.model_name, settings, source=f"--team: agent {agent.name}")
+            }
         )
         for agent in team.agents
     ]

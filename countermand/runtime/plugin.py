@@ -6,15 +6,17 @@ from contextlib import AsyncExitStack
 from functools import partial
 from importlib import import_module
 
+from langsmith.utils import tracing_is_enabled
 from temporalio.plugin import SimplePlugin
 from temporalio.worker import Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
+from countermand.agents.context.attachments import FilePart
 from countermand.agents.context.reader import ContextReader
 from countermand.agents.context.step_feed import step_watcher
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.models.usage import PRICES, Prices
+from countermand.agents.models.prices import Prices
 from countermand.agents.swarm.batch_pages import BatchPage, read_page
 from countermand.agents.swarm.line_results import read_end
 from countermand.agents.swarm.workflow import Swarm
@@ -50,6 +52,7 @@ from countermand.saga.recovery.late_results import LateAttempt, hold_late_result
 from countermand.saga.recovery.sweep import sweep_activity
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.saga.recovery.workflows.revocation import RevokeSaga
+from countermand.telemetry.langsmith import LangSmithTurns
 from countermand.tools.builtin.model_budget import count_in_day
 from countermand.tools.builtin.plan_script import continue_script
 from countermand.tools.builtin.toolset import BUILTIN
@@ -66,7 +69,7 @@ class CountermandPlugin(SimplePlugin):
         audit: Records every saga that this worker closes. Give all workers of a task queue the same log.
         feed: Publishes a session's steps and text while they are produced.
         notify: Apprise URLs that are told what needs a person. Give all workers of a task queue the same ones.
-        prices: The prices of models, to calculate costs.
+        prices: Prices of models that replace the list prices.
         cipher: Encrypts everything that Temporal stores; see ``load_cipher``.
 
     Example::
@@ -83,7 +86,7 @@ class CountermandPlugin(SimplePlugin):
         feed: Feed | None = None,
         audit: AuditLog | None = None,
         notify: Sequence[str] = (),
-        prices: Prices = PRICES,
+        prices: Prices | None = None,
         cipher: Cipher | None = None,
     ) -> None:
         served = Pack(BUILTIN, tools)
@@ -95,6 +98,7 @@ class CountermandPlugin(SimplePlugin):
         audit_writers = [AuditWriter(audit)] if audit else []
         notifiers = [Notifier(notify)] if notify else []
         self._watch = BlockedLoopWatch()
+        tracers = [LangSmithTurns()] if tracing_is_enabled() else []
         super().__init__(
             "countermand.CountermandPlugin",
             data_converter=partial(data_converter, cipher),
@@ -106,6 +110,7 @@ class CountermandPlugin(SimplePlugin):
                 ChatSession,
                 Swarm,
                 BatchPage,
+                FilePart,
                 RecoverySaga,
                 RevokeSaga,
                 ResidualsWorkflow,
@@ -134,7 +139,7 @@ class CountermandPlugin(SimplePlugin):
                 *(writer.append for writer in audit_writers),
                 *(notifier.send for notifier in notifiers),
             ],
-            interceptors=[self._serving, InitialState(), self._watch, *audit_writers, *notifiers],
+            interceptors=[self._serving, InitialState(), self._watch, *audit_writers, *notifiers, *tracers],
             workflow_runner=partial(_pass_through, served),
         )
 

@@ -9,7 +9,7 @@ from temporalio.runtime import Runtime
 from temporalio.worker import Interceptor
 
 from countermand.agents.models.files import model_grants_in
-from countermand.agents.models.usage import load_prices
+from countermand.agents.models.prices import load_prices
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed

@@ -38,7 +38,17 @@ from countermand.saga.model.workflow_ids import saga_id_of
 _TRACER = "countermand"
 
 _WITHOUT_SPAN = frozenset(
-    {"ChatSession", "Swarm", "BatchPage", "ResidualsWorkflow", "LimitsWorkflow", "AuditSaga", "Janitor", "UndoDrills"}
+    {
+        "ChatSession",
+        "Swarm",
+        "BatchPage",
+        "FilePart",
+        "ResidualsWorkflow",
+        "LimitsWorkflow",
+        "AuditSaga",
+        "Janitor",
+        "UndoDrills",
+    }
 )
 """Workflows that live long, or are not about one saga."""
 

@@ -26,7 +26,16 @@ GRACE_PERIOD = timedelta(seconds=30)
 _DELIVERIES = ("AuditSaga", "Notify")
 """Workflows that only retry one activity; they are stuck while that fails."""
 
-_OTHER_TYPES = ("ChatSession", "Swarm", "BatchPage", *_DELIVERIES, "LimitsWorkflow", "Janitor", "UndoDrills")
+_OTHER_TYPES = (
+    "ChatSession",
+    "Swarm",
+    "BatchPage",
+    "FilePart",
+    *_DELIVERIES,
+    "LimitsWorkflow",
+    "Janitor",
+    "UndoDrills",
+)
 """Countermand's workflows without the search attribute ``SagaState``."""
 
 _LAST_EVENTS = 20

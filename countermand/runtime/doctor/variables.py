@@ -36,7 +36,10 @@ _NOT_SETTINGS = {
     "SANDBOX_KERNEL": Variable(
         default="`/boot/vmlinuz-*-cloud-amd64`", purpose="The Linux kernel of the sandbox `vm`, readable by all users."
     ),
-    "MODEL_TIMEOUT": Variable(default="`60`", purpose="Seconds until a silent model provider counts as failed."),
+    "MODEL_TIMEOUT": Variable(default="`120`", purpose="Seconds until a silent model provider counts as failed."),
+    "MODEL_WINDOW": Variable(
+        default="by the model's profile", purpose="The tokens that a request to a model may have."
+    ),
     "MODEL_FOLDER": Variable(
         default="", purpose="A folder whose scripts and cassettes every workflow may use as models."
     ),

@@ -1,6 +1,7 @@
 """The server: accepts requests in each provider's protocol, and responds with a local chat model."""
 
 import threading
+import time
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -30,6 +31,7 @@ class Provider:
         error_message: The message of those errors.
         may_finish: While cleared, responses stop after their first half.
         truncated_streams: How many of the next streams to end after their first half.
+        stream_seconds: How long the first half of a stream takes.
     """
 
     url: str
@@ -38,6 +40,7 @@ class Provider:
     error_message: str = "injected failure"
     may_finish: threading.Event = field(default_factory=threading.Event)
     truncated_streams: int = 0
+    stream_seconds: float = 0
 
 
 @asynccontextmanager
@@ -80,7 +83,9 @@ def _answering(protocol: Protocol, provider: Provider, model: BaseChatModel) -> 
 
 
 def _stream(provider: Provider, events: list[str]) -> Iterator[str]:
-    yield from events[: len(events) // 2]
+    for event in events[: len(events) // 2]:
+        time.sleep(provider.stream_seconds / (len(events) // 2))
+        yield event
     provider.may_finish.wait()
     if provider.truncated_streams:
         provider.truncated_streams -= 1

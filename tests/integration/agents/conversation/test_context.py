@@ -133,7 +133,7 @@ async def test_a_shortened_conversation_is_still_found_in_the_cache(
 ) -> None:
     async with worker(temporal_local, world, valkey.url, "shared-long") as shared:
         talk = shared.env.chat()
-        turns = MAX_CONVERSATION_BYTES // MAX_TEXT + 3
+        turns = MAX_CONVERSATION_BYTES // 2 // MAX_TEXT + 3
         for turn in range(turns):
             await talk.say(f"{turn} {'x' * (MAX_TEXT - 10)}")
         counters = shared.cache.counters()

@@ -12,9 +12,10 @@ from countermand.agents.models.clients import TIMEOUT
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_provider
 from countermand.agents.models.normalize import normalize_answer
+from countermand.agents.models.prices import PricesInvalid, load_prices, usage_of
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
-from countermand.agents.models.usage import ModelCost, PricesInvalid, Usage, load_prices, usage_of
+from countermand.agents.models.usage import ModelCost, Usage
 from countermand.agents.turn.thinker import tool_schemas
 from countermand.demo.pack import DEMO
 from countermand.demo.teams import ORDER_TEAM
@@ -63,11 +64,15 @@ async def test_a_providers_model_places_an_order_and_its_tokens_are_counted(
 
 @pytest.mark.parametrize("kind", PATHS)
 async def test_a_providers_answer_is_streamed_with_its_calls_and_its_usage(provider: Provider, kind: str) -> None:
-    thought = normalize_answer(await streamed(model_at(kind, provider)), prompt="", price=None)
+    answer = await streamed(model_at(kind, provider))
+    thought = normalize_answer(answer, prompt="")
 
     (call,) = thought.message.tool_calls
     assert (call["name"], call["args"]["hostname"]) == ("quote_order", "ada.example.dev")
-    assert (thought.malformed, thought.usage) == ({}, Usage(requests=1, input_tokens=50, output_tokens=10))
+    assert (thought.malformed, usage_of(answer, kind, None)) == (
+        {},
+        Usage(requests=1, input_tokens=50, output_tokens=10),
+    )
     assert provider.requests[0].endswith(" stream")
 
 
@@ -79,7 +84,7 @@ async def test_arguments_that_are_cut_off_in_a_stream_are_malformed(
     answers = ScriptStep(raw_calls=(RawCall(tool="quote_order", args=args),))
     async with serve_provider(ScriptedModel(steps=(answers,))) as served:
         use_provider(served, monkeypatch)
-        thought = normalize_answer(await streamed(model_at(kind, served)), prompt="", price=None)
+        thought = normalize_answer(await streamed(model_at(kind, served)), prompt="")
 
     (call,) = thought.message.tool_calls
     assert (call["name"], call["args"]) == ("quote_order", {})
@@ -105,7 +110,7 @@ async def test_a_broken_stream_is_discarded_and_requested_again_without_streamin
 
     assert result.saga.state is SagaState.COMMITTED
     assert [step.tool for step in result.saga.steps] == ["quote_order"]
-    assert len(provider.requests) == result.usage[model].requests + 1
+    assert len(provider.requests) == result.usage[model].requests
     # Ollama's client always streams.
     assert [one.endswith(" stream") for one in provider.requests[:3]] == [True, kind == "ollama", True]
 
@@ -149,7 +154,17 @@ async def test_a_silent_provider_times_out_and_is_retried(
     assert await saga_env.world.ledger() == []
 
 
-@pytest.mark.parametrize("said", ["0", "81", "soon"])
+async def test_an_answer_that_keeps_arriving_may_take_longer_than_the_timeout(
+    saga_env: DemoEnv, provider: Provider, monkeypatch: pytest.MonkeyPatch, full: bool
+) -> None:
+    monkeypatch.setenv(TIMEOUT, "60" if full else "4")
+    provider.stream_seconds = 180 if full else 5
+    result = await (await saga_env.start_turn("hello", model=model_at("openai", provider))).result()
+
+    assert (result.saga.state, len(provider.requests)) == (SagaState.COMMITTED, 1)
+
+
+@pytest.mark.parametrize("said", ["0", "inf", "soon"])
 def test_an_invalid_timeout_is_refused(monkeypatch: pytest.MonkeyPatch, provider: Provider, said: str) -> None:
     monkeypatch.setenv(TIMEOUT, said)
 
@@ -179,8 +194,8 @@ async def test_the_cost_of_an_answer_follows_the_price_list(provider: Provider, 
     listed.write_text(f"{name}: {{input: 1.25, output: 10}}\n")
     answer = await streamed(name)
 
-    used = usage_of(answer, load_prices(listed).get(name))
-    unknown = usage_of(answer, load_prices(None).get(name))
+    used = usage_of(answer, name, load_prices(listed).get(name))
+    unknown = usage_of(answer, name, load_prices(None).get(name))
 
     assert used.cost == ModelCost(amount=Decimal("0.0001625"), currency="usd")
     assert used.plus(used).cost == ModelCost(amount=Decimal("0.000325"), currency="usd")

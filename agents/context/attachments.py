@@ -1,0 +1,110 @@
+"""Images and files in messages. A message has only their references; the model's activity reads their content.
+
+As with the pages of a batch, each part of a file is the input of a workflow. So every worker can read it, it is
+encrypted like a saga, and it is deleted when the namespace's retention ends.
+"""
+
+import uuid
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from typing import Annotated, Any
+
+from cachetools import TTLCache
+from langchain_core.messages import AnyMessage, HumanMessage
+from pydantic import Field
+from temporalio import activity, workflow
+from temporalio.client import Client
+
+from countermand.saga.history.requests import if_found
+from countermand.saga.history.start_input import read_start_input
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.masking import masked
+from countermand.saga.model.types import Frozen
+
+MAX_FILE_BYTES = 20_000_000
+MAX_ATTACHMENTS = 10
+
+_PART = 480_000
+"""Characters of base64; Temporal warns about larger payloads."""
+
+_KEY = "countermand_attachments"
+"""In a message's ``additional_kwargs``."""
+
+
+class Attachment(Frozen):
+    """The reference to a stored file; ``Chat.attach`` returns it."""
+
+    id: uuid.UUID
+    name: str = Field(max_length=255)
+    mime_type: str = Field(max_length=255)
+    parts: int = Field(ge=1, le=2 * MAX_FILE_BYTES // _PART)
+
+    def workflow_ids(self, tenant: str) -> list[str]:
+        """Where its parts are. The tenant is not part of the reference, so no reference reaches another's file."""
+        return [f"file/{tenant}/{self.id}/{part}" for part in range(self.parts)]
+
+
+Attachments = Annotated[tuple[Attachment, ...], Field(max_length=MAX_ATTACHMENTS, exclude_if=lambda files: not files)]
+
+
+@workflow.defn(name="FilePart")
+class FilePart:
+    """Keeps a part of a file as its input."""
+
+    @workflow.run
+    async def run(self, content: str) -> None:
+        """Do nothing."""
+
+
+async def store_file(
+    client: Client, content: bytes, *, name: str, mime_type: str, tenant: str, task_queue: str
+) -> Attachment:
+    """Store a file. Raises ``CountermandError`` if it is empty or too large."""
+    if not 0 < len(content) <= MAX_FILE_BYTES:
+        raise CountermandError(f"{name} has {len(content):,} bytes: attach a file of 1 to {MAX_FILE_BYTES:,} bytes")
+    if _is_text(mime_type):
+        content = masked(content.decode(errors="replace")).encode()
+    encoded = b64encode(content).decode()
+    parts = [encoded[start : start + _PART] for start in range(0, len(encoded), _PART)]
+    attachment = Attachment(id=uuid.uuid4(), name=name, mime_type=mime_type, parts=len(parts))
+    for workflow_id, part in zip(attachment.workflow_ids(tenant), parts, strict=True):
+        await client.start_workflow(FilePart.run, part, id=workflow_id, task_queue=task_queue)
+    return attachment
+
+
+def user_message(text: str, attachments: Sequence[Attachment]) -> HumanMessage:
+    """A user's message as the conversation keeps it."""
+    references = [attachment.model_dump(mode="json") for attachment in attachments]
+    return HumanMessage(text, additional_kwargs={_KEY: references} if references else {})
+
+
+class AttachmentReader:
+    """Reads files in an activity, and keeps the latest ones: every model call of a conversation sends them."""
+
+    def __init__(self) -> None:
+        self._parts = TTLCache[str, str](maxsize=4 * MAX_FILE_BYTES, ttl=600, getsizeof=len)
+
+    async def inline(self, message: AnyMessage, tenant: str) -> AnyMessage:
+        """A message with its files as LangChain's standard content blocks."""
+        if _KEY not in message.additional_kwargs:
+            return message
+        files = [await self._block(Attachment.model_validate(file), tenant) for file in message.additional_kwargs[_KEY]]
+        return HumanMessage([*files, {"type": "text", "text": message.text}])
+
+    async def _block(self, file: Attachment, tenant: str) -> dict[str, Any]:
+        content = ""
+        for part_id in file.workflow_ids(tenant):
+            part = self._parts.get(part_id) or await if_found(read_start_input(activity.client(), part_id, str))
+            if part is None:
+                return {"type": "text", "text": f"(The file {file.name} is no longer stored.)"}
+            content += self._parts.setdefault(part_id, part)
+        if _is_text(file.mime_type):
+            return {"type": "text", "text": f"The file {file.name}:\n{b64decode(content).decode(errors='replace')}"}
+        kind = file.mime_type.partition("/")[0]
+        if kind in {"image", "audio", "video"}:
+            return {"type": kind, "base64": content, "mime_type": file.mime_type}
+        return {"type": "file", "base64": content, "mime_type": file.mime_type, "filename": file.name}
+
+
+def _is_text(mime_type: str) -> bool:
+    return mime_type.startswith("text/") or mime_type in {"application/json", "application/xml", "application/yaml"}

@@ -1,0 +1,47 @@
+"""What a conversation's transactions did, read from their ledgers: a model's summary may omit or invent it."""
+
+import json
+from collections import deque
+
+from temporalio.client import Client
+
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.types import Compensation, Outcome
+from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+
+TRANSACTIONS = "countermand.transactions"
+"""The session's query for the ids of its sagas that had effects, oldest first."""
+
+_HEADING = "The transactions so far, by saga id. This is from the ledger: where the summary differs, this is right."
+_MAX_LISTED = 50
+_MAX_ARGS, _MAX_LINE = 160, 1_000
+
+
+async def describe_transactions(client: Client, session: str, *, characters: int) -> str:
+    """A line for each transaction, with its state now; if they don't all fit, for the oldest and the newest ones."""
+    unlisted = deque[str](await client.get_workflow_handle(session).query(TRANSACTIONS, result_type=list[str]))
+    if not unlisted:
+        return "By the ledger, nothing in this conversation has had an effect so far."
+    oldest: list[str] = []
+    newest: list[str] = []
+    while unlisted and len(listed := [*oldest, *newest]) < _MAX_LISTED and sum(map(len, listed)) <= characters:
+        newest.insert(0, await _describe_saga(client, unlisted.pop()))
+        if unlisted:
+            oldest.append(await _describe_saga(client, unlisted.popleft()))
+    gap = [f"({len(unlisted)} more, from {unlisted[0]} to {unlisted[-1]}, are not listed)"] if unlisted else []
+    return "\n".join([_HEADING, *oldest, *gap, *newest])
+
+
+async def _describe_saga(client: Client, saga_id: str) -> str:
+    try:
+        saga = await read_saga(client, saga_id)
+    except SagaNotFound:
+        return f"- {saga_id}: its record has expired"
+    cause = f" ({saga.cause.kind})" if saga.cause else ""
+    steps = "; ".join(_describe_step(step) for step in saga.steps if step.outcome is not Outcome.REFUSED)
+    return f"- {saga_id}: {saga.state or 'unknown'}{cause}. {steps}"[:_MAX_LINE]
+
+
+def _describe_step(step: RecordedStep) -> str:
+    state = step.outcome if step.compensation is Compensation.NONE else f"undo {step.compensation}"
+    return f"{step.tool} [{state}] {json.dumps(step.args, ensure_ascii=False)[:_MAX_ARGS]}"

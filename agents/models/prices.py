@@ -1,0 +1,97 @@
+"""The cost of model calls: by the list prices of ``genai-prices``, or by a file of your own."""
+
+from collections.abc import Mapping
+from decimal import Decimal
+from pathlib import Path
+
+import genai_prices
+import yaml
+from langchain_core.messages import AIMessage
+from pydantic import Field, TypeAdapter, ValidationError
+
+from countermand.agents.models.usage import MILLION, Currency, ModelCost, Usage
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import Frozen
+
+
+class ModelPrice(Frozen):
+    """The price of a million tokens in major units. Cached tokens cost as much as ``input`` unless they are listed."""
+
+    input: Decimal = Field(ge=0)
+    output: Decimal = Field(ge=0)
+    cache_read: Decimal | None = Field(default=None, ge=0)
+    cache_write: Decimal | None = Field(default=None, ge=0)
+    currency: Currency = "usd"
+
+
+Prices = Mapping[str, ModelPrice]
+"""Prices that replace the list prices, by the model's name, as in ``--model``."""
+
+_PRICE_LIST = TypeAdapter(dict[str, ModelPrice])
+
+_CACHE_WRITES = ("ephemeral_5m_input_tokens", "ephemeral_1h_input_tokens")
+"""Anthropic's client reports these instead of ``cache_creation``."""
+
+
+class PricesInvalid(CountermandError):
+    """The price list is invalid; the message names the model, the field and the reason."""
+
+
+def load_prices(path: Path | None) -> Prices:
+    """Read a YAML file with a line per model: ``openai:gpt-5: {input: 1.25, cache_read: 0.125, output: 10}``.
+
+    Raises:
+        PricesInvalid: The file can't be read, or an entry is invalid.
+    """
+    if path is None:
+        return {}
+    try:
+        return _PRICE_LIST.validate_python(yaml.safe_load(path.read_text("utf-8")))
+    except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
+        raise PricesInvalid(f"model prices {path}: {' '.join(str(error).split())}") from error
+    except ValidationError as error:
+        first = error.errors()[0]
+        where = ": ".join(map(str, first["loc"])) or "the file"
+        raise PricesInvalid(f"model prices {path}: {where}: {first['msg']}") from error
+
+
+def usage_of(answer: AIMessage, model: str, price: ModelPrice | None) -> Usage:
+    """The usage of an answer by ``provider:model``, with its cost at ``price``, or else at the list price."""
+    metadata = answer.usage_metadata
+    if metadata is None:
+        return Usage(requests=1)
+    details = {
+        kind: tokens for kind, tokens in metadata.get("input_token_details", {}).items() if isinstance(tokens, int)
+    }
+    usage = Usage(
+        requests=1,
+        input_tokens=metadata["input_tokens"],
+        output_tokens=metadata["output_tokens"],
+        cached_tokens=details.get("cache_read", 0),
+    )
+    written = details.get("cache_creation") or sum(details.get(kind, 0) for kind in _CACHE_WRITES)
+    cost = _cost_at(price, usage, written) if price else _list_cost(model, usage, written)
+    return usage.model_copy(update={"cost": cost})
+
+
+def _cost_at(price: ModelPrice, usage: Usage, written: int) -> ModelCost:
+    amount = usage.input_tokens * price.input + usage.output_tokens * price.output
+    for tokens, rate in ((usage.cached_tokens, price.cache_read), (written, price.cache_write)):
+        if rate is not None:
+            amount += tokens * (rate - price.input)
+    return ModelCost(amount=amount / MILLION, currency=price.currency)
+
+
+def _list_cost(model: str, usage: Usage, written: int) -> ModelCost | None:
+    provider, _, name = model.partition(":")
+    tokens = genai_prices.Usage(
+        input_tokens=usage.input_tokens,
+        output_tokens=usage.output_tokens,
+        cache_read_tokens=usage.cached_tokens,
+        cache_write_tokens=written,
+    )
+    try:
+        return ModelCost(amount=genai_prices.calc_price(tokens, name, provider_id=provider).total_price, currency="usd")
+    except (LookupError, ValueError):
+        # An unlisted model, or counts that contradict each other.
+        return None

@@ -1,0 +1,106 @@
+"""One trace in LangSmith for each turn, with its model calls, steps and undos, on whichever workers they run."""
+
+from collections.abc import Mapping
+from typing import Any
+from uuid import UUID
+
+from langsmith import RunTree, trace, tracing_context
+from langsmith.run_trees import get_cached_client
+from temporalio import activity, workflow
+from temporalio.api.common.v1 import Payload
+from temporalio.worker import (
+    ActivityInboundInterceptor,
+    ExecuteActivityInput,
+    ExecuteWorkflowInput,
+    Interceptor,
+    StartActivityInput,
+    StartLocalActivityInput,
+    WorkflowInboundInterceptor,
+    WorkflowInterceptorClassInput,
+    WorkflowOutboundInterceptor,
+)
+from typing_extensions import override
+
+from countermand.agents.turn.request import TurnInput
+from countermand.saga.model.activity_inputs import StepInput, UndoInput
+
+_PARENT = "langsmith-parent"
+"""The header of an activity with the position of its turn's run."""
+
+
+class LangSmithTurns(Interceptor):
+    """Added by ``CountermandPlugin`` if ``LANGSMITH_TRACING`` is set."""
+
+    def __init__(self) -> None:
+        # Now, because creating it takes longer than a workflow task may.
+        get_cached_client()
+
+    @override
+    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
+        return _Calls(next)
+
+    @override
+    def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> type[WorkflowInboundInterceptor]:
+        return _Turn
+
+
+class _Turn(WorkflowInboundInterceptor):
+    @override
+    def init(self, outbound: WorkflowOutboundInterceptor) -> None:
+        self._activities = _WithHeaders(outbound)
+        super().init(self._activities)
+
+    @override
+    async def execute_workflow(self, input: ExecuteWorkflowInput) -> Any:
+        turn, info = input.args[0] if input.args else None, workflow.info()
+        if not isinstance(turn, TurnInput):
+            return await super().execute_workflow(input)
+        # The run is the same in a replay. Posting only queues it for a thread of LangSmith's client, like a log line.
+        with workflow.unsafe.sandbox_unrestricted(), workflow.unsafe.imports_passed_through():
+            run = RunTree(
+                id=UUID(info.run_id),
+                name="turn",
+                start_time=info.workflow_start_time,
+                inputs={"text": turn.text},
+                extra={"metadata": {"thread_id": turn.session, "saga_id": info.workflow_id}},
+            )
+            if not workflow.unsafe.is_replaying():
+                run.post()
+        self._activities.headers = {_PARENT: workflow.payload_converter().to_payload(run.dotted_order)}
+        # LangGraph's own tracer would report the graph again in every replay.
+        with tracing_context(enabled=False):
+            result = await super().execute_workflow(input)
+        if not workflow.unsafe.is_replaying():
+            with workflow.unsafe.sandbox_unrestricted(), workflow.unsafe.imports_passed_through():
+                run.end(outputs={"text": result.text, "ending": result.ending}, end_time=workflow.now())
+                run.patch()
+        return result
+
+
+class _WithHeaders(WorkflowOutboundInterceptor):
+    headers: Mapping[str, Payload] = {}
+
+    @override
+    def start_activity(self, input: StartActivityInput) -> workflow.ActivityHandle[Any]:
+        input.headers = {**input.headers, **self.headers}
+        return super().start_activity(input)
+
+    @override
+    def start_local_activity(self, input: StartLocalActivityInput) -> workflow.ActivityHandle[Any]:
+        input.headers = {**input.headers, **self.headers}
+        return super().start_local_activity(input)
+
+
+class _Calls(ActivityInboundInterceptor):
+    @override
+    async def execute_activity(self, input: ExecuteActivityInput) -> Any:
+        if _PARENT not in input.headers:
+            return await super().execute_activity(input)
+        request = input.args[0] if input.args else None
+        with tracing_context(parent=activity.payload_converter().from_payload(input.headers[_PARENT], str)):
+            if not isinstance(request, StepInput | UndoInput):
+                return await super().execute_activity(input)
+            with trace(activity.info().activity_type, "tool", inputs=request.args) as run:
+                result = await super().execute_activity(input)
+                run.end(outputs={"result": result})
+                return result

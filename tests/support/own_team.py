@@ -1,0 +1,22 @@
+"""A conversation with a team that its worker must be given, because its agent has a configured model."""
+
+import uuid
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+
+from temporalio.client import Client
+
+from countermand import Agent, CountermandPlugin, Pack, Team
+from countermand.agents.team.definition import ChatModel
+from countermand.demo.pack import DEMO
+from countermand.runtime.worker import build_worker
+from countermand.testing.env import SagaEnv, Talk
+
+
+@asynccontextmanager
+async def chat_with(server: Client, model: ChatModel, *tools: str) -> AsyncGenerator[Talk]:
+    team = Team(agents=(Agent(name="desk", instructions="Take orders.", tools=tools, model=model),))
+    plugin = CountermandPlugin(Pack(DEMO, teams={"own": team}) if tools else Pack(teams={"own": team}))
+    env = SagaEnv(Client(server.service_client, namespace=server.namespace, plugins=[plugin]), uuid.uuid4().hex)
+    async with build_worker(env.client, task_queue=env.task_queue):
+        yield env.chat()
