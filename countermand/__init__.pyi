@@ -32,6 +32,9 @@ from countermand.saga.model.errors import ToolDeclarationError as ToolDeclaratio
 from countermand.saga.model.errors import ToolMissing as ToolMissing
 from countermand.saga.model.errors import ToolRefused as ToolRefused
 from countermand.saga.model.errors import ToolUnavailable as ToolUnavailable
+from countermand.saga.model.pending import Failed as Failed
+from countermand.saga.model.pending import Pending as Pending
+from countermand.saga.model.pending import Queued as Queued
 from countermand.saga.model.plan import Plan as Plan
 from countermand.saga.model.plan import PlannedStep as PlannedStep
 from countermand.saga.model.policy import Limits as Limits
@@ -53,6 +56,7 @@ from countermand.saga.model.types import Limit as Limit
 from countermand.saga.model.types import ListedEffect as ListedEffect
 from countermand.saga.model.types import Money as Money
 from countermand.saga.model.types import Outcome as Outcome
+from countermand.saga.model.types import PendingStep as PendingStep
 from countermand.saga.model.types import Principal as Principal
 from countermand.saga.model.types import ProbeAnswer as ProbeAnswer
 from countermand.saga.model.types import Probed as Probed

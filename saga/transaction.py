@@ -56,6 +56,8 @@ class Saga:
     ) -> ResultT:
         """Call a tool as the next step, and return its result. Use ``asyncio.gather`` for parallel steps.
 
+        It waits for a call that is pending. For a tool with ``outbox=True``, it returns ``Queued``.
+
         Args:
             tool: The tool.
             args: Its arguments; if they are JSON, such as a model's output, they are validated strictly.

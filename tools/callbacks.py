@@ -11,16 +11,17 @@ from pydantic import BaseModel, RootModel
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import KEY, ORIGINAL_KEY
+from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Effect, JsonObject, Money, ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.types import HEAL_FOR, Effect, JsonObject, Money, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.declaration import with_options
 from countermand.tools.functions import Callback, Function
 from countermand.tools.options import Cost, Guarantees, ToolOptions
 from countermand.tools.refusals import Refusals
-from countermand.tools.results import Results
+from countermand.tools.results import Results, finished
 
 _STEP_KEYS = {"call", "key", ORIGINAL_KEY}
-_CONTEXT = {*_STEP_KEYS, KEY, "principal"}
+_CONTEXT = {*_STEP_KEYS, KEY, "principal", "reference", "undo_reference"}
 
 
 @dataclass(frozen=True)
@@ -38,22 +39,28 @@ class Declaration:
 
 def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
     """Apply a declaration to a tool that has only its forward call. Raises ``ToolDeclarationError``."""
-    tool, cost, by_key = bare, declared.cost, True
+    tool, cost, by_key = replace(bare, restore=results.restore), declared.cost, True
     arguments = _defaults(bare.args).keys() - {"args", "call", "result"}
     offered = {"args", *arguments, *_CONTEXT}
     if declared.undo is not None:
         undo = Callback.of(
             declared.undo, {*offered, "result", *results.fields}, bare.args, role=f"tool {bare.name!r}: its undo"
         )
-        from_result = undo.needs - offered
+        # A field of the result that is named ``reference`` hides the step's, as an argument does.
+        from_result = undo.needs - (offered - ({"reference"} & results.fields - arguments))
+        by_reference = "reference" in undo.needs - from_result - arguments
         names_step = bool(undo.needs & _STEP_KEYS - arguments)
-        _check_undo(bare, undo, identifies_effect=names_step or bool(from_result))
+        _check_undo(bare, undo, identifies_effect=names_step or by_reference or bool(from_result))
         needs_result = bool(from_result - {"result"} if _takes_none(undo) else from_result)
         by_key = names_step and not needs_result
+        keyed = bool(declared.guarantees and declared.guarantees.idempotent) and (names_step or KEY in undo.needs)
         name = getattr(declared.undo, "__name__", "")
         tool = replace(
             tool,
-            undo=_undo(undo, results, from_result, needs_result=needs_result),
+            undo=_undo(
+                undo, results, from_result, needs_result=needs_result, polled=keyed or "undo_reference" in undo.needs
+            ),
+            undoes_by_reference=by_reference and not needs_result,
             undo_name=name if name.isidentifier() else f"{bare.name}.undo",
         )
     if declared.probe is not None:
@@ -89,6 +96,7 @@ def _values(args: BaseModel, call: StepContext | None = None) -> dict[str, objec
     values = {**_defaults(type(args)), **arguments_of(args), "args": args, "call": call}
     if call is None:
         return values
+    values = {"reference": call.reference, "undo_reference": call.undo_reference, **values}
     return {"key": call.step_key, ORIGINAL_KEY: call.step_key, KEY: call.key, "principal": call.principal, **values}
 
 
@@ -105,15 +113,18 @@ def _check_undo(tool: AnyTool, undo: Callback, *, identifies_effect: bool) -> No
 
 
 def _undo(
-    callback: Callback, results: Results, from_result: set[str], *, needs_result: bool
+    callback: Callback, results: Results, from_result: set[str], *, needs_result: bool, polled: bool
 ) -> Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Undone]]:
     async def undo(call: StepContext, args: BaseModel, recorded: BaseModel | None) -> Undone:
+        if call.undo_reference is not None and not polled:
+            # Another call could be another refund, so only a completion ends this wait.
+            raise StillPending(Pending(reference=call.undo_reference, deadline=HEAL_FOR))
         if recorded is None and needs_result:
             raise ToolRefused("the undo needs the call's result, which is not known: undo the call at its provider")
         result = results.restore(recorded) if recorded is not None and from_result else None
         fields = {name: _field(result, name) for name in from_result - {"result"}}
         returned = await callback({**_values(args, call), **fields, "result": result})
-        return _as_undone(returned, effect_is_known=recorded is not None)
+        return _as_undone(finished(returned), effect_is_known=recorded is not None)
 
     # Whoever approves a call reads what its undo does.
     undo.__doc__ = inspect.getdoc(callback.function)
@@ -136,11 +147,17 @@ def _field(result: object, name: str) -> object:
 
 def _probe(callback: Callback, results: Results) -> Callable[[StepContext, BaseModel], Awaitable[Probed[BaseModel]]]:
     async def probe(call: StepContext, args: BaseModel) -> Probed[BaseModel]:
-        answer = await callback(_values(args, call))
+        values = _values(args, call)
+        if callback.needs == {"reference"} and values["reference"] is None:
+            # The answer with the reference was lost, and finding nothing under None proves nothing.
+            return Probed(ProbeAnswer.UNKNOWN)
+        answer = await callback(values)
+        if isinstance(answer, Failed):
+            return Probed(ProbeAnswer.NOT_LANDED, failure=answer.reason)
         if isinstance(answer, Probed):
             probed = cast("Probed[Any]", answer)
             return probed if probed.result is None else Probed(probed.answer, results.record(probed.result))
-        if not answer:
+        if not finished(answer):
             return Probed(ProbeAnswer.NOT_LANDED)
         return Probed(ProbeAnswer.LANDED, None if answer is True else results.record(answer))
 

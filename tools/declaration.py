@@ -28,6 +28,7 @@ def with_options(
         tool,
         free=cost == "free",
         approval=options.get("approval", "irreversible"),
+        outbox=options.get("outbox", False),
         undoes_by_key=guarantees.idempotent,
         policy=CallPolicy(start_to_close=execution.timeout, max_attempts=execution.max_attempts),
         undo_policy=_undo_policy(execution),
@@ -65,6 +66,8 @@ def _check(tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, opti
         )
     if tool.effect is not Effect.COMPENSABLE and tool.undo is not None:
         raise ToolDeclarationError(f"{name} has effect '{tool.effect}', which takes no compensation: remove undo=")
+    if options.get("outbox") and tool.effect is not Effect.IRREVERSIBLE:
+        raise ToolDeclarationError(f"{name} is not irreversible, so it need not wait for the commit: remove outbox=")
     if not isinstance(cost, Cost) and cost not in {None, "free"}:
         raise ToolDeclarationError(f'{name}: pass cost=Cost(<function that returns Money>), or cost="free"')
     if (

@@ -8,13 +8,14 @@ from pydantic import BaseModel
 from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
+from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.callbacks import Declaration, complete
 from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.options import Cost, Guarantees, ToolOptions
 from countermand.tools.refusals import Refusals, is_refusal
-from countermand.tools.results import Results
+from countermand.tools.results import Results, finished, result_type
 
 if TYPE_CHECKING:
     from langchain_core.tools import BaseTool
@@ -30,7 +31,7 @@ class Decorator:
 
     @overload
     def __call__(
-        self, target: Callable[[StepContext, ArgsT], Awaitable[ResultT] | ResultT], /
+        self, target: Callable[[StepContext, ArgsT], Awaitable[ResultT | Pending] | ResultT | Pending], /
     ) -> Tool[ArgsT, ResultT]: ...  # pyright: ignore[reportOverlappingOverload]
     @overload
     def __call__(self, target: "BaseTool | Function", /) -> "SagaTool": ...
@@ -40,7 +41,7 @@ class Decorator:
             hints = hints_of(target)
             match [hints.get(name) for name in inspect.signature(target).parameters]:
                 case [context, type() as args] if context is StepContext and issubclass(args, BaseModel):
-                    return self._over_models(target, args, hints.get("return"))
+                    return self._over_models(target, args, result_type(hints.get("return")))
                 case _:
                     pass
         from countermand.tools.langchain.declaring import declare  # noqa: PLC0415 - loading LangChain takes a second
@@ -56,7 +57,7 @@ class Decorator:
 
         async def forward(call: StepContext, given: BaseModel) -> BaseModel:
             try:
-                return cast("BaseModel", await call_function(function, call, given))
+                return cast("BaseModel", finished(await call_function(function, call, given)))
             except refusals as error:
                 if is_refusal(error, refusals):
                     raise ToolRefused(str(error)) from error
@@ -83,7 +84,7 @@ def compensable(
     It decorates a LangChain tool or a plain function, sync or async, and returns a LangChain tool. A parameter named
     ``idempotency_key`` gets the step's key, and one of type ``StepContext`` its context; the model sees neither. A
     function ``(call: StepContext, args: Model) -> Model`` becomes a typed ``Tool``, which does not load LangChain. A
-    ``Toolset`` takes both.
+    ``Toolset`` takes both. A call, an undo and a probe return ``Pending`` while their provider has not finished.
 
     Args:
         undo: Undoes a call, and raises if it can't. It may be repeated, and may run in another process. Its parameters
@@ -139,7 +140,7 @@ def irreversible(
 ) -> object:
     """Declare a tool whose effect can't be undone: after it, a saga only goes forward. See ``compensable``.
 
-    A person must approve each call, unless ``approval="never"``.
+    A person must approve each call, unless ``approval="never"``. With ``outbox=True`` it waits for the commit.
 
     Example::
 
@@ -152,7 +153,9 @@ def irreversible(
 
 
 @overload
-def read_only(target: Callable[[StepContext, ArgsT], Awaitable[ResultT] | ResultT], /) -> Tool[ArgsT, ResultT]: ...  # pyright: ignore[reportOverlappingOverload]
+def read_only(
+    target: Callable[[StepContext, ArgsT], Awaitable[ResultT | Pending] | ResultT | Pending], /
+) -> Tool[ArgsT, ResultT]: ...  # pyright: ignore[reportOverlappingOverload]
 @overload
 def read_only(target: "BaseTool | Function", /) -> "SagaTool": ...
 @overload

@@ -161,10 +161,12 @@ class ToolOptions(TypedDict, total=False):
         approval: A person approves a call ``always``, ``never`` or if it is ``irreversible``.
         locks: Business keys that no other saga may change until this one has committed or the step is undone, as
             templates over the arguments: ``["account:{source}", "sku:{items.sku}"]``.
+        outbox: For an irreversible tool: its call is queued, and runs when the saga commits, or never.
     """
 
     approval: Approval
     locks: str | Sequence[str]
+    outbox: bool
     execution: Execution
     trust: Trust
     monitoring: Monitoring

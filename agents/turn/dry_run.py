@@ -44,7 +44,11 @@ class DryRun:
             price = call.price or await call_price(tool, call.args)
         except ToolRefused:
             price = None
-        pivots = tool.effect is Effect.IRREVERSIBLE and not any(line.point_of_no_return for line in self.plan)
+        pivots = (
+            tool.effect is Effect.IRREVERSIBLE
+            and not tool.outbox
+            and not any(line.point_of_no_return for line in self.plan)
+        )
         line = PlanLine(
             no=len(self.plan) + 1,
             agent=call.caller.agent or "",

@@ -47,6 +47,7 @@ from countermand.saga.notifications.notifier import Notifier
 from countermand.saga.notifications.workflow import Notify
 from countermand.saga.planned import PlannedSaga
 from countermand.saga.policy.daily_limits import LimitsWorkflow
+from countermand.saga.recovery.completions import CompletionDelivery, deliver_completion
 from countermand.saga.recovery.janitor import Janitor
 from countermand.saga.recovery.late_results import LateAttempt, hold_late_result
 from countermand.saga.recovery.sweep import sweep_activity
@@ -115,6 +116,7 @@ class CountermandPlugin(SimplePlugin):
                 RevokeSaga,
                 ResidualsWorkflow,
                 LateAttempt,
+                CompletionDelivery,
                 LimitsWorkflow,
                 LocksWorkflow,
                 AuditSaga,
@@ -136,6 +138,7 @@ class CountermandPlugin(SimplePlugin):
                 newest_run,
                 self._locks.request,
                 hold_late_result,
+                deliver_completion,
                 *(writer.append for writer in audit_writers),
                 *(notifier.send for notifier in notifiers),
             ],

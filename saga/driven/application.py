@@ -1,7 +1,7 @@
 """``ApplicationSaga``: the transaction of an application that makes its calls itself, and can pause and resume."""
 
 import asyncio
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from pydantic import Field
@@ -10,10 +10,10 @@ from typing_extensions import override
 
 from countermand.saga.driven.described import AnyObject, DescribedTool
 from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
-from countermand.saga.driven.workflow import DrivenSaga
+from countermand.saga.driven.workflow import DrivenSaga, result_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import Frozen, JsonObject, Outcome, Principal, StepContext
+from countermand.saga.model.types import Frozen, JsonObject, Outcome, PendingStep, Principal, StepContext
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Admitted, Call, Consent
 from countermand.saga.policy.session import SessionState
@@ -55,11 +55,21 @@ class Progress(Frozen):
     ended: Ended | None = None
 
 
+@dataclass
+class _Unanswered:
+    """A request whose client has learned only that it is pending, or that it waits ``behind`` a step that is."""
+
+    id: str
+    reply: asyncio.Task[Reply]
+    behind: Step | None = None
+
+
 @workflow.defn(name="ApplicationSaga")
 class ApplicationSaga(DrivenSaga):
     """A call that needs an approval is answered at once, and becomes a step when it is sent again after the decision.
 
     A step that waited here would hold up its siblings, and could start when no process is there to make the call.
+    A call that is pending is answered at once too, and gets its result when it is sent again.
     """
 
     @workflow.init
@@ -71,6 +81,7 @@ class ApplicationSaga(DrivenSaga):
         self._in_flight: set[str] = set()
         self._questions: dict[str, tuple[str, Call, asyncio.Task[ClosedApproval]]] = {}
         self._asked = 0
+        self._unanswered: dict[str, _Unanswered] = {}
 
     @workflow.run
     @override
@@ -79,7 +90,7 @@ class ApplicationSaga(DrivenSaga):
 
     @override
     async def _answer(self, request: CallRequest) -> Reply:
-        reply = await super()._answer(request)
+        reply = await self._reply_unless_pending(request, str(request.details["identity"]))
         if question := self._questions.get(str(request.details["identity"])):
             await asyncio.sleep(0)  # lets a new question's task register it
             pending = (approval for approval in self._guard.approvals.pending if approval.id == question[0])
@@ -99,7 +110,7 @@ class ApplicationSaga(DrivenSaga):
         """Hand the transaction to a client, once the calls of the previous one have their outcomes."""
         self._lease = self._start.lease
         self.renew()
-        await workflow.wait_condition(lambda: not self._requests_running)
+        await workflow.wait_condition(lambda: not self._requests_running or bool(self._saga.pending))
         if self._is_over():
             await asyncio.shield(self._ended)
         return self.progress()
@@ -107,14 +118,43 @@ class ApplicationSaga(DrivenSaga):
     @workflow.query(name="countermand.progress")
     def progress(self) -> Progress:
         """What ``resume`` returns, also after the end."""
-        done = tuple(identity for identity, step in self._identities.items() if step.outcome is Outcome.DONE)
+        done = tuple(identity for identity, step in self._identities.items() if result_of(step) is not None)
         ended = self._ended.result() if self._ended.done() else None
         return Progress(notes=self._notes, done=done, principal=self._start.principal, ended=ended)
 
     @workflow.query(name="countermand.result")
     def result(self, identity: str) -> Reply:
         """The result of a call that is done."""
-        return Reply(result=self._identities[identity].result)
+        return Reply(result=result_of(self._identities[identity]))
+
+    async def _reply_unless_pending(self, request: CallRequest, identity: str) -> Reply:
+        earlier = self._unanswered.get(identity)
+        sent = earlier or _Unanswered(request.id, asyncio.create_task(super()._answer(request)))
+        if earlier and (step := sent.behind or self._steps.get(sent.id)) and step.wait:
+            # Its user has probably acted just now.
+            step.wait.hinted = True
+        while not sent.reply.done():
+            await workflow.wait_condition(lambda: sent.reply.done() or self._awaited_by(sent) is not None)
+            if not sent.reply.done() and (pending := self._awaited_by(sent)):
+                self._unanswered[identity] = sent
+                if pending.step_no != self._steps[sent.id].no:
+                    # No process would be there to make the call when its turn comes.
+                    sent.behind = self._saga.steps[pending.step_no - 1]
+                    self.cancel_call(sent.id)
+                return Reply(pending=pending)
+        self._unanswered.pop(identity, None)
+        reply = sent.reply.result()
+        its_turn = sent.behind is not None and sent.behind.outcome is Outcome.DONE
+        if earlier and (its_turn or reply.result is not None or self._is_over()):
+            return await self._reply_unless_pending(request, identity)
+        return reply
+
+    def _awaited_by(self, sent: _Unanswered) -> PendingStep | None:
+        if (step := self._steps.get(sent.id)) is None or self._is_over():
+            return None
+        held_up = (step.is_waiting and bool(step.irreversible or step.tool.paid_by)) or step.locking
+        waits = [other.wait for other in (self._saga.steps if held_up else [step]) if other.wait]
+        return next((wait.pending for wait in waits if wait.listening and not wait.hinted), None)
 
     @override
     async def _run(self, request: CallRequest) -> JsonObject | None:
@@ -124,8 +164,8 @@ class ApplicationSaga(DrivenSaga):
         while details.identity in self._in_flight:
             await workflow.wait_condition(lambda: details.identity not in self._in_flight)
         earlier = self._identities.get(details.identity)
-        if earlier is not None and earlier.outcome is Outcome.DONE:
-            return earlier.result
+        if earlier is not None and (result := result_of(earlier)) is not None:
+            return result
         self._in_flight.add(details.identity)
         try:
             return await super()._run(request)
@@ -146,7 +186,9 @@ class ApplicationSaga(DrivenSaga):
         self._questions.pop(details.identity, None)
         admitted = self._guard.admit(call, ask=rule, consent=consent)
         step = self._steps[request.id] = self._identities[details.identity] = admitted.step
-        step.call, step.task_queue = step.call.model_copy(update={"request": request.id}), details.queue
+        step.call = step.call.model_copy(update={"request": request.id})
+        # Another process may commit, so a queued call runs wherever an undo can.
+        step.task_queue = None if step.tool.outbox else details.queue
         return admitted
 
     def _consent(self, request: CallRequest, details: CallDetails, call: Call) -> Consent | None:

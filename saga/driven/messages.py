@@ -11,6 +11,7 @@ from countermand.saga.model.types import (
     CauseKind,
     Frozen,
     JsonObject,
+    PendingStep,
     Principal,
     SagaOptions,
     SagaReport,
@@ -77,4 +78,5 @@ class Reply(Frozen):
     error: str = ""
     tainted: bool = False
     approval: ApprovalRequest | None = None
+    pending: PendingStep | None = None
     ended: Ended | None = None

@@ -14,9 +14,10 @@ from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused
+from countermand.saga.model.pending import Queued
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool, Tool
-from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen, JsonObject, SagaState, StepContext
+from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen, JsonObject, Outcome, SagaState, StepContext
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
 from countermand.saga.policy.guard import Guard
 from countermand.saga.transaction import commit_or_roll_back
@@ -63,7 +64,16 @@ class DrivenSaga:
     @workflow.update(name="countermand.call")
     async def call(self, request: CallRequest) -> Reply:
         """Run one tool call as a step."""
-        return await self._answer(request)
+        reply = await self._answer(request)
+        if (
+            self._start.single
+            and reply.result is not None
+            and (step := self._steps.get(request.id))
+            and step.tool.outbox
+        ):
+            # A call that was queued has been made by now.
+            return reply.model_copy(update={"result": step.result})
+        return reply
 
     @workflow.update(name="countermand.undo_to")
     async def undo_to(self, step_no: int) -> Reply:
@@ -84,6 +94,7 @@ class DrivenSaga:
         if step is not None and step.task is not None and not step.irreversible:
             # This way the executor undoes only this step, and not the whole saga.
             step.tool = replace(step.tool, on_failure="continue")
+            step.withdrawn = True
             step.task.cancel()
 
     @workflow.signal(name="countermand.renew")
@@ -109,7 +120,7 @@ class DrivenSaga:
 
     async def _run(self, request: CallRequest) -> JsonObject | None:
         await self._guard.call(lambda: self._admit(request), lambda: self._is_over() or request.id in self._cancelled)
-        return self._steps[request.id].result
+        return result_of(self._steps[request.id])
 
     async def _admit(self, request: CallRequest) -> Admitted:
         consent = None
@@ -172,6 +183,13 @@ class DrivenSaga:
         await workflow.wait_condition(lambda: not self._requests_running)
         self._ended.set_result(Ended(report=self._saga.report(), session=self._guard.session_state()))
         await workflow.wait_condition(workflow.all_handlers_finished)
+
+
+def result_of(step: Step) -> JsonObject | None:
+    """What a client gets for a call; None unless it is done or queued."""
+    if step.tool.outbox and (step.queued or step.outcome is Outcome.DONE):
+        return Queued().model_dump()
+    return step.result if step.outcome is Outcome.DONE else None
 
 
 async def _never_called(_call: StepContext, _args: Frozen) -> Frozen:

@@ -10,6 +10,7 @@ from pydantic import BaseModel, ValidationError
 from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
+from countermand.saga.execution.evidence import undo_on_evidence
 from countermand.saga.execution.late_attempts import LateAttempts
 from countermand.saga.history.ledgers import read_left_out
 from countermand.saga.model.activity_inputs import (
@@ -29,6 +30,7 @@ from countermand.saga.model.activity_inputs import (
 )
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.ijson import well_formed, well_formed_texts
+from countermand.saga.model.pending import StillPending
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, over_limit, truncated
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import (
@@ -82,7 +84,7 @@ def activities_of(
         made[tool.name] = _forward(tool, watcher, attempts)
         if tool.undo_name:
             made.setdefault(tool.undo_name, _undo(tool.undo_name, served, watcher, attempts))
-        if tool.probe:
+        if tool.probe or tool.effect is Effect.READ:
             made[probe_name(tool)] = _probe(tool, attempts)
         if tool.price:
             made[price_name(tool)] = _price(tool)
@@ -93,7 +95,7 @@ def _forward(tool: AnyTool, watcher: Watcher | None, attempts: LateAttempts) -> 
     may_land_late = not tool.fenced and tool.effect is not Effect.READ
 
     async def attempt(call: StepContext, args: BaseModel) -> JsonObject:
-        return _payload(tool, await (tool.forward(call, args) if call.attempt == 1 else _retry(tool, call, args)))
+        return result_payload(tool, await (tool.forward(call, args) if call.attempt == 1 else _retry(tool, call, args)))
 
     @activity.defn(name=tool.name)
     async def forward(step: StepInput) -> StepOutput | LocalOutput:
@@ -101,7 +103,12 @@ def _forward(tool: AnyTool, watcher: Watcher | None, attempts: LateAttempts) -> 
         began = asyncio.get_running_loop().time()
         async with _watched(watcher, call), _attempt(step if activity.info().is_local else None):
             work = attempt(call, load(tool.args, step.args))
-            payload = await (attempts.run(tool.name, call, work) if may_land_late else work)
+            try:
+                payload = await (attempts.run(tool.name, call, work) if may_land_late else work)
+            except StillPending as accepted:
+                if activity.info().is_local:
+                    raise ToolUnavailable("it is pending, which a regular activity has to record") from None
+                return StepOutput(result={}, attempt=call.attempt, pending=accepted.pending)
         if not activity.info().is_local:
             return StepOutput(result=payload, attempt=call.attempt)
         return LocalOutput(step=step, result=payload, seconds=asyncio.get_running_loop().time() - began)
@@ -109,7 +116,7 @@ def _forward(tool: AnyTool, watcher: Watcher | None, attempts: LateAttempts) -> 
     return forward
 
 
-def _payload(tool: AnyTool, result: BaseModel) -> JsonObject:
+def result_payload(tool: AnyTool, result: BaseModel) -> JsonObject:
     """A result as JSON for a payload: its texts are well-formed, and it is not too large.
 
     Raises:
@@ -172,7 +179,10 @@ def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, att
         async with _attempt():
             if step.second_check and attempts.still_runs(step.call):
                 raise ToolUnavailable("an attempt at the call is still running")
-            undone = await _undo_step(step, served, watcher)
+            try:
+                undone = await _undo_step(step, served, watcher)
+            except StillPending as accepted:
+                return UndoOutput(effective=False, pending=accepted.pending)
             followed_by = await _undo_next(step.followed_by, served, watcher, began=began)
         return UndoOutput(effective=undone.effective, detail=undone.detail, followed_by=followed_by)
 
@@ -209,50 +219,40 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
         if step.left_out is not None:
             given = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
         args = load(tool.args, given[0])
-        result = None if given[1] is None else _readable_result(tool, given[1])
-        if given[1] is None and not tool.undoes_by_key:
-            probed = await _evidence(tool, step.call, args)
-            if probed.answer is ProbeAnswer.NOT_LANDED:
-                return Undone(effective=False, detail="the call never landed")
-            result = probed.result
-        undone = await tool.undo(_this_attempt(step.call), args, result)
+        call = _this_attempt(step.call)
+        if given[1] is None:
+            undone = await undo_on_evidence(tool, tool.undo, call, args, second_check=step.second_check)
+        else:
+            undone = await tool.undo(call, args, _readable_result(tool, given[1]))
     return undone.model_copy(update={"detail": well_formed(undone.detail)})
 
 
-async def _evidence(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
-    """Find out whether a call without a result landed: an undo by its arguments could hit another party's effect.
-
-    Raises:
-        ToolRefused: The tool has no probe.
-        ToolUnavailable: The probe can't tell.
-    """
-    if tool.probe is None:
-        raise ToolRefused("not undone, because the effect could be another party's: check it at the provider")
-    probed = await tool.probe(call.model_copy(update={"key": call.step_key}), args)
-    if probed.answer is ProbeAnswer.UNKNOWN:
-        raise ToolUnavailable("the probe can't tell whether the call had its effect")
-    return probed
-
-
 def _probe(tool: AnyTool, attempts: LateAttempts) -> Activity:
+    async def read_again(call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+        try:
+            return Probed(ProbeAnswer.LANDED, await tool.forward(call, args))
+        except ToolRefused as refusal:
+            return Probed(ProbeAnswer.NOT_LANDED, failure=str(refusal) or "it was refused")
+
     @activity.defn(name=probe_name(tool))
     async def probe(step: StepInput) -> ProbeOutput:
-        if tool.probe is None:
-            raise ApplicationError(f"tool {tool.name} has no probe", non_retryable=True)
         may_still_land = attempts.still_runs(step.call)
         async with _attempt():
             args = step.args
             if step.left_out is not None:
                 args, _ = await read_left_out(activity.client(), step.call, tool.name, step.left_out)
-            probed = await tool.probe(_this_attempt(step.call), load(tool.args, args))
+            try:
+                probed = await (tool.probe or read_again)(_this_attempt(step.call), load(tool.args, args))
+            except StillPending as accepted:
+                return ProbeOutput(answer=ProbeAnswer.UNKNOWN, pending=accepted.pending)
         if may_still_land and probed.answer is ProbeAnswer.NOT_LANDED:
             return ProbeOutput(answer=ProbeAnswer.UNKNOWN)
         try:
-            result = None if probed.result is None else _payload(tool, probed.result)
+            result = None if probed.result is None else result_payload(tool, probed.result)
         except ApplicationError:
             # The call landed, and can be undone without its result.
             result = None
-        return ProbeOutput(answer=probed.answer, result=result)
+        return ProbeOutput(answer=probed.answer, result=result, failure=truncated(well_formed(probed.failure)))
 
     return probe
 

@@ -60,7 +60,7 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
     )
 
 
-async def call_probe(step: Step) -> ProbeAnswer:
+async def call_probe(step: Step) -> ProbeOutput:
     """Ask whether the forward call landed, and record its result if it did; a probe that fails means ``UNKNOWN``."""
     try:
         output = await workflow.execute_activity(
@@ -70,13 +70,15 @@ async def call_probe(step: Step) -> ProbeAnswer:
             summary=f"did step {step.no} land?",
             start_to_close_timeout=PROBE_POLICY.start_to_close,
             heartbeat_timeout=HEARTBEAT_TIMEOUT,
-            retry_policy=_retries(PROBE_POLICY, PROBE_POLICY.max_attempts),
+            retry_policy=_retries(PROBE_POLICY, 1 if step.wait else PROBE_POLICY.max_attempts),
         )
     except ActivityError:
-        return ProbeAnswer.UNKNOWN
+        return ProbeOutput(answer=ProbeAnswer.UNKNOWN)
     if output.answer is ProbeAnswer.LANDED:
         step.result = output.result
-    return output.answer
+    elif output.pending is not None:
+        step.wait_for(output.pending)
+    return output
 
 
 async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
@@ -110,9 +112,10 @@ def _undo_input(step: Step, attempt: int = 1) -> UndoInput:
         # A late attempt may have created another resource than the result names.
         left_out = given.left_out and given.left_out.model_copy(update={"result": None})
         given = given.model_copy(update={"result": None, "left_out": left_out})
+    reference = step.wait.pending.reference if step.wait else None
     return UndoInput(
         tool=given.tool,
-        call=step.call.model_copy(update={"key": step.undo_key, "attempt": attempt}),
+        call=step.call.model_copy(update={"key": step.undo_key, "undo_reference": reference, "attempt": attempt}),
         args=given.args,
         result=given.result,
         left_out=given.left_out,

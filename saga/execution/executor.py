@@ -7,6 +7,7 @@ from pydantic import BaseModel
 from temporalio import workflow
 
 from countermand.saga.execution.ledger import Ledger
+from countermand.saga.execution.outbox import Outbox
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
 from countermand.saga.execution.rollback import go_back, hold_residuals, roll_back, undo_all_steps
 from countermand.saga.execution.size_limits import limit_reached
@@ -18,6 +19,7 @@ from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import StepKey, execution_of
 from countermand.saga.model.lock_names import lock_names
+from countermand.saga.model.pending import Queued
 from countermand.saga.model.serving import why_not_served
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import (
@@ -27,6 +29,7 @@ from countermand.saga.model.types import (
     Compensation,
     JsonObject,
     Outcome,
+    PendingStep,
     Principal,
     SagaOptions,
     SagaReport,
@@ -58,6 +61,7 @@ class Executor:
         self.principal = steps[0].call.principal if steps else principal
         self._ledger = Ledger(self.id, steps, self.options, self.principal)
         self._runner = StepRunner(self._ledger)
+        self._outbox = Outbox(self._ledger, self._runner)
         self._session = session
         self._rollback: asyncio.Task[None] | None = None
         self.journal = self._ledger.journal
@@ -75,6 +79,11 @@ class Executor:
     def state(self) -> SagaState:
         """Where the saga is."""
         return self._ledger.state
+
+    @property
+    def pending(self) -> tuple[PendingStep, ...]:
+        """The calls and undos that the saga waits for."""
+        return self._ledger.pending
 
     @property
     def pivoted(self) -> bool:
@@ -142,9 +151,11 @@ class Executor:
         return step
 
     def launch(self, step: Step) -> None:
-        """Start a registered step in a separate task, unless it was started or refused. Raises as ``register`` does."""
+        """Start or queue a registered step, unless it was started or refused. Raises as ``register`` does."""
         self.check_open()
-        if step.is_waiting:
+        if step.is_waiting and step.tool.outbox:
+            self._outbox.add(step)
+        elif step.is_waiting:
             step.task = asyncio.create_task(self._runner.run(step), name=step.call.key)
 
     async def finish(self, step: Step) -> BaseModel:
@@ -155,6 +166,8 @@ class Executor:
             ToolUnavailable: A call that is allowed to fail could not be made; the saga continues.
             SagaFailed: The saga can only be rolled back now.
         """
+        if step.queued and step.outcome is None:
+            return Queued()
         if step.task is not None:
             await self._wait_for(step, step.task)
         if step.outcome is Outcome.DONE and step.result is not None:
@@ -215,13 +228,14 @@ class Executor:
             raise self._ledger.fail(conflict)
         # After a failure it stops: the rollback that follows retries that undo before it undoes earlier steps.
         await uninterrupted(asyncio.create_task(go_back(self._ledger, step_no)))
+        self._outbox.publish()
         if any(step.compensation is not Compensation.NONE and not step.settled for step in self.steps[step_no:]):
             raise self._ledger.fail(Cause(kind=CauseKind.UNKNOWN, message=f"the undo back to step {step_no} failed"))
         # A cancel that arrived meanwhile is delivered only once.
         self.check_open()
 
     async def commit(self) -> SagaReport:
-        """Close the saga and keep its effects.
+        """Make the queued calls, close the saga and keep its effects.
 
         Raises:
             SagaFailed: It can't be committed, because it was cancelled or a step failed it: roll it back.
@@ -229,13 +243,14 @@ class Executor:
         for step in self.steps:
             if step.task is not None:
                 await asyncio.shield(step.task)
-            elif step.outcome is None:
+            elif step.is_waiting:
                 step.refuse("it was never launched")
         await self.wait_for_undos()
         if self.state is not SagaState.COMMITTED:
             if first_reached_after_reset("commit") and (conflict := await reset_conflict(self._ledger)) is not None:
                 self._ledger.fail(conflict)
             self.check_open()
+            await self._outbox.send()
             self._ledger.enter(SagaState.COMMITTED)
             await self._close()
         return self.report()
@@ -257,6 +272,7 @@ class Executor:
             state=self.state,
             cause=cause,
             cancelled=cause is not None and cause.kind is CauseKind.CANCELLED,
+            pending=self.pending,
             lock_waits=self._ledger.locks.waits,
             steps=tuple(step.report() for step in self.steps),
             residuals=residuals_of(self.steps) if undone else (),

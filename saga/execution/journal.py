@@ -87,7 +87,7 @@ class Journal:
         if self._enabled and step not in self._with_outcome:
             self._with_outcome.add(step)
             outcome = step.outcome or Outcome.UNKNOWN
-            self._add(OutcomeEntry, "executor", step, outcome=outcome, result=result_digest(step))
+            self._add(OutcomeEntry, step.completed_by, step, outcome=outcome, result=result_digest(step))
 
     def record_undo(self, step: Step, actor: str = "executor") -> None:
         """A compensation finished or failed."""

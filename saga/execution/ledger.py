@@ -4,6 +4,7 @@ from datetime import datetime
 
 from temporalio import workflow
 
+from countermand.saga.execution.completion_handler import CompletionHandler
 from countermand.saga.execution.journal import Journal
 from countermand.saga.execution.local_calls import LocalCalls
 from countermand.saga.execution.metrics import measure_ending
@@ -11,7 +12,16 @@ from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_locks import StepLocks
 from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.model.errors import SagaFailed
-from countermand.saga.model.types import UNFINISHED, Cause, Outcome, Principal, SagaOptions, SagaState
+from countermand.saga.model.types import (
+    UNFINISHED,
+    Cause,
+    Compensation,
+    Outcome,
+    PendingStep,
+    Principal,
+    SagaOptions,
+    SagaState,
+)
 
 
 class Ledger:
@@ -36,6 +46,14 @@ class Ledger:
         self.planned_irreversible: int | None = 0
         self.failure: Cause | None = None
         self._rollback_began: datetime | None = None
+        CompletionHandler(lambda: self.steps, options.approver).register()
+
+    @property
+    def pending(self) -> tuple[PendingStep, ...]:
+        """The calls and undos that the saga waits for."""
+        return tuple(
+            step.wait.pending for step in self.steps if step.wait and step.compensation is not Compensation.FAILED
+        )
 
     @property
     def pivoted(self) -> bool:

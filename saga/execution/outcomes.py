@@ -1,5 +1,7 @@
 """The outcome of a forward call that returned no result: refused, done after all, or unknown."""
 
+import asyncio
+from contextlib import suppress
 from datetime import timedelta
 
 from temporalio import workflow
@@ -14,7 +16,9 @@ from countermand.saga.model.activity_inputs import (
     RESULT_TOO_LARGE,
     UNAVAILABLE,
 )
+from countermand.saga.model.pending import Delivery
 from countermand.saga.model.types import CauseKind, Effect, Outcome, ProbeAnswer
+from countermand.saga.model.wording import as_time
 
 
 async def find_outcome(step: Step, error: ActivityError) -> None:
@@ -59,13 +63,68 @@ async def ask_probe(step: Step) -> None:
     """
     if step.tool.probe is None:
         return
-    answer = await call_probe(step)
+    probed = await call_probe(step)
     left, pause = step.tool.late_window if step.irreversible else timedelta(), timedelta(seconds=1)
-    while answer is not ProbeAnswer.LANDED and left > timedelta():
+    while probed.answer is not ProbeAnswer.LANDED and left > timedelta() and step.call.reference is None:
         await workflow.sleep(min(pause, left))
         left, pause = left - pause, 2 * pause
-        answer = await call_probe(step)
-    if answer is ProbeAnswer.LANDED:
+        probed = await call_probe(step)
+    may_finish_later = step.call.reference is not None and not probed.failure
+    if probed.answer is ProbeAnswer.LANDED:
         step.outcome, step.failure = Outcome.DONE, None
-    elif answer is ProbeAnswer.NOT_LANDED and step.irreversible:
+    elif not may_finish_later and probed.answer is ProbeAnswer.NOT_LANDED and step.irreversible:
         step.outcome = Outcome.REFUSED
+
+
+async def await_outcome(step: Step) -> None:
+    """Wait until a pending call is done, has failed, is overdue or is cancelled, and record that."""
+    polls = step.tool.probe is not None or step.tool.effect is Effect.READ
+    step.outcome = step.failure = None
+    while step.outcome is None and (wait := step.wait) is not None:
+        with suppress(asyncio.CancelledError):
+            if not _is_cancelled(step):
+                await wait.until_due(polls=polls)
+                if polls and wait.delivery is None:
+                    await _poll(step)
+        if wait.delivery is not None:
+            _complete(step, wait.delivery)
+        elif step.outcome is None and _is_cancelled(step):
+            step.fail(Outcome.UNKNOWN, CauseKind.CANCELLED, "cancelled while it was pending")
+        elif step.outcome is None and wait is step.wait and wait.overdue:
+            awaited = wait.pending.message or wait.pending.reference
+            step.fail(
+                Outcome.UNKNOWN, CauseKind.EXPIRED, f"waited for {awaited} until {as_time(wait.pending.deadline)}"
+            )
+    step.wait = None
+    if step.tool.effect is Effect.READ and step.result is None:
+        step.outcome = Outcome.REFUSED
+
+
+def _is_cancelled(step: Step) -> bool:
+    """Not by the exception: an activity that is under way swallows the cancel of its task."""
+    return (step.stopped or step.withdrawn) and not step.irreversible
+
+
+async def _poll(step: Step) -> None:
+    probed = await call_probe(step)
+    if probed.failure:
+        _record_failure(step, probed.failure)
+    elif step.result is not None:
+        step.outcome = Outcome.DONE
+    elif probed.answer is ProbeAnswer.LANDED:
+        step.fail(Outcome.UNKNOWN, CauseKind.LIMIT, "it landed, but its result is not known, or is over max_bytes")
+
+
+def _complete(step: Step, delivery: Delivery) -> None:
+    step.completed_by = f"operator:{delivery.completion.by}"
+    if delivery.result is None:
+        _record_failure(step, delivery.completion.failure)
+    else:
+        step.outcome, step.result = Outcome.DONE, delivery.result
+
+
+def _record_failure(step: Step, reason: str) -> None:
+    step.refuse(reason)
+    if step.tool.undoes_by_key and step.tool.undo is not None:
+        # Such an undo harms nobody, and closes what the user could still try again, such as a declined payment.
+        step.outcome = Outcome.UNKNOWN

@@ -121,7 +121,8 @@ class ResidualsWorkflow:
     async def _alert_if_slow(self) -> None:
         def retried() -> list[Step]:
             waiting = waiting_undos(self._steps)
-            return [step for step in self._held if step.compensation is Compensation.PENDING and step not in waiting]
+            due = [step for step in self._held if step.compensation is Compensation.PENDING and step not in waiting]
+            return [step for step in due if step.wait is None]
 
         while True:
             await workflow.wait_condition(lambda: bool(retried()))
@@ -202,6 +203,7 @@ class ResidualsWorkflow:
             detail = await self._carry_out(decision.choice, step, actor)
             settled = step in self._given_up or not step.may_be_in_effect
             if step not in self._open():
+                step.wait = None
                 self._ledger.locks.release([step])
             decided = Decided(decision=decision, settled=settled, detail=detail)
             self._decisions.append(decided)
@@ -219,7 +221,8 @@ class ResidualsWorkflow:
                 if step.compensation is Compensation.PENDING:
                     # It may need a person once more.
                     self._recorded_as_left.discard(step)
-                    return f"the undo failed again, and is retried in the background: {step.undo_error}"
+                    retried = f"the undo failed again, and is retried in the background: {step.undo_error}"
+                    return str(step.wait.pending) if step.wait else retried
                 if step.may_be_in_effect:
                     return f"the undo failed again: {step.undo_error}"
                 return "undone" if step.settled else "undone; its second check is still to come"
@@ -276,6 +279,7 @@ class ResidualsWorkflow:
             cancelled=self._start.cause is not None and self._start.cause.kind is CauseKind.CANCELLED,
             steps=tuple(step.report() for step in self._steps),
             residuals=residuals_of(self._steps),
+            pending=self._ledger.pending,
             lock_waits=self._ledger.locks.waits,
         )
         return ResidualsReport(saga=saga, decisions=tuple(self._decisions))

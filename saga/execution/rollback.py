@@ -13,7 +13,7 @@ from countermand.saga.execution.resets import first_reached_after_reset, orphane
 from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
-from countermand.saga.execution.undo import check_again, rollback_state, undo_step, waiting_undos
+from countermand.saga.execution.undo import await_undo, check_again, rollback_state, undo_step, waiting_undos
 from countermand.saga.model.sizes import INLINE_BYTES, json_bytes
 from countermand.saga.model.types import CauseKind, Compensation, Outcome, SagaState
 from countermand.saga.model.workflow_ids import RESIDUALS
@@ -29,6 +29,7 @@ async def roll_back(ledger: Ledger) -> None:
     for step in ledger.steps:
         if step.irreversible and step.outcome is Outcome.UNKNOWN:
             await ask_probe(step)
+            step.wait = None
     if ledger.pivoted:
         ledger.enter(SagaState.NEEDS_ATTENTION if orphans or _incomplete(ledger) else SagaState.COMMITTED)
     else:
@@ -61,6 +62,8 @@ async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: boo
     """Stop and undo the steps after ``step_no``, the last one first. Those behind a failing undo stay pending."""
     later = ledger.steps[step_no:]
     await _stop(later)
+    for step in later:
+        step.queued = False
     in_effect = [step for step in reversed(later) if step.may_be_in_effect and not step.irreversible]
     for step in in_effect:
         step.compensation = Compensation.PENDING
@@ -71,6 +74,8 @@ async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: boo
             continue
         followed_by = _quick_ones(in_effect[done : done + at_once]) if step.undone is None and not failing else ()
         await undo_step(ledger, step, followed_by=followed_by)
+        if stop_at_failure:
+            await await_undo(ledger, step)
         if followed_by:
             # As many as the activity managed. Otherwise each slow undo would list all remaining steps in the history.
             at_once = sum(other.undone is not None for other in followed_by)
@@ -85,7 +90,7 @@ def _quick_ones(steps: Iterable[Step]) -> tuple[Step, ...]:
     quick: list[Step] = []
     room = INLINE_BYTES
     for step in steps:
-        if step.outcome is not Outcome.DONE or not step.tool.runs_locally or step.left_out is not None:
+        if step.outcome is not Outcome.DONE or not step.tool.runs_locally or step.left_out is not None or step.wait:
             break
         room -= json_bytes(step.args) + json_bytes(step.result)
         if room < 0:
@@ -135,4 +140,5 @@ def _incomplete(ledger: Ledger) -> bool:
     forbidden = cause is not None and cause.kind is CauseKind.POLICY
     made = sum(step.irreversible and step.outcome is Outcome.DONE for step in ledger.steps)
     missing = ledger.planned_irreversible is None or made < ledger.planned_irreversible
-    return missing or bug or forbidden or failed or unknown
+    unsent = any(step.queued for step in ledger.steps)
+    return unsent or missing or bug or forbidden or failed or unknown

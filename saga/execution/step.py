@@ -9,7 +9,9 @@ from pydantic import BaseModel
 from temporalio import workflow
 
 from countermand.saga.execution.healing import Healing
+from countermand.saga.execution.wait import Wait
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import (
@@ -37,6 +39,7 @@ class Step:
     Attributes:
         locking: It waits for its locks, so nothing was sent yet.
         stopped: The rollback has stopped the call, and undoes it next.
+        withdrawn: Its client has stopped this call alone.
         undone: The result of its undo, if the activity that undid a later step included it.
         healing: The attempts at its undo in the background, while they go on.
         first_undo: How the first undo ended, once the second check has begun.
@@ -47,6 +50,9 @@ class Step:
         stray_attempt: An attempt ended without an answer, so it may still take effect, whatever later ones return.
         result_task: The workflow task that records the result of a local call when it completes, by history length.
         task_queue: The queue of the process that makes the call, if that is not any worker.
+        wait: Set while the call or its undo is pending.
+        completed_by: Who reported the call's outcome, for the audit log.
+        queued: The call is in the outbox, or was when the saga ended.
         task: The task that runs the call; None before it is launched.
     """
 
@@ -64,12 +70,16 @@ class Step:
     undone: Undone | None = None
     locking: bool = False
     stopped: bool = False
+    withdrawn: bool = False
     failed_undo: datetime | None = None
     left_out: LeftOut | None = None
     derivable: bool = False
     stray_attempt: bool = False
     result_task: int | None = None
     task_queue: str | None = None
+    wait: Wait | None = None
+    completed_by: str = "executor"
+    queued: bool = False
     task: asyncio.Task[None] | None = field(default=None, repr=False)
 
     @classmethod
@@ -92,6 +102,7 @@ class Step:
             failed_undo=recorded.failed_undo,
             left_out=recorded.left_out,
             stray_attempt=recorded.stray_attempt,
+            wait=Wait(recorded.pending) if recorded.pending and recorded.pending.undo else None,
         )
 
     def recorded(self) -> RecordedStep:
@@ -109,6 +120,7 @@ class Step:
             failed_undo=self.failed_undo,
             left_out=self.left_out,
             stray_attempt=self.stray_attempt,
+            pending=self.wait.pending if self.wait else None,
         )
 
     @property
@@ -172,13 +184,24 @@ class Step:
 
     @property
     def is_waiting(self) -> bool:
-        """True if the call was neither launched nor refused."""
-        return self.task is None and self.outcome is None
+        """True if the call was neither launched, queued nor refused."""
+        return self.task is None and self.outcome is None and not self.queued
 
     @property
     def in_doubt(self) -> bool:
         """True if the outcome is unknown, and neither a key nor a probe can identify the effect: a person decides."""
-        return self.outcome is Outcome.UNKNOWN and not self.tool.undoes_by_key and self.tool.probe is None
+        identified = self.tool.undoes_without_result(self.call) or self.tool.probe is not None
+        return self.outcome is Outcome.UNKNOWN and not identified
+
+    def wait_for(self, pending: Pending, *, undo: bool = False) -> None:
+        """Record that the call, or its undo, is pending, or still is."""
+        if not undo:
+            self.call = self.call.model_copy(update={"reference": pending.reference})
+        call = self.call.model_copy(update={"key": self.undo_key}) if undo else self.call
+        awaited = pending.of_step(self.tool.name, call, workflow.now(), self.wait.pending if self.wait else None)
+        if self.wait is None or self.wait.pending.deadline != awaited.deadline:
+            self.wait = Wait(awaited)
+        self.wait.pending = awaited
 
     def fail(self, outcome: Outcome, kind: CauseKind, message: str) -> Cause:
         """Record that the forward call returned no result, and return why."""
@@ -207,6 +230,7 @@ class Step:
             outcome=self.outcome,
             compensation=self.compensation,
             undo_no=self.undo_no,
+            queued=self.queued and self.outcome is None,
         )
 
     def residual(self, waits_for: "Step | None" = None) -> Residual:
@@ -216,6 +240,8 @@ class Step:
         if self.in_doubt:
             status = ResidualStatus.IN_DOUBT
             message = f"{name} is in doubt: it may have had its effect, and no key or probe can tell"
+        elif pending and self.wait is not None:
+            status, message = ResidualStatus.PENDING, str(self.wait.pending)
         elif self.awaits_second_check or (pending and self.first_undo is not None):
             status = ResidualStatus.SECOND_CHECK
             message = f"{name} will be checked again, because an unanswered request may still arrive"

@@ -7,11 +7,11 @@ from temporalio.exceptions import ActivityError
 
 from countermand.saga.execution.activity_calls import call_forward
 from countermand.saga.execution.ledger import Ledger
-from countermand.saga.execution.outcomes import find_outcome
+from countermand.saga.execution.outcomes import await_outcome, find_outcome
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
 from countermand.saga.execution.size_limits import InFlight, too_large
 from countermand.saga.execution.step import Step
-from countermand.saga.execution.undo import check_again, undo_step
+from countermand.saga.execution.undo import await_undo, check_again, undo_step
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.lock_names import MAX_LOCKS
 from countermand.saga.model.types import Cause, CauseKind, Outcome
@@ -123,18 +123,26 @@ class StepRunner:
         try:
             with self._ledger.local_calls.regular_call():
                 output = await call_forward(step, max_attempts=self._ledger.options.max_attempts)
-            step.outcome, step.result, step.stray_attempt = Outcome.DONE, output.result, output.attempt > 1
+            step.stray_attempt = output.attempt > 1
+            if output.pending is None:
+                step.outcome, step.result = Outcome.DONE, output.result
+            else:
+                step.wait_for(output.pending)
         except ActivityError as error:
             await find_outcome(step, error)
-            # A refusal is returned to the caller, who may choose differently: the saga continues.
-            if step.failure and step.failure.kind is not CauseKind.REFUSED and not step.stopped:
-                await self._apply_failure_policy(step, step.failure)
+        if step.wait is not None:
+            self._in_flight.release(step)
+            await await_outcome(step)
+        if step.failure and not step.stopped:
+            await self._apply_failure_policy(step, step.failure)
 
     async def _apply_failure_policy(self, step: Step, failure: Cause) -> None:
         """Fail the saga, unless its tool is allowed to fail and leaves no effect."""
-        rolls_back = step.tool.on_failure == "rollback"
+        # A refusal is returned to the caller, who may choose differently: the saga continues.
+        rolls_back = step.tool.on_failure == "rollback" and failure.kind is not CauseKind.REFUSED
         if not rolls_back and step.outcome is Outcome.UNKNOWN and step.tool.undo is not None:
             await undo_step(self._ledger, step)
+            await await_undo(self._ledger, step)
             if step.awaits_second_check and not step.stopped:
                 await check_again(self._ledger, step)
         if rolls_back or (step.outcome is Outcome.UNKNOWN and step.may_be_in_effect):

@@ -1,6 +1,8 @@
 """One step's undo, and its place in the order of undos: the same in a saga's workflow and in that of its residuals."""
 
+import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 
 from temporalio import workflow
@@ -12,9 +14,12 @@ from countermand.saga.execution.healing import Healing
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.metrics import count_undo
 from countermand.saga.execution.step import Step
+from countermand.saga.model.activity_inputs import UndoOutput
 from countermand.saga.model.errors import ToolBusy
+from countermand.saga.model.pending import Completion
 from countermand.saga.model.sizes import truncated
-from countermand.saga.model.types import Compensation, Residual, SagaState
+from countermand.saga.model.types import Compensation, Residual, SagaState, Undone
+from countermand.saga.model.wording import as_time
 
 
 async def undo_step(
@@ -31,10 +36,11 @@ async def undo_step(
     """
     if step.undo_no is None:
         step.undo_no = 1 + max(other.undo_no or 0 for other in ledger.steps)
-    heal_for, attempt = ledger.options.heal_for, None
-    if healing:
-        step.healing = step.healing or Healing(heal_for)
-        attempt = await step.healing.next_attempt()
+    heal_for, attempt = ledger.options.heal_for, await _next_attempt(ledger, step, healing=healing)
+    if step.wait is not None and (delivery := step.wait.delivery) is not None:
+        _complete(step, delivery.completion)
+        _finish_attempt(ledger, step, f"operator:{delivery.completion.by}")
+        return
     try:
         undone, step.undone = step.undone, None
         if undone is None:
@@ -46,14 +52,61 @@ async def undo_step(
         step.compensation = Compensation.FAILED if healing or not heal_for else Compensation.PENDING
         step.undo_error = str(busy)
     except ActivityError as error:
-        _record_failure(step, error, may_heal=bool(heal_for))
+        _record_failure(step, error, may_heal=bool(heal_for or step.wait))
     else:
-        effective = undone.effective or step.first_undo is Compensation.DONE
-        step.compensation = Compensation.DONE if effective else Compensation.NOOP
+        _record_answer(step, undone)
     _finish_attempt(ledger, step, actor)
 
 
+async def _next_attempt(ledger: Ledger, step: Step, *, healing: bool) -> int | None:
+    """Wait until the undo is due; returns the number of its single attempt, or None if Temporal retries it."""
+    if (wait := step.wait) is not None:
+        if healing:
+            await wait.until_due()
+        wait.listening = False
+        return 2
+    if not healing:
+        return None
+    step.healing = step.healing or Healing(ledger.options.heal_for)
+    return await step.healing.next_attempt()
+
+
+async def await_undo(ledger: Ledger, step: Step) -> None:
+    """In a saga that continues, wait for a pending undo. If the saga stops, its rollback takes the wait over."""
+
+    def stopping() -> bool:
+        return ledger.failure is not None or workflow.cancellation_reason() is not None
+
+    with suppress(asyncio.CancelledError):
+        while step.wait is not None and step.compensation is Compensation.PENDING and not stopping():
+            await step.wait.until_due(interrupted=stopping)
+            await undo_step(ledger, step)
+
+
+def _record_answer(step: Step, undone: Undone) -> None:
+    if isinstance(undone, UndoOutput) and undone.pending is not None:
+        step.wait_for(undone.pending, undo=True)
+        step.compensation, step.healing = Compensation.PENDING, None
+    else:
+        effective = undone.effective or step.first_undo is Compensation.DONE
+        step.compensation, step.wait = Compensation.DONE if effective else Compensation.NOOP, None
+
+
+def _complete(step: Step, completion: Completion) -> None:
+    step.compensation, step.wait = Compensation.DONE, None
+    if completion.failure:
+        step.compensation, step.undo_error, step.failed_undo = Compensation.FAILED, completion.failure, workflow.now()
+
+
 def _finish_attempt(ledger: Ledger, step: Step, actor: str) -> None:
+    if (wait := step.wait) is not None:
+        if step.compensation is Compensation.PENDING:
+            if not wait.overdue:
+                return
+            step.compensation = Compensation.FAILED
+            step.undo_error = f"{wait.pending.reference} was still pending at {as_time(wait.pending.deadline)}"
+        # A late completion still settles it.
+        wait.listening = True
     if step.settled:
         ledger.locks.release([step])
     if step.compensation is not Compensation.PENDING:

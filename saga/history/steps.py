@@ -24,6 +24,7 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     UndoOutput,
 )
+from countermand.saga.model.pending import COMPLETE, Delivery, Pending
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import (
@@ -31,6 +32,7 @@ from countermand.saga.model.types import (
     Frozen,
     JsonObject,
     Outcome,
+    PendingStep,
     ProbeAnswer,
     Reference,
     StepContext,
@@ -73,6 +75,7 @@ class RecordedStep(Frozen):
         exclude_if=lambda answer: answer is None,
         description="What the provider said about a call without an answer.",
     )
+    pending: PendingStep | None = Field(default=None, exclude_if=lambda pending: pending is None)
     message: Text = ""
     left_out: Reference = None
 
@@ -94,12 +97,13 @@ async def recorded_steps(
     """
     steps: dict[int, RecordedStep] = {}
     calls: dict[int, tuple[int, Scheduled]] = {}
-    undos: dict[int, list[int]] = {}
+    undos: dict[int, list[StepContext]] = {}
     probes: dict[int, int] = {}
     unrecorded = Unrecorded(tools)
     for event in events:
         when = event.event_time.ToDatetime(UTC)
         await unrecorded.read(event, converter)
+        await _add_completion(steps, event, converter, when)
         if (marker := local_marker(event)) is not None:
             await _add_local(steps, marker, converter)
             continue
@@ -119,7 +123,7 @@ async def recorded_steps(
         closed = scheduled_event_id(event)
         probed = steps.get(probes.get(closed, 0))
         if probed is not None:
-            steps[probed.no] = await _close_probe(probed, event, converter)
+            steps[probed.no] = await _close_probe(probed, event, converter, when)
         if closed in calls:
             no, task = calls[closed]
             steps[no] = await _close_forward(steps[no], task, event, converter, when)
@@ -202,6 +206,7 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
         first_undo=undo.first_undo,
         undo_started=undo.undo_started,
         undo_ended=undo.undo_ended,
+        pending=(forward if undo.compensation is Compensation.NONE else undo).pending,
     )
 
 
@@ -230,12 +235,12 @@ async def _start_forward(task: Scheduled, converter: DataConverter, when: dateti
 
 async def _start_undos(
     steps: dict[int, RecordedStep], task: Scheduled, converter: DataConverter, when: datetime
-) -> list[int]:
-    """Add the undos that an activity may make; returns the numbers of their steps, in this order."""
+) -> list[StepContext]:
+    """Add the undos that an activity may make; returns their contexts, in this order."""
     given = await decode(converter, task.input, UndoInput)
     for undo in (given, *given.followed_by):
         steps[undo.call.step_no] = _undoing(steps, undo, when)
-    return [undo.call.step_no for undo in (given, *given.followed_by)]
+    return [undo.call for undo in (given, *given.followed_by)]
 
 
 def _undoing(steps: Mapping[int, RecordedStep], given: UndoInput, when: datetime) -> RecordedStep:
@@ -254,6 +259,10 @@ def _undoing(steps: Mapping[int, RecordedStep], given: UndoInput, when: datetime
         )
     if given.second_check and step.first_undo is None and step.undo_ended is not None:
         step = _change(step, first_undo=step.compensation, stray_attempt=False)
+    if step.outcome is Outcome.REFUSED and step.call.reference:
+        step = _change(step, outcome=Outcome.UNKNOWN)
+    if given.call.undo_reference is None:
+        step = _change(step, pending=None)
     undo_no = step.undo_no or 1 + max((other.undo_no or 0 for other in steps.values()), default=0)
     return _change(step, compensation=Compensation.PENDING, undo_no=undo_no, undo_started=when)
 
@@ -271,6 +280,8 @@ async def _close_forward(
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         payloads = event.activity_task_completed_event_attributes.result
         output = await decode(converter, payloads, StepOutput)
+        if output.pending is not None:
+            return _change(_awaiting(step, output.pending, when), stray_attempt=output.attempt > 1)
         return _change(step, outcome=Outcome.DONE, result=output.result, stray_attempt=output.attempt > 1, ended=when)
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
         failure = event.activity_task_failed_event_attributes.failure
@@ -286,34 +297,83 @@ async def _close_forward(
     return _change(step, ended=when, message="timed out or cancelled")
 
 
-async def _close_probe(step: RecordedStep, event: HistoryEvent, converter: DataConverter) -> RecordedStep:
+async def _close_probe(
+    step: RecordedStep, event: HistoryEvent, converter: DataConverter, when: datetime
+) -> RecordedStep:
     """Add a probe's answer. If the call landed, the probe's result is the call's result."""
     if step.result is not None or event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         return step
     probed = await decode(converter, event.activity_task_completed_event_attributes.result, ProbeOutput)
+    if probed.pending is not None:
+        return _awaiting(step, probed.pending, when)
+    if step.pending is not None:
+        return _finished(step, probed.result, probed.failure, when)
     step = _change(step, probe=probed.answer)
     if probed.answer is not ProbeAnswer.LANDED or probed.result is None:
         return step
     return _change(step, outcome=Outcome.DONE, result=probed.result)
 
 
+def _awaiting(step: RecordedStep, pending: Pending, when: datetime) -> RecordedStep:
+    call = step.call.model_copy(update={"reference": pending.reference})
+    return _change(step, call=call, pending=pending.of_step(step.tool, call, when, step.pending))
+
+
+def _finished(step: RecordedStep, result: JsonObject | None, failure: str, when: datetime) -> RecordedStep:
+    """A pending call after news that may end its wait."""
+    if result is None and not failure:
+        return step
+    failed = Outcome.UNKNOWN if step.stray_attempt else Outcome.REFUSED
+    outcome = failed if result is None else Outcome.DONE
+    return _change(step, outcome=outcome, result=result, message=failure, pending=None, ended=when)
+
+
+async def _add_completion(
+    steps: dict[int, RecordedStep], event: HistoryEvent, converter: DataConverter, when: datetime
+) -> None:
+    if (delivery := await delivery_in(event, converter)) is None or delivery.completion.step.step_no not in steps:
+        return
+    completion = delivery.completion
+    step = steps[completion.step.step_no]
+    if completion.undo:
+        state = Compensation.FAILED if completion.failure else Compensation.DONE
+        steps[step.no] = _change(step, compensation=state, message=completion.failure, pending=None, undo_ended=when)
+    else:
+        steps[step.no] = _finished(step, delivery.result, completion.failure, when)
+
+
+async def delivery_in(event: HistoryEvent, converter: DataConverter) -> Delivery | None:
+    """The completion that ends a wait with this event, if any."""
+    update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
+    delivery = await decode(converter, update.args, Delivery) if update.name == COMPLETE else None
+    return delivery if delivery and delivery.completion.status != "changed" else None
+
+
 async def _close_undos(
-    steps: dict[int, RecordedStep], numbers: list[int], event: HistoryEvent, converter: DataConverter, when: datetime
+    steps: dict[int, RecordedStep],
+    calls: list[StepContext],
+    event: HistoryEvent,
+    converter: DataConverter,
+    when: datetime,
 ) -> None:
     """Add how an activity's undos ended. A step that it did not get to is undone by another activity."""
     if event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         failed = event.activity_task_failed_event_attributes.failure
         message = truncated(await failure_message(converter, failed)) if failed.message else "timed out or cancelled"
-        first = numbers[0]
+        first = calls[0].step_no
         final = failed.application_failure_info.non_retryable
         compensation = Compensation.FAILED if final else Compensation.PENDING
         steps[first] = _change(steps[first], compensation=compensation, undo_ended=when, message=message)
         return
     first = await decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
-    for no, undone in zip(numbers, (first, *first.followed_by), strict=False):
+    if first.pending is not None:
+        step = steps[calls[0].step_no]
+        steps[step.no] = _change(step, pending=first.pending.of_step(step.tool, calls[0], when, step.pending))
+        return
+    for no, undone in zip((call.step_no for call in calls), (first, *first.followed_by), strict=False):
         effective = undone.effective or steps[no].first_undo is Compensation.DONE
         compensation = Compensation.DONE if effective else Compensation.NOOP
-        steps[no] = _change(steps[no], compensation=compensation, undo_ended=when)
+        steps[no] = _change(steps[no], compensation=compensation, undo_ended=when, pending=None)
 
 
 async def failure_message(converter: DataConverter, failure: Failure) -> str:

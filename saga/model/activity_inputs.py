@@ -1,7 +1,10 @@
 """Inputs and outputs of a step's activities: the wire format of calls, probes, prices and undos."""
 
+from typing import Annotated
+
 from pydantic import Field
 
+from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, JsonObject, ProbeAnswer, Reference, StepContext, Undone
 
@@ -12,6 +15,9 @@ RESULT_TOO_LARGE = "ResultTooLarge"
 
 RESULT_INVALID = "ResultInvalid"
 """The call was made, but its result can't be read back from a payload."""
+
+_Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending is None)]
+"""Set if the provider has not finished; the other fields then say nothing about the effect."""
 
 
 class StepInput(Frozen):
@@ -31,6 +37,7 @@ class StepOutput(Frozen):
 
     result: JsonObject
     attempt: int
+    pending: _Unfinished = None
 
 
 class LocalOutput(Frozen):
@@ -65,6 +72,7 @@ class UndoOutput(Undone):
     """The result of a compensation; ``followed_by`` has those of the next steps that the activity undid as well."""
 
     followed_by: tuple[Undone, ...] = Field(default=(), exclude_if=lambda undone: not undone)
+    pending: _Unfinished = None
 
 
 class ProbeOutput(Frozen):
@@ -72,6 +80,8 @@ class ProbeOutput(Frozen):
 
     answer: ProbeAnswer
     result: JsonObject | None = None
+    pending: _Unfinished = None
+    failure: str = Field(default="", exclude_if=lambda failure: not failure)
 
 
 class PriceInput(Frozen):

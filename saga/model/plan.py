@@ -108,7 +108,7 @@ def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, AnyTool]]]) -> No
     before: list[AnyTool] = []
     for group in groups:
         for step, tool in group:
-            pivot = next((other for other in before if other.effect is Effect.IRREVERSIBLE), None)
+            pivot = next((other for other in before if other.effect is Effect.IRREVERSIBLE and not other.outbox), None)
             if pivot is not None and tool.effect is Effect.COMPENSABLE:
                 raise invalid_plan(
                     f"the plan calls {tool.name} after {pivot.name}, which can't be undone: put that last"
@@ -125,6 +125,8 @@ def validate_plan(groups: Sequence[Sequence[tuple[PlannedStep, AnyTool]]]) -> No
 
 
 def _result_fields(tool: AnyTool) -> set[str]:
+    if tool.outbox:
+        return set()
     return {*tool.result.model_fields, *tool.result.model_computed_fields}
 
 
@@ -154,7 +156,7 @@ def unrecorded_calls(
         for step in group:
             no += 1
             tool = tools.get(step.tool)
-            if no in recorded:
+            if no in recorded or (tool is not None and tool.outbox):
                 continue
             if tool is None:
                 # Whoever undoes the saga needs the tool's pack, and reports that it is missing.

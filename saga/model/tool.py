@@ -41,7 +41,7 @@ class Tool(Generic[ArgsT, ResultT]):
         effect: ``read``, ``compensable`` or ``irreversible``.
         args: The arguments' model, the tool's schema for the LLM.
         result: The result's model.
-        forward: Does it. Raises ``ToolRefused`` or ``ToolUnavailable``.
+        forward: Does it. Raises ``ToolRefused`` or ``ToolUnavailable``; it, the undo and the probe ``StillPending``.
         undo: Undoes it; a no-op if the call never had an effect. Its last argument is the call's result, or None when
             the outcome is unknown.
         undo_name: The compensation's name; also the Temporal activity's type of the undo.
@@ -50,6 +50,8 @@ class Tool(Generic[ArgsT, ResultT]):
         undo_policy: Timeout and retries of the undo.
         independent_undo: Whether the undo neither waits for a failing undo, nor makes others wait when it fails.
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
+        undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
+        restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
         dynamic: Whether workflow and worker each build it from the same description, as the gateway does. Any other
             tool in a workflow must be the very object that the worker serves.
         module: The module whose top-level code created it. Temporal's sandbox must not run that code again.
@@ -75,6 +77,9 @@ class Tool(Generic[ArgsT, ResultT]):
     lock_timeout: timedelta = LOCK_TIMEOUT
     idempotent: bool = False
     undoes_by_key: bool = False
+    undoes_by_reference: bool = False
+    restore: Callable[[ResultT], object] | None = field(default=None, repr=False, compare=False)
+    outbox: bool = False
     rejects_late_calls: bool = False
     late_calls_within: timedelta | None = None
     price: Callable[[ArgsT], Awaitable[Money]] | None = field(default=None, repr=False)
@@ -115,6 +120,10 @@ class Tool(Generic[ArgsT, ResultT]):
     def repeatable(self) -> bool:
         """Whether another attempt can't cause a second effect. A probe is not enough: the first may land after it."""
         return self.idempotent or self.effect is Effect.READ
+
+    def undoes_without_result(self, call: StepContext) -> bool:
+        """Whether the undo can identify this call's effect without a result or a probe."""
+        return self.undoes_by_key or (self.undoes_by_reference and call.reference is not None)
 
     @property
     def fenced(self) -> bool:

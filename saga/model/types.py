@@ -11,6 +11,7 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, Ty
 from countermand.saga.model.idempotency_keys import StepKey
 from countermand.saga.model.ijson import MAX_INTEGER
 from countermand.saga.model.sizes import truncated
+from countermand.saga.model.wording import as_time
 
 ResultT = TypeVar("ResultT", bound=BaseModel)
 
@@ -134,6 +135,7 @@ class CauseKind(StrEnum):
     REVOKED = "revoked"
     ABORTED = "aborted"
     NOT_COMMITTED = "not_committed"
+    EXPIRED = "expired"
     LIMIT = "limit"
     POLICY = "policy"
     MODEL = "model"
@@ -193,6 +195,12 @@ class StepContext(Frozen):
     agent: str | None = Field(default=None, pattern=ID_PATTERN)
     rule: str = Field(default="allowlist", description="The guard's rule that allowed the call.")
     locks: tuple[str, ...] = Field(default=(), exclude_if=lambda locks: not locks, description="The step's locks.")
+    reference: str | None = Field(
+        default=None, exclude_if=lambda reference: reference is None, description="Of the call, if it was pending."
+    )
+    undo_reference: str | None = Field(
+        default=None, exclude_if=lambda reference: reference is None, description="Of the undo, while it is pending."
+    )
 
     @property
     def step_key(self) -> str:
@@ -231,7 +239,7 @@ class ProbeAnswer(StrEnum):
 
 @dataclass(frozen=True)
 class Probed(Generic[ResultT]):
-    """A probe's answer, with the forward call's result if it landed.
+    """A probe's answer, with the forward call's result if it landed, or the reason if it is a ``failure`` for good.
 
     Example::
 
@@ -240,6 +248,7 @@ class Probed(Generic[ResultT]):
 
     answer: ProbeAnswer
     result: ResultT | None = None
+    failure: str = ""
 
 
 class EffectStatus(StrEnum):
@@ -275,12 +284,33 @@ class StepReport(Frozen):
     outcome: Outcome | None = Field(description="None while the call runs.")
     compensation: Compensation
     undo_no: int | None = Field(description="The undo's place in the order of undos, from 1.")
+    queued: bool = Field(default=False, exclude_if=lambda queued: not queued, description="It waits for the commit.")
+
+
+class PendingStep(Frozen):
+    """A call, or its ``undo``, that the saga waits for; a completion names it by its ``key``. See ``Pending``."""
+
+    step_no: int
+    tool: str
+    key: str
+    undo: bool
+    reference: str
+    deadline: datetime
+    message: Text
+    url: str | None
+    poll_after: timedelta
+
+    def __str__(self) -> str:
+        subject = f"the undo of {self.tool}" if self.undo else self.tool
+        waits = f"{subject} waits for {self.message or self.reference} until {as_time(self.deadline)}"
+        return f"{waits}: {self.url}" if self.url else waits
 
 
 class ResidualStatus(StrEnum):
-    """Why an effect is not known to be gone. The first three end without a person."""
+    """Why an effect is not known to be gone. The first four end without a person."""
 
     RETRYING = "retrying"
+    PENDING = "pending"
     WAITING = "waiting"
     SECOND_CHECK = "second_check"
     IN_DOUBT = "in_doubt"
@@ -336,6 +366,7 @@ class SagaReport(Frozen):
         default=(), description="The calls that wait for a person's approval now."
     )
     lock_waits: tuple[LockWait, ...] = Field(default=(), exclude_if=lambda waits: not waits)
+    pending: tuple[PendingStep, ...] = Field(default=(), exclude_if=lambda pending: not pending)
 
 
 HEAL_FOR = timedelta(hours=24)

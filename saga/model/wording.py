@@ -1,6 +1,7 @@
 """Errors of libraries and providers as one short line for people; the worker's log has the full text."""
 
 import re
+from datetime import UTC, datetime
 
 from pydantic import ValidationError
 
@@ -14,6 +15,11 @@ _MORE = re.compile(
 def counted(number: int, noun: str) -> str:
     """A number of things, such as ``1 step`` or ``2 steps``."""
     return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def as_time(moment: datetime) -> str:
+    """A deadline for people."""
+    return f"{moment.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
 
 
 def as_one_line(error: BaseException | str) -> str:

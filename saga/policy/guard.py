@@ -194,7 +194,9 @@ class Guard:
         step, payments = admitted.step, self._payments(admitted.call)
         if any(payment.outcome is None for payment in payments):
             # A payment that runs in parallel may still be refused.
-            await workflow.wait_condition(lambda: all(payment.outcome for payment in payments if payment.no < step.no))
+            await workflow.wait_condition(
+                lambda: all(payment.outcome or payment.queued for payment in payments if payment.no < step.no)
+            )
         # Undos run in reverse order of the steps' numbers, so effects must start in that order.
         ahead = [other for other in self.saga.steps[: step.no - 1] if other.is_waiting and other.tool.undo]
         if ahead and step.tool.effect is not Effect.READ:

@@ -25,7 +25,7 @@ class OpenCall:
     async def others_succeed(self) -> bool:
         """Wait for the overlapping calls; whether all of them were done."""
         await workflow.wait_condition(lambda: all(call.ended for call in self._awaited()))
-        return all(call.step and call.step.outcome is Outcome.DONE for call in self._awaited())
+        return all(call.step and (call.step.queued or call.step.outcome is Outcome.DONE) for call in self._awaited())
 
     def _awaited(self) -> list["OpenCall"]:
         """All but those that wait for this one: later irreversible calls, and from the first that these pay for."""

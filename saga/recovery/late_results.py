@@ -3,6 +3,7 @@
 from datetime import timedelta
 
 from temporalio import activity, workflow
+from temporalio.client import Client
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
@@ -17,13 +18,14 @@ from countermand.saga.model.types import (
     Cause,
     CauseKind,
     Compensation,
+    JsonObject,
     Outcome,
     ProbeAnswer,
     SagaOptions,
     SagaState,
 )
 from countermand.saga.recovery.residuals import hold
-from countermand.saga.recovery.sagas import read_recorded_saga
+from countermand.saga.recovery.sagas import RecordedSaga, read_recorded_saga
 
 
 @workflow.defn(name=LATE_ATTEMPT)
@@ -53,14 +55,19 @@ async def hold_late_result(late: LateResult) -> None:
     for step in await all_steps(client, saga_id, late.call.execution):
         tool = served_tools().named(late.tool)
         if (step.no, step.tool) == (late.call.step_no, late.tool) and _is_unwanted(step, tool):
-            residuals = ResidualsInput(
-                saga_id=saga_id,
-                cause=Cause(kind=CauseKind.UNKNOWN, step_no=step.no, message=f"{late.tool} had its effect late"),
-                steps=(_landed(step, tool, late),),
-                mended=saga.residuals or saga.state or SagaState.COMPENSATED,
-                options=await inherited_options(client, saga_id, SagaOptions(visibility=saga.state is not None)),
-            )
-            await hold(client, residuals, task_queue=saga.task_queue)
+            await reopen_step(client, saga, landed(step, tool, late.result), f"{late.tool} had its effect late")
+
+
+async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, why: str) -> None:
+    """Hand what has become known about a step, after its saga has ended, to the workflow of its residuals."""
+    residuals = ResidualsInput(
+        saga_id=saga.id,
+        cause=Cause(kind=CauseKind.UNKNOWN, step_no=step.no, message=why),
+        steps=(step,),
+        mended=saga.residuals or saga.state or SagaState.COMPENSATED,
+        options=await inherited_options(client, saga.id, SagaOptions(visibility=saga.state is not None)),
+    )
+    await hold(client, residuals, task_queue=saga.task_queue)
 
 
 def _is_unwanted(step: RecordedStep, tool: AnyTool) -> bool:
@@ -72,10 +79,11 @@ def _is_unwanted(step: RecordedStep, tool: AnyTool) -> bool:
     return step.compensation is not Compensation.NONE
 
 
-def _landed(step: RecordedStep, tool: AnyTool, late: LateResult) -> RecordedStep:
+def landed(step: RecordedStep, tool: AnyTool, result: JsonObject) -> RecordedStep:
+    """A step that had its effect after all, and has to be undone."""
     changes = {
         "outcome": Outcome.DONE,
-        "result": late.result,
+        "result": result,
         "compensation": Compensation.PENDING if tool.undo else Compensation.NONE,
         "first_undo": None,
         "failed_undo": step.undo_ended if step.compensation is Compensation.NOOP else None,

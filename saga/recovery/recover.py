@@ -14,9 +14,10 @@ from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import OWN_WORKFLOWS, all_steps, describe_workflow, inherited_options
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import ToolMissing
+from countermand.saga.model.pending import OUTBOX
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, SagaOptions, SagaState
+from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, Outcome, SagaOptions, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals
 from countermand.saga.recovery.revoke import resume_revocation
@@ -41,6 +42,7 @@ class SagaSnapshot:
     run_id: str = ""
     workflow_type: str = ""
     returned: bool = False
+    outbox: frozenset[int] = frozenset()
 
 
 class RecoveryAction(Enum):
@@ -106,6 +108,7 @@ async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
         task_queue=saga.task_queue if saga else "",
         run_id=saga.run_id if saga else "",
         workflow_type=saga.workflow_type if saga else "",
+        outbox=frozenset(await saga.memo_value(OUTBOX, list[int]()) if saga else ()),
         returned=saga is not None and deciding_run(saga, recovery).status not in CUT_OFF,
     )
 
@@ -120,6 +123,8 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
     status = snapshot.saga.name.lower() if snapshot.saga else "closed"
     plan = await read_start_input(client, saga_id, Plan) if snapshot.workflow_type == PLANNED_SAGA else None
     unplanned = 0 if snapshot.workflow_type in OWN_WORKFLOWS - {"ApplicationSaga"} else None
+    if snapshot.outbox - {step.no for step in steps if step.outcome is Outcome.DONE}:
+        unplanned = None
     start = RecoveryInput(
         saga_id=saga_id,
         reason=f"the saga's workflow was {status}",

@@ -26,6 +26,7 @@ from countermand.saga.model.types import (
     Compensation,
     Frozen,
     LockWait,
+    PendingStep,
     Principal,
     Residual,
     SagaReport,
@@ -72,6 +73,7 @@ class SagaDetail(Frozen):
     cancelled: bool
     residuals: tuple[Residual, ...]
     lock_waits: tuple[LockWait, ...] = ()
+    pending: tuple[PendingStep, ...] = ()
     steps: tuple[RecordedStep, ...]
 
 
@@ -176,6 +178,7 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
         cause=report.cause if report else None,
         cancelled=report.cancelled if report else False,
         residuals=report.residuals if report else (),
+        pending=report.pending if report else (),
         lock_waits=report.lock_waits if report else (),
         steps=tuple(steps),
     )

@@ -14,15 +14,18 @@ PUBLIC = {
     "countermand": """
         Agent ApprovalRequest AuditLog BatchRecord Budget CallPolicy Cause CauseKind Chat Cipher Compensation Connection
         ContextCache Cost Countermand CountermandError CountermandPlugin Declared Decorator Effect EffectStatus Ending
-        Execution ExternalResult Feed Frozen Guarantees JsonObject Limit Limits ListedEffect ModelBudgets ModelCost
-        ModelPrice Money Monitoring NoTransaction Outcome Pack Plan PlanLine PlannedSaga PlannedStep Policy
-        PolicyRefused Principal ProbeAnswer Probed Residual Saga SagaFailed SagaMiddleware SagaOptions SagaReport
-        SagaRolledBack SagaState SagaTool Say SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
-        ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
-        TurnResult TurnState TurnTicket Undone Usage Used Verdict compensable from_mcp irreversible read_only
-        served_tools tool_for transaction
+        Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit Limits ListedEffect ModelBudgets
+        ModelCost ModelPrice Money Monitoring NoTransaction Outcome Pack Pending PendingStep Plan PlanLine PlannedSaga
+        PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed Queued Residual Saga SagaFailed SagaMiddleware
+        SagaOptions SagaReport SagaRolledBack SagaState SagaTool Say SessionState Settings StepContext StepReport Team
+        TemporalUnreachable Tool ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset
+        TransactionBlock Trust TurnResult TurnState TurnTicket Undone Usage Used Verdict compensable from_mcp
+        irreversible read_only served_tools tool_for transaction
     """,
-    "countermand.operations": "Choice Decided Decision NotRevocable Signer decide revocable revoke",
+    "countermand.operations": """
+        Choice Completion Decided Decision InvalidCompletion NotRevocable Signer complete decide execute_plan revocable
+        revoke settled
+    """,
     "countermand.telemetry": "TracingPlugin",
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """

@@ -50,8 +50,8 @@ EXECUTOR = {
         (
             Change(
                 "saga/execution/activity_calls.py",
-                "        return ProbeAnswer.UNKNOWN\n",
-                "        return ProbeAnswer.UNKNOWN\n    return ProbeAnswer.NOT_LANDED\n",
+                "    return output\n",
+                "    return ProbeOutput(answer=ProbeAnswer.NOT_LANDED)\n",
             ),
         ),
     ),
@@ -117,7 +117,7 @@ ALL = {
         Change("saga/execution/rollback.py", "failing.append(step)", "pass")
     ),
     "simulation that undoes without evidence": _simulated(
-        Change("saga/execution/activities.py", "if given[1] is None and not tool.undoes_by_key:", "if False:")
+        Change("saga/execution/activities.py", "if given[1] is None:", "if False:")
     ),
     "crash matrix without the shield": Mutation(
         f"{_MATRIX}[cancel]",

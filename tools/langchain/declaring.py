@@ -26,7 +26,7 @@ from countermand.tools.langchain.results import results_for
 from countermand.tools.langchain.saga_tool import Definition, SagaTool, StepParameters
 from countermand.tools.options import Cost, Execution, Guarantees
 from countermand.tools.refusals import Refusals, is_refusal
-from countermand.tools.results import Results
+from countermand.tools.results import Results, finished, result_type
 
 _PATIENT = Execution(timeout=timedelta(minutes=5))
 """For an effect without a key or a probe: giving up on it early would only leave it in doubt."""
@@ -46,7 +46,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     declared = replace(declared, guarantees=guarantees)
     if not (guarantees.idempotent or declared.probe or declared.effect is Effect.READ):
         declared = replace(declared, options={"execution": _PATIENT, **declared.options})
-    results = results_for(hints.get("return", Any))
+    results = results_for(result_type(hints.get("return", Any)))
     refusals = (ToolException,) if declared.refusals is None else declared.refusals
     bare = Tool(
         name=tool.name,
@@ -57,6 +57,10 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
         forward=_forward(tool, parameters, results, refusals),
     )
     step = complete(bare, _with_application_loop(declared), results)
+    if step.outbox and (names_from_graph := _filled_by_graph(tool)):
+        raise ToolDeclarationError(
+            f"tool {step.name!r} runs at the commit, when no graph can fill {names_from_graph[0]!r}: take a StepContext"
+        )
     if step.undo_name and "." not in step.undo_name:
         # The function that undoes a call is often a tool of the same agent, too.
         step = replace(step, undo_name=f"{step.name}.{step.undo_name}")
@@ -137,18 +141,22 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
     return args_model(ExternalTool(code_of(tool).__module__, tool.name, tool.description, described, tool.ainvoke))
 
 
-def _forward(
-    tool: BaseTool, parameters: StepParameters, results: Results, refusals: Refusals
-) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
-    """The call as a team or a plan makes it: on a worker, without a graph."""
+def _filled_by_graph(tool: BaseTool) -> list[str]:
     code = code_of(tool)
     injected = tool._injected_args_keys  # noqa: SLF001  # pyright: ignore[reportPrivateUsage] - LangChain has no public list
-    from_graph = [
+    return [
         name
         for name, parameter in inspect.signature(code).parameters.items()
         if hints_of(code).get(name) is RunnableConfig
         or (name in injected and parameter.default is parameter.empty and not is_key(name))
     ]
+
+
+def _forward(
+    tool: BaseTool, parameters: StepParameters, results: Results, refusals: Refusals
+) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
+    """The call as a team or a plan makes it: on a worker, without a graph."""
+    from_graph = _filled_by_graph(tool)
 
     async def forward(call: StepContext, args: BaseModel) -> BaseModel:
         if from_graph:
@@ -186,4 +194,4 @@ def record_result(result: object, results: Results, refusals: Refusals) -> BaseM
     """What a tool's code returned, for its step. Raises ``ToolError`` if that is an error message."""
     if (error := error_in(result)) is not None:
         raise as_tool_error(ToolException(error), refusals)
-    return results.record(result)
+    return results.record(finished(result))

@@ -14,12 +14,14 @@ from pydantic_core import to_jsonable_python
 from countermand.application.calls.approvals import Answer, Edit, Questions
 from countermand.application.calls.attempts import Attempts, interrupts
 from countermand.application.calls.ledger import Entry, Position
+from countermand.application.calls.pending import await_pending
 from countermand.application.calls.transaction import Transaction, logger
 from countermand.application.engine.waiting import Mode
 from countermand.saga.driven.application import CallDetails
 from countermand.saga.driven.described import AnyObject, describe
 from countermand.saga.driven.messages import CallRequest, Reply
 from countermand.saga.model.errors import PolicyRefused, ToolRefused
+from countermand.saga.model.pending import Pending, Queued
 from countermand.saga.model.sizes import json_bytes, over_limit
 from countermand.saga.model.types import ApprovalRequest, Effect, JsonObject
 from countermand.saga.model.values import load
@@ -89,7 +91,7 @@ class StepCall:
         return self._refusal(reply) if reply.result is None else self._result(reply.result)
 
     async def _decide(self, entry: Entry) -> Reply:
-        """Send the call until it no longer waits for an approval."""
+        """Send the call until it no longer waits for an approval, or for its provider."""
         transaction, questions = self._transaction, self._task.questions
         if entry.committed_in:
             return await self._mode.wait(
@@ -101,9 +103,13 @@ class StepCall:
                 reply = await self._send(entry, questions.answers(entry) if questions else [])
             except PolicyRefused as refusal:
                 return Reply(error=f"{self._tool.name}: {refusal}")
-            if reply.approval is None:
+            if reply.pending is not None:
+                # It may have its effect at any time, so the run has to account for it.
+                entry.done = True
+                await await_pending(transaction, reply.pending, self._mode, resumable=questions is not None)
+            elif reply.approval is None:
                 return reply
-            if questions is None:
+            elif questions is None:
                 await self._wait_for(reply.approval)
             else:
                 questions.ask(entry, reply.approval)
@@ -114,7 +120,8 @@ class StepCall:
         for answer in answers:
             invocation = _edited(invocation, answer) if isinstance(answer, Edit) else invocation
         args = _recorded_arguments(invocation)
-        if self._tool.effect is Effect.IRREVERSIBLE and not entry.done and transaction.terms.on_refusal != "continue":
+        pivots = self._tool.effect is Effect.IRREVERSIBLE and not self._tool.outbox
+        if pivots and not entry.done and transaction.terms.on_refusal != "continue":
             for other in transaction.ledger.refused():
                 if other.refusal:
                     raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
@@ -149,9 +156,12 @@ class StepCall:
             self._transaction.check_open()
 
     def _result(self, recorded: JsonObject) -> object:
-        if self._attempts.returned and error_in(self._attempts.returned[0]) is None:
-            return self._attempts.returned[0]
-        tool = self._invocation.tool
+        tool, returned = self._invocation.tool, self._attempts.returned
+        if returned and error_in(returned[0]) is None and not isinstance(returned[0], Pending):
+            return returned[0]
+        if self._tool.outbox:
+            queued = recorded if self._invocation.call_id else Queued()
+            return (queued, None) if tool.response_format == "content_and_artifact" else queued
         if tool.definition.on_worker and self._invocation.call_id:
             return recorded
         result = tool.definition.results.restore(load(self._tool.result, recorded))

@@ -54,10 +54,10 @@ class ToolActivities:
 
     @activity.defn(dynamic=True)
     async def recorded(self, given: Sequence[RawValue]) -> object:
-        """An undo, a probe or a price, on the queue that all processes of the application share."""
+        """An undo, a probe, a price or a queued call, on the queue that all processes of the application share."""
         name = activity.info().activity_type
         tools = self._tools(activity.info().workflow_id or "").values()
-        owners = [tool for tool in tools if name == tool.undo_name or name.startswith(f"{tool.name}.")]
+        owners = [tool for tool in tools if name in {tool.name, tool.undo_name} or name.startswith(f"{tool.name}.")]
         served = activities_of(owners, attempts=self._attempts)
         if name not in served:
             raise ApplicationError(

@@ -26,7 +26,8 @@ class Handoff:
     """The attempts at one call; used on the engine's loop. ``tool`` is the one for the activity to run."""
 
     def __init__(self, definition: Definition) -> None:
-        self.tool = definition.tool if definition.on_worker else replace(definition.tool, forward=self._forward)
+        detached = definition.on_worker or definition.tool.outbox
+        self.tool = definition.tool if detached else replace(definition.tool, forward=self._forward)
         self._offers: asyncio.Queue[Attempt | None] = asyncio.Queue()
         self._attempts: list[Attempt] = []
         self._closed = False

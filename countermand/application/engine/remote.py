@@ -18,7 +18,7 @@ from countermand.saga.driven.application import ApplicationSaga, Pause, Progress
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
 from countermand.saga.history.requests import if_found
-from countermand.saga.model.types import Cause, CauseKind, SagaReport, SagaState
+from countermand.saga.model.types import Cause, CauseKind, PendingStep, SagaReport, SagaState
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.residuals import settled
 
@@ -46,6 +46,7 @@ class RemoteSaga:
         self._renewing: asyncio.Task[None] | None = None
         self._calls: dict[Handoff, asyncio.Event] = {}
         self._paused = False
+        self._waiting = 0
 
     async def call(self, request: CallRequest, handoff: Handoff) -> Reply:
         """Make a call, whose attempts go to the ``handoff``."""
@@ -74,6 +75,15 @@ class RemoteSaga:
         """Whether an approval is still open after a moment."""
         await asyncio.sleep(_APPROVAL_POLL)
         return any(approval.id == approval_id for approval in (await self._request(DrivenTransaction.status)).approvals)
+
+    async def still_awaits(self, pending: PendingStep, *, after: float) -> bool:
+        """Whether a step is pending as before, ``after`` some seconds."""
+        self._waiting += 1
+        try:
+            await asyncio.sleep(min(after, self.start.lease.total_seconds() / 6))
+            return pending in (await self._request(DrivenTransaction.status)).pending
+        finally:
+            self._waiting -= 1
 
     async def pause(self, pause: Pause) -> None:
         """Send notes; with a deadline, leave the saga to whoever resumes it."""
@@ -176,7 +186,8 @@ class RemoteSaga:
         while True:
             await asyncio.sleep(self.start.lease.total_seconds() / 3)
             unattended = timedelta(seconds=time.monotonic() - (self.unattended_since or time.monotonic()))
-            if self._driven is not None and unattended < self.start.lease:
+            # No lease runs out while a step is pending, and days of renewals would fill the history.
+            if self._driven is not None and not self._waiting and unattended < self.start.lease:
                 with suppress(RPCError):
                     await self._driven.renew()
 

@@ -33,7 +33,9 @@ class OfferedTool(Tool):
     def of(cls, served: ServedTool, run: Run) -> "OfferedTool":
         """The tool; its calls go to ``run``."""
         listed = served.listed
-        tool = cls(name=served.name, parameters=listed.input_schema, output_schema=listed.output_schema)
+        # A queued call has no result yet.
+        output_schema = None if served.rule.outbox else listed.output_schema
+        tool = cls(name=served.name, parameters=listed.input_schema, output_schema=output_schema)
         tool._served, tool._run_call = served, run
         return tool
 

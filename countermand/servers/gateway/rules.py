@@ -80,6 +80,7 @@ class Rule(Frozen):
         "a result waits until the call has timed out.",
     )
     approval: Approval = "irreversible"
+    outbox: bool = Field(default=False, description="Whether an irreversible call waits for the commit.")
     approve_above: int | None = Field(
         default=None, ge=0, lt=10**12, description="Price above which a person must approve."
     )
@@ -105,6 +106,8 @@ class Rule(Frozen):
             raise ValueError(f"{self.do} is compensable but has no undo: add the tool that undoes it")
         if self.undo is not None and self.effect not in {None, Effect.COMPENSABLE}:
             raise ValueError(f"{self.do} has an undo, so its effect can't be {self.effect}: remove one of them")
+        if self.outbox and (self.undo is not None or self.effect is Effect.READ):
+            raise ValueError(f"{self.do} is not irreversible, so it need not wait for the commit: remove outbox")
         if self.price is None and (self.limit.money is not None or self.approve_above is not None):
             raise ValueError(f"{self.do} has a limit by price but no price: add price: {{amount: $.args...}}")
         return self

@@ -17,6 +17,7 @@ from temporalio.client import Client
 
 from countermand.saga.driven.messages import OpenTransaction, Reply
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.pending import Queued
 from countermand.saga.model.types import JsonObject, SagaState
 from countermand.saga.recovery.revoke import NotRevocable
 from countermand.servers.access.mcp import McpRules, ReadableErrors, caller
@@ -151,6 +152,8 @@ class GatewayServer:
         reply = await Calling(self._config, self._keeper, client, get_context()).run(tool, arguments)
         if reply.error or reply.result is None:
             return _failed(reply)
+        if tool.served.rule.outbox and reply.ended is None:
+            return ToolResult(Queued().note)
         result = mcp_types.CallToolResult.model_validate(Answer.model_validate(reply.result).answer)
         if prefix := self._config.servers[tool.served.rule.server].prefix:
             result.content = [shown_block(block, prefix) for block in result.content]

@@ -109,6 +109,7 @@ def as_step(rule: ToolRule, servers: Servers | None = None, report: Report = _ig
         on_failure="continue" if rule.effect is Effect.READ else "rollback",
         approval=rule.approval,
         locks=tuple(template.replace("{", "{arguments.") for template in rule.locks),
+        outbox=rule.outbox,
         idempotent=rule.key is not None,
         undoes_by_key=rule.undoes_by_key,
         rejects_late_calls=rule.rejects_late_calls,

@@ -14,10 +14,10 @@ from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.execution.step_locks import LOCK
 from countermand.saga.history.local_markers import LocalMarker, local_marker
 from countermand.saga.history.search_attributes import SAGA_STATE
-from countermand.saga.history.steps import RecordedStep, decode, recorded_steps, scheduled_event_id
+from countermand.saga.history.steps import RecordedStep, decode, delivery_in, recorded_steps, scheduled_event_id
 from countermand.saga.history.unrecorded import STEP_ID
 from countermand.saga.locks.table import Answer
-from countermand.saga.model.activity_inputs import REFUSED, ProbeOutput, StepInput, UndoInput, UndoOutput
+from countermand.saga.model.activity_inputs import REFUSED, ProbeOutput, StepInput, StepOutput, UndoInput, UndoOutput
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Effect, Frozen, Outcome, ProbeAnswer, SagaState
@@ -101,6 +101,7 @@ class _Reader:
         self._converter = converter
         self._activities: dict[int, tuple[str, int]] = {}
         self._undone_next: dict[int, list[int]] = {}
+        self._pending_undos: set[int] = set()
         self._repeated: set[int] = set()
         self._independent: set[int] = set()
         self._blind: set[int] = set()
@@ -120,7 +121,7 @@ class _Reader:
         recorded = [*taken_over, *earlier, *await recorded_steps(events, converter, tools)]
         optional = started.workflow_type.name in _DRIVEN
         effects: dict[int, Tool] = {
-            step.no - 1: "optional" if optional else _kind(tool)
+            step.no - 1: "optional" if optional or (step.call.reference and tool.undo) else _kind(tool)
             for step in recorded
             if (tool := tools.named(step.tool)).effect is not Effect.READ
             # An unused reservation is released outside the order of undos.
@@ -153,6 +154,8 @@ class _Reader:
                     state = _STATES.get(SagaState(json.loads(changed[SAGA_STATE.name].data)))
                     if state is not None and not (self._check_failed and state == "needs attention"):
                         self._trace.entered(state)
+            case EventType.EVENT_TYPE_WORKFLOW_EXECUTION_UPDATE_ACCEPTED:
+                await self._read_completion(event)
             case EventType.EVENT_TYPE_WORKFLOW_EXECUTION_CANCEL_REQUESTED:
                 self._trace.cancelled()
             case (
@@ -193,6 +196,8 @@ class _Reader:
         failure = event.activity_task_failed_event_attributes.failure
         success = event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED
         match what:
+            case "call" if success and (await decode(self._converter, done.result, StepOutput)).pending:
+                self._trace.answered(no, "unknown")
             case "call":
                 refused = failure.application_failure_info.type == REFUSED
                 self._trace.answered(no, "done" if success else "refused" if refused else "unknown")
@@ -200,15 +205,32 @@ class _Reader:
                 self._check_failed |= not success
             case "undo":
                 if no in self.effects:
-                    self._trace.undone(no, success=success, independent=self._independent, blind=self._blind)
-                if success:
-                    await self._undo_next(event)
+                    await self._close_undo(no, event, success=success)
             case "probe" if success:
                 answer = (await decode(self._converter, done.result, ProbeOutput)).answer
                 if answer is not ProbeAnswer.UNKNOWN:
                     self._trace.probed(no, landed=answer is ProbeAnswer.LANDED)
             case _:
                 pass
+
+    async def _close_undo(self, no: int, event: HistoryEvent, *, success: bool) -> None:
+        result = event.activity_task_completed_event_attributes.result
+        if (await decode(self._converter, result, UndoOutput)).pending if success else no in self._pending_undos:
+            self._pending_undos.add(no)
+            self._trace.undo_pending(no, independent=self._independent)
+            return
+        self._trace.undone(no, success=success, independent=self._independent, blind=self._blind)
+        if success:
+            await self._undo_next(event)
+
+    async def _read_completion(self, event: HistoryEvent) -> None:
+        if delivery := await delivery_in(event, self._converter):
+            no, success = delivery.completion.step.step_no - 1, not delivery.completion.failure
+            if delivery.completion.undo:
+                self._trace.undoes(no)
+                self._trace.undone(no, success=success)
+            else:
+                self._trace.probed(no, landed=success)
 
     async def _undo_next(self, event: HistoryEvent) -> None:
         """Read the undos of further steps that the same activity made."""

@@ -1,0 +1,73 @@
+"""Undoes a call that has no result. An undo by its arguments alone could hit another party's effect."""
+
+from collections.abc import Awaitable, Callable
+
+from pydantic import BaseModel
+
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.pending import StillPending
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import ProbeAnswer, Probed, StepContext, Undone
+
+_Undo = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Undone]]
+
+_NEVER_LANDED = Undone(effective=False, detail="the call never landed")
+_STILL_PENDING = "the call is still pending at its provider"
+
+
+async def undo_on_evidence(
+    tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel, *, second_check: bool
+) -> Undone:
+    """Run the undo if a key, a reference or the probe identifies the effect.
+
+    Raises:
+        ToolRefused: Nothing identifies it.
+        ToolUnavailable: The probe can't tell, or the call may still have its effect.
+    """
+    may_finish_later = call.reference is not None and call.undo_reference is None and not tool.fenced
+    if tool.undoes_without_result(call) and not (may_finish_later and tool.probe):
+        if second_check and call.undo_reference is None and await _is_pending(tool, call, args):
+            # The answer that said so was lost, and the first undo has not stopped it.
+            return await _withdraw(tool, undo, call, args)
+        return await undo(call, args, None)
+    try:
+        probed = await _ask(tool, call, args)
+    except StillPending as accepted:
+        return await _withdraw(tool, undo, call.model_copy(update={"reference": accepted.pending.reference}), args)
+    if probed.answer is ProbeAnswer.LANDED:
+        return await undo(call, args, probed.result)
+    if may_finish_later and not (probed.failure or second_check):
+        # A probe may find a pending call only once it has finished.
+        return await _withdraw(tool, undo, call, args)
+    return await undo(call, args, None) if tool.undoes_by_key or call.undo_reference else _NEVER_LANDED
+
+
+async def _withdraw(tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel) -> Undone:
+    """Undo a call that is pending, and check that this has stopped it."""
+    if not tool.undoes_without_result(call):
+        raise ToolUnavailable(_STILL_PENDING)
+    undone = await undo(call, args, None)
+    try:
+        stopped = (await _ask(tool, call, args)).answer is ProbeAnswer.NOT_LANDED
+    except StillPending:
+        stopped = False
+    if not stopped:
+        raise ToolUnavailable(_STILL_PENDING)
+    return undone
+
+
+async def _is_pending(tool: AnyTool, call: StepContext, args: BaseModel) -> bool:
+    try:
+        await _ask(tool, call, args)
+    except Exception as error:  # noqa: BLE001 - an undo by key does not depend on the probe
+        return isinstance(error, StillPending)
+    return False
+
+
+async def _ask(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+    if tool.probe is None:
+        raise ToolRefused("not undone, because the effect could be another party's: check it at the provider")
+    probed = await tool.probe(call.model_copy(update={"key": call.step_key}), args)
+    if probed.answer is ProbeAnswer.UNKNOWN:
+        raise ToolUnavailable("the probe can't tell whether the call had its effect")
+    return probed

@@ -1,0 +1,154 @@
+"""Calls and undos that finish later: what a tool returns, and the completion that ends the wait."""
+
+from datetime import datetime, timedelta
+from typing import Annotated, Literal, Self
+
+from pydantic import AwareDatetime, Field, model_validator
+
+from countermand.saga.model.errors import ToolError
+from countermand.saga.model.idempotency_keys import StepKey, parse_key
+from countermand.saga.model.ijson import canonical, violation
+from countermand.saga.model.masking import Masked
+from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes
+from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, PendingStep, StepContext, Text
+from countermand.saga.model.values import EXACT_VALUE
+
+COMPLETE = "countermand.complete"
+"""The update that hands a ``Delivery`` to the workflow that waits."""
+
+OUTBOX = "countermand.outbox"
+"""The memo with the numbers of a saga's queued steps, of which its history shows nothing else."""
+
+_LONGEST_WAIT = timedelta(days=366)
+
+
+class Pending(Frozen):
+    """What a call, an undo or a probe returns while the provider has accepted the request, but not finished it.
+
+    Attributes:
+        reference: The provider's id of the request. Probe and undo can ask for it, as ``reference``; an undo gets its
+            own as ``undo_reference``.
+        deadline: When to give up, or after how long. It changes only if a later answer has another reference.
+        message: What is awaited, for the user.
+        url: Where the user has to act.
+        poll_after: The pause before the first check. Pauses double, up to a sixtieth of the whole wait.
+
+    Example::
+
+        Pending(reference=transfer.id, deadline=timedelta(days=3), message="the bank transfer")
+    """
+
+    reference: str = Field(min_length=1, max_length=500, coerce_numbers_to_str=True)
+    deadline: Annotated[timedelta, Field(le=_LONGEST_WAIT)] | AwareDatetime
+    message: Text = ""
+    url: str | None = Field(default=None, pattern=r"^https?://[!-~]+$", max_length=4000)
+    poll_after: timedelta = Field(default=timedelta(seconds=1), gt=timedelta(), le=_LONGEST_WAIT)
+
+    def of_step(self, tool: str, call: StepContext, now: datetime, earlier: PendingStep | None) -> PendingStep:
+        """What a step awaits after this answer to a call, to an undo, or to the check of an ``earlier`` wait."""
+        if earlier is not None and (earlier.key, earlier.reference) == (call.key, self.reference):
+            return earlier.model_copy(update={"message": self.message, "url": self.url} if self.message else {})
+        left = self.deadline if isinstance(self.deadline, timedelta) else self.deadline - now
+        return PendingStep(
+            step_no=call.step_no,
+            tool=tool,
+            key=call.key,
+            undo=call.key != call.step_key,
+            deadline=now + max(timedelta(), min(left, _LONGEST_WAIT)),
+            **self.model_dump(exclude={"deadline"}),
+        )
+
+
+class Failed(Frozen):
+    """What a probe returns if a pending call has failed for good, without an effect.
+
+    Example::
+
+        Failed(reason="the bank declined the transfer")
+    """
+
+    reason: Text = Field(min_length=1)
+
+
+class StillPending(ToolError):
+    """Carries a ``Pending`` from a tool's function to its activity, so that no code can take it for a result."""
+
+    def __init__(self, pending: Pending) -> None:
+        super().__init__(f"{pending.reference} is pending")
+        self.pending = pending
+
+
+class Queued(Frozen):
+    """What the caller of a tool with ``outbox=True`` gets in place of a result.
+
+    Example::
+
+        assert isinstance(await saga.run(send_receipt, receipt), Queued)
+    """
+
+    status: Literal["queued"] = "queued"
+    note: str = "Not done yet: it runs when this transaction commits, or never. Do not call it again."
+
+
+class Completion(Frozen):
+    """News about a pending call or undo.
+
+    Attributes:
+        key: The idempotency key that the call or the undo was given.
+        status: ``done``, ``failed`` (for good, without an effect), or ``changed``: only a hint to check now.
+        result: Of a call that is done. A value that is no JSON object is given as ``{"result": value}``.
+        reason: Why it failed.
+        reference: If given, it must be that of the ``Pending``.
+        by: Who reports it, for the audit log.
+
+    Example::
+
+        Completion(key=key, status="done", result={"transfer_id": "tr_1"}, by="bank")
+    """
+
+    key: str = Field(max_length=1200)
+    status: Literal["done", "failed", "changed"]
+    result: JsonObject | None = None
+    reason: Annotated[Masked, Field(max_length=1000)] = ""
+    reference: str | None = Field(default=None, max_length=500)
+    by: str = Field(default="callback", pattern=ID_PATTERN)
+    signature: str = ""
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if not self.step.execution:
+            raise ValueError(f"{self.key!r} is not the whole key of a step: 'countermand saga show' lists it")
+        if (self.result is not None) != (self.status == "done" and not self.undo):
+            raise ValueError("a call that is done needs its result, and nothing else takes one")
+        if problem := violation([self.key, self.reason, self.reference]):
+            raise ValueError(problem)
+        if EXACT_VALUE in (self.result or {}) or json_bytes(self.result) > LARGEST_MAX_BYTES:
+            raise ValueError(f"a result has at most {LARGEST_MAX_BYTES:,} bytes, and no field {EXACT_VALUE}")
+        return self
+
+    @property
+    def step(self) -> StepKey:
+        """The step that it is about."""
+        keys = filter(None, map(parse_key, (self.key, self.key.rpartition(":undo")[0])))
+        return next((key for key in keys if key.execution), StepKey("", "", 0))
+
+    @property
+    def undo(self) -> bool:
+        """Whether it is about the step's undo."""
+        return self.key != str(self.step)
+
+    @property
+    def failure(self) -> str:
+        """Why it failed; empty unless it did."""
+        return (self.reason or "the provider reports that it failed") if self.status == "failed" else ""
+
+    def signed_content(self) -> bytes:
+        """What the signature covers: everything."""
+        return canonical(self.model_dump(mode="json", exclude={"signature"}))
+
+
+class Delivery(Frozen):
+    """A completion, and its result as the tool's model has validated it."""
+
+    completion: Completion
+    result: JsonObject | None = None

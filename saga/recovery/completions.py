@@ -1,0 +1,216 @@
+"""Delivers completions, which may come early, twice, out of order or late, and also while no worker runs."""
+
+import asyncio
+import json
+import uuid
+from contextlib import suppress
+from datetime import timedelta
+from typing import Literal
+
+from temporalio import activity, workflow
+from temporalio.client import Client, WorkflowFailureError, WorkflowUpdateFailedError
+from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import ActivityError, ApplicationError, ApplicationErrorCategory, WorkflowAlreadyStartedError
+
+from countermand.saga.audit.chain import Signer
+from countermand.saga.audit.entries import digest
+from countermand.saga.audit.signatures import sign
+from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT, heartbeats, result_payload
+from countermand.saga.execution.completion_handler import (
+    INVALID,
+    NOT_AWAITED,
+    NOT_YET,
+    check_reference,
+    check_signature,
+)
+from countermand.saga.history.ledgers import inherited_options
+from countermand.saga.history.requests import if_found
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.pending import COMPLETE, Completion, Delivery
+from countermand.saga.model.serving import served_tools
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import UNFINISHED, Compensation, Effect, JsonObject, Outcome, SagaOptions, SagaState
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.workflow_ids import COMPLETION, workflow_ids_of
+from countermand.saga.recovery.late_results import landed, reopen_step
+from countermand.saga.recovery.sagas import RecordedSaga, read_recorded_saga
+
+Receipt = Literal["applied", "queued", "ignored", "reopened"]
+
+_WORKER_ANSWERS = timedelta(seconds=15)
+_BRIEFLY = RetryPolicy(initial_interval=timedelta(milliseconds=100), maximum_attempts=4)
+_PATIENTLY = RetryPolicy(initial_interval=timedelta(milliseconds=500), maximum_interval=timedelta(minutes=1))
+
+
+class InvalidCompletion(CountermandError):
+    """The completion does not fit any step, or is not signed; nothing was changed."""
+
+
+async def complete(client: Client, completion: Completion, signer: Signer | None = None) -> Receipt:
+    """Report how a pending call or undo has ended. Repeating it returns the same receipt.
+
+    Args:
+        client: Connected with ``CountermandPlugin``; it needs no tools.
+        completion: The news.
+        signer: Signs it, for a saga with ``SagaOptions.approver``.
+
+    Returns:
+        ``applied``: the step waited for it. ``queued``: it is stored until the step, or a worker, is ready.
+        ``ignored``: the step was settled before. ``reopened``: it contradicts a rollback, which now continues.
+
+    Raises:
+        InvalidCompletion: The step is unknown, or the result, the reference or the signature is wrong.
+
+    Example::
+
+        await complete(client, Completion(key=key, status="failed", reason="no funds", by="bank"))
+    """
+    if signer is not None:
+        completion = completion.model_copy(update={"signature": sign(completion.signed_content(), signer)})
+    saga, _ = await _find_step(client, completion)
+    # A hint that is sent again may be about another change.
+    name = uuid.uuid4().hex if completion.status == "changed" else digest(completion.model_dump(mode="json"))[-32:]
+    handle = client.get_workflow_handle_for(CompletionDelivery.run, f"{COMPLETION}{name}")
+    with suppress(WorkflowAlreadyStartedError):
+        await client.start_workflow(
+            CompletionDelivery.run,
+            completion,
+            id=handle.id,
+            task_queue=saga.task_queue,
+            id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
+        )
+    try:
+        return await asyncio.wait_for(handle.result(), _WORKER_ANSWERS.total_seconds())
+    except TimeoutError:
+        return "queued"
+    except WorkflowFailureError as error:
+        raise InvalidCompletion(getattr(error.cause, "message", str(error.cause))) from error
+
+
+@workflow.defn(name="CompletionDelivery")
+class CompletionDelivery:
+    """Answers within a moment, since the provider may hold back its answer to the call until then."""
+
+    @workflow.run
+    async def run(self, completion: Completion) -> Receipt:
+        """Deliver it now, or leave it to a child that tries until its step is ready."""
+        info = workflow.info()
+        try:
+            return await workflow.execute_activity(
+                deliver_completion,
+                completion,
+                start_to_close_timeout=timedelta(minutes=1),
+                heartbeat_timeout=HEARTBEAT_TIMEOUT,
+                retry_policy=_PATIENTLY if info.parent else _BRIEFLY,
+            )
+        except ActivityError as error:
+            if isinstance(error.cause, ApplicationError) and error.cause.non_retryable:
+                raise error.cause from None
+            if info.parent:
+                raise
+        await workflow.start_child_workflow(
+            CompletionDelivery.run,
+            completion,
+            id=f"{info.workflow_id}/later",
+            parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+        )
+        return "queued"
+
+
+@activity.defn(name="deliver_completion")
+async def deliver_completion(completion: Completion) -> Receipt:
+    """Check a completion, and act on it. It fails, and so is retried, while its step is busy."""
+    try:
+        async with heartbeats():
+            return await _deliver(activity.client(), completion)
+    except InvalidCompletion as error:
+        raise ApplicationError(str(error), non_retryable=True, category=ApplicationErrorCategory.BENIGN) from None
+
+
+async def _deliver(client: Client, completion: Completion) -> Receipt:
+    saga, step = await _find_step(client, completion)
+    check_signature(completion, (await inherited_options(client, saga.id, SagaOptions())).approver)
+    tool = served_tools().named(step.tool)
+    delivery = Delivery(completion=completion, result=_validated(tool, completion.result))
+    if await _offer(client, delivery):
+        return "applied"
+    if completion.status == "changed":
+        return "ignored"
+    # The step may have ended since it was read.
+    saga, step = await _find_step(client, completion)
+    if not completion.undo and (step.outcome is Outcome.DONE or tool.effect is Effect.READ):
+        return "ignored"
+    if saga.running or (saga.state in UNFINISHED and saga.residuals is None):
+        raise _not_yet()
+    corrected = _after_undo(step, completion) if completion.undo else _after_call(saga, step, tool, delivery)
+    if corrected is None:
+        return "ignored"
+    await reopen_step(client, saga, corrected, f"{step.tool}: {completion.failure or 'it had its effect late'}")
+    return "reopened"
+
+
+async def _find_step(client: Client, completion: Completion) -> tuple[RecordedSaga, RecordedStep]:
+    saga = await read_recorded_saga(client, completion.step.saga_id)
+    step = next((step for step in saga.steps if step.call.step_key == str(completion.step)), None) if saga else None
+    if saga is None or step is None:
+        raise InvalidCompletion(f"no saga has a step with the key {completion.key!r}")
+    if completion.undo and step.compensation is Compensation.NONE:
+        raise InvalidCompletion(f"step {step.no} of {saga.id} is not being undone")
+    return saga, step
+
+
+def _validated(tool: AnyTool, result: JsonObject | None) -> JsonObject | None:
+    if result is None:
+        return None
+    try:
+        value = tool.result.model_validate_json(json.dumps(result), by_name=True)
+        if tool.restore is not None:
+            tool.restore(value)
+        return result_payload(tool, value)
+    except (ValueError, ApplicationError) as error:
+        raise InvalidCompletion(f"this is not a result of {tool.name}: {as_one_line(error)}") from error
+
+
+async def _offer(client: Client, delivery: Delivery) -> bool:
+    """Whether one of the saga's workflows waited for it. Each starts the next before it ends, so none is missed."""
+    for workflow_id in workflow_ids_of(delivery.completion.step.saga_id):
+        try:
+            if await if_found(client.get_workflow_handle(workflow_id).execute_update(COMPLETE, delivery)):
+                return True
+        except WorkflowUpdateFailedError as error:
+            rejection = error.cause if isinstance(error.cause, ApplicationError) else _not_yet()
+            if rejection.type == INVALID:
+                raise InvalidCompletion(rejection.message) from None
+            if rejection.type != NOT_AWAITED:
+                raise _not_yet() from None
+    return False
+
+
+def _not_yet() -> ApplicationError:
+    return ApplicationError("its step is busy", type=NOT_YET, category=ApplicationErrorCategory.BENIGN)
+
+
+def _after_undo(step: RecordedStep, completion: Completion) -> RecordedStep | None:
+    """A failure overrules a success, in whichever order they arrive: a refund can fail after it has succeeded."""
+    if not completion.failure or step.compensation is not Compensation.DONE:
+        return None
+    failed = {"compensation": Compensation.FAILED, "failed_undo": step.undo_ended, "message": completion.failure}
+    return step.model_copy(update={**failed, "first_undo": None, "stray_attempt": False})
+
+
+def _after_call(saga: RecordedSaga, step: RecordedStep, tool: AnyTool, delivery: Delivery) -> RecordedStep | None:
+    """What changes for a call that the saga has given up."""
+    check_reference(delivery.completion, step.call.reference)
+    identified, undone = tool.undoes_without_result(step.call), step.compensation is Compensation.DONE
+    if step.outcome is Outcome.REFUSED and step.call.reference is None:
+        raise InvalidCompletion(f"step {step.no} of {saga.id} was refused, and has never been pending")
+    if delivery.result is None:
+        held = saga.residuals in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+        refused = {"outcome": Outcome.REFUSED, "compensation": Compensation.NOOP, "stray_attempt": False}
+        return step.model_copy(update=refused) if held and not (identified or undone) else None
+    # Either no effect can follow the undo, or the undo follows the probe that finds this very effect.
+    found_by_probe = not identified and (undone or step.compensation is Compensation.PENDING)
+    if found_by_probe or (tool.fenced and step.compensation is not Compensation.NONE):
+        return None
+    return landed(step, tool, delivery.result)

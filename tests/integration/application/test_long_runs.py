@@ -1,0 +1,85 @@
+"""A user's own agent with pending calls, an outbox, and a saga over several messages."""
+
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command
+
+from countermand import Countermand, Failed, Pending, SagaRolledBack, compensable, irreversible
+from tests.support.own_graphs import GO, THREAD, Desk
+
+
+class Bank:
+    def __init__(self, *, outbox: bool = False, poll_after: timedelta = timedelta(hours=1)) -> None:
+        self.answer: object = None
+        self.log: list[str] = []
+
+        @compensable(undo=self.recall, probe=lambda: self.answer)
+        def pay(what: str) -> dict[str, int] | Pending:
+            self.log.append(f"pay {what}")
+            return Pending(
+                reference="p1", deadline=timedelta(days=1), url="https://bank.example", poll_after=poll_after
+            )
+
+        @irreversible(approval="never", outbox=outbox)
+        def mail(what: str) -> str:
+            self.log.append(f"mail {what}")
+            return "sent"
+
+        self.tools = [pay, mail]
+
+    def recall(self, reference: str) -> None:
+        self.log.append(f"recall {reference}")
+
+
+async def test_a_pending_call_interrupts_until_it_is_done(sagas: Countermand, desk: Desk) -> None:
+    bank = Bank()
+    agent = desk.agent(
+        "book:room", "pay:a mail:b", tools=bank.tools, middleware=[sagas.middleware()], checkpointer=InMemorySaver()
+    )
+
+    for given in (GO, None):
+        interrupts = (await agent.ainvoke(given, THREAD))["__interrupt__"]
+        assert interrupts[0].value["pending"]["url"] == "https://bank.example"
+    bank.answer = {"receipt": 7}
+    state = await agent.ainvoke(None, THREAD)
+
+    assert [message.text for message in state["messages"][-3:]] == ['{"receipt": 7}', "sent", "Done."]
+    assert (desk.booked, sorted(bank.log)) == (["room"], ["mail b", "pay a"])
+
+
+async def test_a_pending_call_that_fails_is_a_refusal(sagas: Countermand, desk: Desk) -> None:
+    bank = Bank()
+    agent = desk.agent(
+        "book:room", "pay:a", tools=bank.tools, middleware=[sagas.middleware()], checkpointer=InMemorySaver()
+    )
+    await agent.ainvoke(GO, THREAD)
+    bank.answer = Failed(reason="declined")
+
+    with pytest.raises(SagaRolledBack, match="declined"):
+        await agent.ainvoke(Command(resume=True), THREAD)
+    assert (desk.booked, bank.log) == ([], ["pay a"])
+
+
+def test_without_a_checkpointer_the_call_blocks_and_streams_its_wait(sagas: Countermand, desk: Desk) -> None:
+    bank = Bank(poll_after=timedelta(seconds=0.1))
+    agent = desk.agent("pay:a", "book:room", tools=bank.tools, middleware=[sagas.middleware()])
+
+    for chunk in agent.stream(GO, stream_mode="custom"):
+        assert (chunk["pending"]["reference"], desk.booked) == ("p1", [])
+        bank.answer = {"receipt": 7}
+
+    assert (desk.booked, bank.log) == (["room"], ["pay a"])
+
+
+async def test_a_mail_that_comes_first_waits_for_the_commit(sagas: Countermand, desk: Desk) -> None:
+    bank = Bank(outbox=True)
+    options: dict[str, Any] = {"tools": bank.tools, "middleware": [sagas.middleware()]}
+    with pytest.raises(SagaRolledBack):
+        await desk.agent("mail:a", "book:flight", "book:car", **options).ainvoke(GO)
+    state = await desk.agent("mail:b", "book:room", **options).ainvoke(GO)
+
+    assert '"queued"' in state["messages"][2].text
+    assert (desk.booked, bank.log) == (["room"], ["mail b"])

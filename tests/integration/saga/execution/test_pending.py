@@ -1,0 +1,191 @@
+"""Calls and undos that finish later, and completions that come twice, out of order, late or never."""
+
+import asyncio
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from temporalio import activity
+from temporalio.client import WorkflowHandle
+
+from countermand import (
+    CauseKind,
+    Pending,
+    PendingStep,
+    PlannedSaga,
+    PlannedStep,
+    SagaReport,
+    SagaState,
+    StepContext,
+    Toolset,
+    compensable,
+)
+from countermand.operations import Completion, InvalidCompletion, complete, revoke, settled
+from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.sagas import read_saga
+from countermand.testing.env import SagaEnv
+from countermand.testing.waiting import until
+from tests.support.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer
+
+
+@compensable(undo=lambda: None)
+async def hasty_transfer(call: StepContext, args: Transfer) -> Paid | Pending:
+    """Reports back before it answers."""
+    BOOKS[call.saga_id].transfer = await complete(activity.client(), Completion(key=call.key, **PAID))
+    return args.pending()
+
+
+SERVED = Toolset(SLOW_BANK, hasty_transfer)
+ROOM, CAR = (PlannedStep(tool="book_item", args={"what": what}) for what in ("room", "car"))
+PAID: dict[str, Any] = {"status": "done", "result": {"receipt": 7}}
+
+
+@dataclass
+class Order:
+    env: SagaEnv
+    handle: WorkflowHandle[PlannedSaga, SagaReport]
+
+    @classmethod
+    async def start(cls, env: SagaEnv, tool: str, *then: PlannedStep, **args: float) -> "Order":
+        return cls(env, await env.start_plan(ROOM, PlannedStep(tool=tool, args=args), *then))
+
+    @property
+    def books(self) -> Books:
+        return BOOKS[self.handle.id]
+
+    async def awaited(self, *, undo: bool = False) -> PendingStep:
+        shown: list[PendingStep] = []
+
+        async def is_shown() -> bool:
+            shown.extend(
+                wait for wait in (await read_saga(self.env.client, self.handle.id)).pending if wait.undo == undo
+            )
+            return bool(shown)
+
+        await until(is_shown)
+        return shown[0]
+
+    async def report(self, key: str, **news: object) -> str:
+        return await complete(self.env.client, Completion.model_validate({"key": key, **news}))
+
+    async def pay(self) -> None:
+        key, self.books.transfer = (await self.awaited()).key, "paid"
+        await self.report(key, **PAID)
+
+    async def reaches(self, state: SagaState) -> None:
+        async def is_reached() -> bool:
+            return (await read_saga(self.env.client, self.handle.id)).state is state
+
+        await until(is_reached)
+
+
+@pytest.mark.parametrize(("answer", "booked"), [("paid", ["room"]), ("declined", [])])
+@pytest.mark.parametrize("hinted", [False, True])
+async def test_the_probe_ends_the_wait(saga_env: SagaEnv, answer: str, booked: list[str], *, hinted: bool) -> None:
+    order = await Order.start(saga_env, "slow_transfer", poll_after=3600 if hinted else 0.1)
+    awaited = await order.awaited()
+    order.books.transfer = answer
+    if hinted:
+        await order.report(awaited.key, status="changed")
+
+    assert awaited.url == "https://bank.example/confirm"
+    assert (await order.handle.result()).state is (SagaState.COMMITTED if booked else SagaState.COMPENSATED)
+    assert order.books == Books(transfer=answer, booked=booked)
+
+
+async def test_only_the_first_valid_completion_counts_and_a_revoke_gets_its_result(saga_env: SagaEnv) -> None:
+    order = await Order.start(saga_env, "blind_transfer")
+    key = (await order.awaited()).key
+    invalid: dict[str, dict[str, Any]] = {
+        "not a result of blind_transfer": {"key": key, "status": "done", "result": {"receipt": "seven"}},
+        "another reference": {"key": key, "reference": "tr_2", **PAID},
+        "no saga has a step": {"key": f"{order.handle.id}:00000000:2", **PAID},
+        "not being undone": {"key": f"{key}:undo", "status": "done"},
+    }
+    for error, news in invalid.items():
+        with pytest.raises(InvalidCompletion, match=error):
+            await order.report(**news)
+
+    assert await asyncio.gather(order.report(key, **PAID), order.report(key, **PAID)) == ["applied"] * 2
+    assert await order.report(key, status="failed") == "ignored"
+    assert (await order.handle.result()).state is SagaState.COMMITTED
+    await revoke(saga_env.client, order.handle.id, by="test", actor="user", reason="returned")
+    assert order.books == Books(transfer="refunded", refunds=["receipt 7"])
+
+
+async def test_a_completion_before_the_answer_is_kept(saga_env: SagaEnv) -> None:
+    order = await Order.start(saga_env, "hasty_transfer")
+
+    assert (await order.handle.result()).state is SagaState.COMMITTED
+    assert order.books.transfer == "queued"
+
+
+async def test_three_days_without_news_add_few_events_and_roll_back(skipping_env: SagaEnv) -> None:
+    order = await Order.start(skipping_env, "slow_transfer", poll_after=1)
+    report = await order.handle.result()
+
+    assert report.cause is not None
+    assert report.cause.kind is CauseKind.EXPIRED
+    assert order.books == Books(transfer="stopped")
+    assert len((await order.handle.fetch_history()).events) < 1000
+
+
+@pytest.mark.parametrize("terminated", [False, True])
+async def test_a_stopped_saga_recalls_its_pending_call(saga_env: SagaEnv, *, terminated: bool) -> None:
+    order = await Order.start(saga_env, "slow_transfer")
+    await order.awaited()
+    await (order.handle.terminate() if terminated else order.handle.cancel())
+    await recover(saga_env.client, order.handle.id)
+
+    await order.reaches(SagaState.COMPENSATED)
+    assert order.books == Books(transfer="stopped")
+
+
+async def test_a_call_that_cannot_be_stopped_is_undone_when_it_lands(skipping_env: SagaEnv) -> None:
+    order = await Order.start(skipping_env, "slow_transfer", deadline=1, can_stop=False)
+    report = await order.handle.result()
+    assert report.state is SagaState.COMPENSATING
+    order.books.transfer = "paid"
+
+    await skipping_env.client.get_workflow_handle_for(ResidualsWorkflow.run, f"residuals/{report.id}").result()
+    assert order.books == Books(transfer="refunded", refunds=["receipt 7"])
+
+
+@pytest.mark.parametrize(("news", "refunds"), [(PAID, ["receipt 7"]), ({"status": "failed"}, [])])
+async def test_a_completion_after_the_deadline_ends_the_doubt(
+    saga_env: SagaEnv, news: dict[str, Any], refunds: list[str]
+) -> None:
+    order = await Order.start(saga_env, "blind_transfer", deadline=0.1)
+    report = await order.handle.result()
+    assert report.state is SagaState.NEEDS_ATTENTION
+
+    assert await order.report(report.steps[1].key, **news) == "reopened"
+    await order.reaches(SagaState.COMPENSATED)
+    assert await order.report(report.steps[1].key, by="another", **news) == "ignored"
+    assert (order.books.refunds, order.books.booked) == (refunds, [])
+
+
+async def test_earlier_undos_wait_for_a_pending_one(saga_env: SagaEnv) -> None:
+    order = await Order.start(saga_env, "slow_transfer", CAR, refund_within=600, poll_after=0.1)
+    await order.pay()
+    report = await order.handle.result()
+    assert [residual.status for residual in report.residuals] == ["waiting", "pending"]
+    order.books.transfer = "refunded"
+
+    assert (await settled(saga_env.client, report)).state is SagaState.COMPENSATED
+    assert order.books == Books(transfer="refunded", refunds=["receipt 7"])
+
+
+async def test_an_undo_is_sent_once_may_finish_late_and_may_fail_afterwards(saga_env: SagaEnv) -> None:
+    order = await Order.start(saga_env, "blind_transfer", CAR, refund_within=0.5, poll_after=0.1)
+    await order.pay()
+    key = (await order.handle.result()).pending[0].key
+    await order.reaches(SagaState.NEEDS_ATTENTION)
+
+    assert await order.report(key, status="done") == "applied"
+    await order.reaches(SagaState.COMPENSATED)
+    assert await order.report(key, status="failed", reason="the account is closed") == "reopened"
+    assert await order.report(key, status="done", by="another") == "ignored"
+    await order.reaches(SagaState.NEEDS_ATTENTION)
+    assert (order.books.refunds, order.books.booked) == (["receipt 7"], [])
