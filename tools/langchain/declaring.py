@@ -38,6 +38,8 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     hints = hints_of(code_of(tool))
     schema = tool.args_schema
     names = schema.get("properties", {}) if isinstance(schema, dict) else tool.args
+    if "config" in names and isinstance(tool, StructuredTool) and "RunnableConfig" not in str(hints.get("config")):
+        raise ToolDeclarationError(f"tool {tool.name!r}: LangChain reserves the argument name 'config': rename it")
     parameters = StepParameters(
         frozenset(filter(is_key, names)), frozenset(name for name in names if hints.get(name) is StepContext)
     )

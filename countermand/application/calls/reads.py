@@ -20,6 +20,7 @@ class Reads:
     """The results of declared reads, and the tool messages of the thread, which include those of earlier runs."""
 
     def __init__(self) -> None:
+        self.read_untrusted = False
         self._results: list[SessionState] = []
         self._scanned: set[str | None] = set()
 

@@ -33,6 +33,7 @@ class CallScope:
     def note_invalid(self, tool: SagaTool, call_id: str | None) -> None:
         """An effect with invalid arguments counts as refused."""
         if tool.declaration.effect is not Effect.READ:
+            self.transaction.apply_terms()
             entry = self.transaction.ledger.enter(self.task(None).position, tool.name, {}, by_model=call_id is not None)
             entry.running, entry.refusal = False, f"{tool.name}: its arguments are invalid"
 
@@ -65,6 +66,9 @@ class CallScope:
 
     async def _read(self, invocation: Invocation, mode: Mode) -> object:
         definition, recorded = invocation.tool.definition, None
+        if definition.tool.untrusted_output:
+            self.transaction.apply_terms()
+            self.transaction.reads.read_untrusted = True
         try:
             result = await mode.call(invocation.run, invocation.arun, None)
             recorded = as_json(result)

@@ -20,10 +20,10 @@ from countermand.application.engine.waiting import Mode
 from countermand.saga.driven.application import CallDetails
 from countermand.saga.driven.described import AnyObject, describe
 from countermand.saga.driven.messages import CallRequest, Reply
-from countermand.saga.model.errors import PolicyRefused, ToolRefused
+from countermand.saga.model.errors import CountermandError, PolicyRefused, ToolRefused
 from countermand.saga.model.pending import Pending, Queued
 from countermand.saga.model.sizes import json_bytes, over_limit
-from countermand.saga.model.types import ApprovalRequest, Effect, JsonObject
+from countermand.saga.model.types import ApprovalRequest, Effect, JsonObject, SagaState
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.arguments import parse_arguments, stored_arguments
@@ -87,6 +87,10 @@ class StepCall:
         if reply.ended is not None:
             transaction.ended = reply.ended
             transaction.failure = transaction.failure or self._attempts.raised
+            if reply.ended.report.state is SagaState.COMMITTED:
+                transaction.failure = CountermandError(
+                    f"another run of this thread has committed saga {transaction.remote.id}"
+                )
             transaction.check_open()
         return self._refusal(reply) if reply.result is None else self._result(reply.result)
 
@@ -117,6 +121,7 @@ class StepCall:
 
     async def _send(self, entry: Entry, answers: list[Answer | Edit]) -> Reply:
         transaction, invocation = self._transaction, self._invocation
+        transaction.prepare(invocation.tool.definition)
         for answer in answers:
             invocation = _edited(invocation, answer) if isinstance(answer, Edit) else invocation
         args = _recorded_arguments(invocation)
@@ -125,7 +130,6 @@ class StepCall:
             for other in transaction.ledger.refused():
                 if other.refusal:
                     raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
-        transaction.prepare(invocation.tool.definition)
         transaction.reads.scan(self._task.messages)
         last = answers[-1] if answers else None
         details = CallDetails(

@@ -94,27 +94,37 @@ class Transaction:
 
     def prepare(self, definition: Definition) -> None:
         """Before each step: check that it could be undone, and settle how the saga runs."""
-        tool, source, policy = definition.tool, self.terms.principal, self.terms.policy or Policy()
+        tool, policy = definition.tool, self.terms.policy or Policy()
         if self.closed:
             raise NoTransaction(tool.name)
         if self._tools.setdefault(tool.name, tool) is not tool and catalog.tools().get(tool.name) is not tool:
             raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
         if unknown := policy.ruled_tools - catalog.names():
             raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
-        principal = source(get_runtime()) if callable(source) else source or self.remote.start.principal
+        principal = self.apply_terms()
         if definition.needs_principal and principal == ANONYMOUS:
             raise ToolDeclarationError(
                 f"tool {tool.name!r}: its undo asks for the principal: pass one to middleware() or transaction()"
             )
+
+    def apply_terms(self) -> Principal:
+        """Within a call, where LangGraph's runtime is known: settle how the saga runs, and return for whom."""
+        source, policy = self.terms.principal, self.terms.policy or Policy()
+        principal = source(get_runtime()) if callable(source) else source or self.remote.start.principal
         if not self.started:
             self.remote.start = OpenTransaction(
                 lease=self._lease, policy=policy, principal=principal, earlier=self.earlier
             )
         elif principal != self.remote.start.principal:
             raise CountermandError(f"saga {self.remote.id} belongs to another principal than {principal}")
+        return principal
 
     async def save(self, mode: Mode, *, pause: bool = False) -> None:
         """Send the ledger to the saga; with ``pause``, that then waits to be resumed."""
+        if pause and not self.started and (self.ledger.refused() or self.reads.read_untrusted):
+            # Only the saga can tell the run that resumes this one.
+            self.started = True
+            await mode.wait(self.engine.submit(self.remote.begin()))
         if self.started:
             message = Pause(
                 notes=self.ledger.changes(), deadline=self._resume_within if pause else None, seen=self.reads.state()

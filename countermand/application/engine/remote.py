@@ -55,7 +55,7 @@ class RemoteSaga:
         try:
             await self._engine.client()
             activities.used.setdefault(self.id, {})[handoff.tool.name] = handoff.tool
-            self._hold()
+            await self.hold()
             reply = await self._request(lambda driven: driven.call(request))
         except WorkflowFailureError:
             reply = Reply(ended=self._terminated())
@@ -66,6 +66,10 @@ class RemoteSaga:
         if reply.ended is not None:
             self._release(reply.ended)
         return reply
+
+    async def begin(self) -> None:
+        """Start the saga without a call."""
+        await self._request(DrivenTransaction.begin)
 
     async def result(self, identity: str) -> Reply:
         """The recorded result of a call."""
@@ -102,12 +106,9 @@ class RemoteSaga:
             return progress
 
         try:
-            progress = await self._request(take_over)
+            return await self._request(take_over)
         except WorkflowFailureError:
             return Progress(ended=self._terminated())
-        if progress is not None and progress.ended is None:
-            self._hold()
-        return progress
 
     async def end(self, cause: Cause | None) -> Ended | None:
         """Commit, or roll back for a cause; None if the saga does not exist. It may have ended otherwise before."""
@@ -154,7 +155,8 @@ class RemoteSaga:
         finally:
             request.cancel()
 
-    def _hold(self) -> None:
+    async def hold(self) -> None:
+        """Renew the lease until the saga is paused or ended."""
         if self._renewing is None and not self._paused:
             self._renewing = asyncio.create_task(self._renew())
             self._engine.before_exit[self] = lambda: self.end(

@@ -84,6 +84,7 @@ async def resume(transaction: Transaction, origin: Origin, mode: Mode) -> None:
         remote.start = remote.start.model_copy(update={"principal": progress.principal})
         transaction.remote, transaction.started = remote, True
         transaction.ledger.load(progress)
+        engine.submit(remote.hold())
     elif progress.ended.report.state is SagaState.COMMITTED:
         transaction.earlier = transaction.earlier.merged(progress.ended.session)
         transaction.ledger.load(progress, committed_in=remote.id)

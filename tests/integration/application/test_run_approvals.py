@@ -8,7 +8,7 @@ import pytest
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.prebuilt import ToolNode
-from langgraph.types import Command
+from langgraph.types import Command, interrupt
 from pydantic import ValidationError
 from temporalio.client import Client
 
@@ -118,3 +118,23 @@ def test_an_effect_may_use_only_the_ids_that_a_read_returned(sagas: Countermand)
     desk.agent("search:own", "book:foreign", "book:own", tools=[search], middleware=[sagas.middleware()]).invoke(GO)
 
     assert desk.booked == ["own"]
+
+
+def test_untrusted_text_is_remembered_over_an_interrupt(sagas: Countermand, desk: Desk) -> None:
+    @read_only(trust=Trust(untrusted_output=True))
+    def open_page() -> None: ...
+
+    def read(_state: object) -> None:
+        open_page()
+
+    def act(_state: object) -> None:
+        desk.book(interrupt("what?"))
+
+    graph = chain(read, act, checkpointer=InMemorySaver())
+    with sagas.transaction():
+        graph.invoke(GO, THREAD)
+    with sagas.transaction():
+        assert _asked(graph.invoke(Command(resume="yacht"), THREAD)) == "yacht"
+        graph.invoke(_decide("approve"), THREAD)
+
+    assert desk.booked == ["yacht"]

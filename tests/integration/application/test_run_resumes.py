@@ -1,19 +1,22 @@
 # pyright: reportMissingTypeStubs=false
 """Whatever LangGraph runs again gets the recorded result, and not a second effect."""
 
+import asyncio
 from contextlib import suppress
+from datetime import timedelta
 from itertools import count
 from typing import Any
 
 import pytest
-from langchain.agents.middleware import ToolRetryMiddleware, wrap_tool_call
+from langchain.agents.middleware import HumanInTheLoopMiddleware, ToolRetryMiddleware, wrap_tool_call
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from langgraph.func import entrypoint, task
 from langgraph.types import Command, RetryPolicy, interrupt
 
-from countermand import Countermand, SagaRolledBack, SagaState, compensable
+from countermand import Countermand, CountermandError, SagaRolledBack, SagaState, compensable
+from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 YES: Any = Command(resume="yes")
@@ -180,3 +183,39 @@ def test_a_replay_of_a_committed_run_books_nothing_but_a_new_turn_does(sagas: Co
     agent.invoke(GO, THREAD)
 
     assert desk.booked == ["seat"] * 2
+
+
+async def test_two_resumes_at_once_book_once(sagas: Countermand, desk: Desk) -> None:
+    middleware: list[Any] = [sagas.middleware(), HumanInTheLoopMiddleware({"book": True})]
+    agent = desk.agent("book:seat", middleware=middleware, checkpointer=InMemorySaver())
+    await agent.ainvoke(GO, THREAD)
+
+    async def click() -> None:
+        with suppress(CountermandError):
+            await agent.ainvoke(Command(resume={"decisions": [{"type": "approve"}]}), THREAD)
+
+    await asyncio.gather(click(), click())
+
+    assert desk.made == desk.booked == ["seat"]
+
+
+async def test_a_run_that_is_not_resumed_or_read_in_time_is_undone(sagas: Countermand, desk: Desk) -> None:
+    async def undone() -> bool:
+        return len(desk.cancelled) == 2
+
+    soon = timedelta(seconds=2)
+    async with Countermand(name="impatient", lease=soon, resume_within=soon, settings=sagas.settings) as impatient:
+        agent = desk.agent(
+            "book:seat", "ask:ok", tools=[ask], middleware=[impatient.middleware()], checkpointer=InMemorySaver()
+        )
+        unread = agent.astream(GO, {"configurable": {"thread_id": "2"}})
+        while not desk.made:
+            await anext(unread)
+        await agent.ainvoke(GO, THREAD)
+        await until(undone)
+        await unread.aclose()
+
+        with pytest.raises(SagaRolledBack):
+            await agent.ainvoke(YES, THREAD)
+
+    assert "Undone: book" in agent.get_state(THREAD).values["messages"][-1].text
