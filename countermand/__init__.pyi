@@ -61,6 +61,7 @@ from countermand.saga.model.types import Principal as Principal
 from countermand.saga.model.types import ProbeAnswer as ProbeAnswer
 from countermand.saga.model.types import Probed as Probed
 from countermand.saga.model.types import Residual as Residual
+from countermand.saga.model.types import ResidualStatus as ResidualStatus
 from countermand.saga.model.types import SagaOptions as SagaOptions
 from countermand.saga.model.types import SagaReport as SagaReport
 from countermand.saga.model.types import SagaState as SagaState

@@ -212,7 +212,7 @@ async def _read_saga(client: Client, saga: str, state: Ending) -> tuple[SagaRepo
         fields = detail.model_dump(include={"cause", "cancelled", "residuals"})
         return SagaReport.model_validate(fields | {"id": saga, "state": detail.state or state}), None
     if result.saga.state is SagaState.COMPENSATING:
-        # The rollback went on after the line had ended.
+        # The rollback continued after the line had ended.
         detail = await read_saga(client, saga)
         if detail.state not in {None, SagaState.COMPENSATING}:
             return result.saga.model_copy(update={"state": detail.state, "residuals": detail.residuals}), result

@@ -147,5 +147,5 @@ def describe_rollback(report: SagaReport) -> str:
 
 
 def describe_settlement(report: SagaReport) -> str:
-    """How a rollback went on after its turn, for the user."""
+    """How a rollback continued after its turn, for the user."""
     return f"Update on the earlier transaction {report.id}. {describe_rollback(report)}"

@@ -1,4 +1,4 @@
-"""What people are told about a rollback that does not finish."""
+"""The notifications about a rollback that does not finish."""
 
 from collections.abc import Sequence
 from datetime import timedelta

@@ -1,1 +1,1 @@
-"""Tells people what needs them: in the log, in the metrics, and at the URLs that a worker was given."""
+"""Tells people what needs them: in the log, and at the URLs that a worker was given."""

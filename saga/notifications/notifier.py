@@ -3,7 +3,8 @@
 import asyncio
 import logging
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import cast
 
 from temporalio import activity
 from temporalio.exceptions import ApplicationError
@@ -45,7 +46,8 @@ class Notifier(Interceptor):
         reached: set[int] = set(activity.info().heartbeat_details)
         severity = _SEVERITIES.get(notification.kind, "failure")
         for number in sorted(self._receivers.keys() - reached):
-            if await asyncio.to_thread(self._receivers[number].notify, notification.body, notification.title, severity):
+            send = cast("Callable[[str, str, str], object]", self._receivers[number].notify)
+            if await asyncio.to_thread(send, notification.body, notification.title, severity):
                 reached.add(number)
             activity.heartbeat(*reached)
         if missed := self._receivers.keys() - reached:

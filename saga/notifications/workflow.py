@@ -49,8 +49,6 @@ async def notify(notification: Notification, *, once_per: str) -> None:
     """From a workflow: log a notification, and have it sent unless one of its kind was sent for ``once_per``."""
     log = workflow.logger.info if notification.kind == "approval" else workflow.logger.warning
     log("%s: %s", notification.title, notification.body)
-    counter = workflow.metric_meter().create_counter("countermand_notifications", "What people were told, by kind.")
-    counter.add(1, {"kind": notification.kind})
     workflow_id = f"{NOTIFY}{notification.kind}/{once_per}"
     if recorded_answer(workflow_id, answer=HAS_RECEIVERS in workflow.extern_functions()):
         # Otherwise a cancel of the caller would go to the child instead.

@@ -13,7 +13,7 @@ class Backlog(Frozen):
     """Numbers of sagas."""
 
     needs_attention: int = Field(default=0, description="With a step in doubt, or an undo that failed for good.")
-    rolling_back: int = Field(default=0, description="Whose rollback goes on after their caller got its answer.")
+    rolling_back: int = Field(default=0, description="Whose rollback continues after their caller got its answer.")
     slow_rollbacks: int = Field(default=0, description="Of these, those that are older than five minutes.")
     audit_appends: int = Field(default=0, description="Whose entries could not be appended to the audit log yet.")
 

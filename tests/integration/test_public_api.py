@@ -16,7 +16,8 @@ PUBLIC = {
         ContextCache Cost Countermand CountermandError CountermandPlugin Declared Decorator Effect EffectStatus Ending
         Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit Limits ListedEffect ModelBudgets
         ModelCost ModelPrice Money Monitoring NoTransaction Outcome Pack Pending PendingStep Plan PlanLine PlannedSaga
-        PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed Queued Residual Saga SagaFailed SagaMiddleware
+        PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed Queued Residual ResidualStatus
+        Saga SagaFailed SagaMiddleware
         SagaOptions SagaReport SagaRolledBack SagaState SagaTool Say SessionState Settings StepContext StepReport Team
         TemporalUnreachable Tool ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset
         TransactionBlock Trust TurnResult TurnState TurnTicket Undone Usage Used Verdict compensable from_mcp

@@ -1,4 +1,4 @@
-"""Rollbacks outlast outages, in strict order, and people are told of those that don't."""
+"""Rollbacks outlast outages, in strict order, and people learn of those that don't."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable

@@ -75,7 +75,7 @@ async def test_a_langchain_tool_is_undone_by_another_with_a_field_of_its_result(
         PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"}, waive_approval="nor does this"),
     )
 
-    key = f"{report.id}:2"
+    key = report.steps[1].key
     assert report.state is SagaState.COMPENSATED
     assert report.steps[1].compensation is Compensation.DONE
     assert SHOP.ledger == [(key, "do"), (f"{key}:undo", "undo")]

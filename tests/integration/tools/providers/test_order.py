@@ -7,6 +7,7 @@ from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.order_real import ORDER_REAL
 from countermand.demo.testing import DemoEnv
+from countermand.operations import Choice, Decision, decide
 from countermand.saga.model.types import Limit, Money
 from countermand.testing import prove_rollback, until
 from countermand.tools.providers.aws.load_balancers import Target
@@ -85,8 +86,11 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
     report = await order.result()
 
     assert report.state is SagaState.NEEDS_ATTENTION
-    assert [(residual.step_no, residual.tool) for residual in report.residuals] == [(ROUTE, "route_host_name")]
-    assert "was changed since, and is left as it is" in report.residuals[0].message
+    *waiting, refused = report.residuals
+    assert (refused.step_no, {residual.status for residual in waiting}) == (ROUTE, {"waiting"})
+    assert "was changed since, and is left as it is" in refused.message
+    await decide(saga_env.client, report.id, Decision(step_no=ROUTE, choice=Choice.DONE_BY_HAND, by="grace"))
+    await saga_env.client.get_workflow_handle(f"residuals/{report.id}").result()
     assert await in_effect(saga_env) == [("route53", "record")]
     now = await read_host_name.forward(a_call(), ReadHostName(hostname="ada.example.dev"))
     assert "other.example.net." in str(now.records)
