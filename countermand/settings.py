@@ -171,6 +171,11 @@ class Settings(BaseSettings):
     notify_urls: SecretStr = Field(
         default=SecretStr(""), description="Apprise URLs that workers send notifications to, separated by spaces."
     )
+    callback_base_url: str = Field(default="", description="The address at which providers reach countermand web.")
+    callback_secret: SecretStr = Field(
+        default=SecretStr(""),
+        description="Signs callback URLs: 32 or more characters, for workers and countermand web.",
+    )
     heal_hours: float = Field(
         default=24, ge=0, le=24 * 365, description="How long an unavailable undo is retried before it needs a person."
     )

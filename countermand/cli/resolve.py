@@ -1,9 +1,10 @@
-"""``countermand saga resolve`` and ``saga revoke``: an operator's decisions about sagas."""
+"""``countermand saga resolve``, ``saga complete`` and ``saga revoke``: an operator's decisions about sagas."""
 
 import getpass
-from typing import Annotated
+from typing import Annotated, Literal
 
 from cyclopts import Parameter
+from pydantic import ValidationError
 
 from countermand.cli.console import (
     COMMITTED,
@@ -22,7 +23,11 @@ from countermand.cli.saga import By, SagaId, checked_id, saga, temporal_client
 from countermand.runtime.approver import load_approver
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.ledgers import all_steps
+from countermand.saga.model.pending import Completion
 from countermand.saga.model.serving import tools_of
+from countermand.saga.model.types import JSON_OBJECT
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.recovery.completions import complete as complete_step
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke as revoke_saga
 from countermand.settings import Settings
@@ -68,6 +73,38 @@ async def resolve(
     else:
         stdout().print(f"{saga_id} step {step}: {one_line(decided.detail)}")
     return COMMITTED if decided.settled else NEEDS_ATTENTION
+
+
+@saga.command
+async def complete(
+    key: Annotated[str, Parameter(help="The key of the pending call or undo, as 'saga show' lists it.")],
+    status: Annotated[Literal["done", "failed", "changed"], Parameter(help="'changed' only has it checked now.")],
+    /,
+    *,
+    result: Annotated[str | None, Parameter(help="The result of a call that is done, as a JSON object.")] = None,
+    reason: Annotated[str, Parameter(help="Why it failed.")] = "",
+    by: By = None,
+    json_output: Json = False,
+) -> int:
+    """Report how a pending call or undo has ended. Repeating the command has no further effect.
+
+    Example: countermand saga complete order-7:5d41402a:2 done --result '{"receipt": 7}'
+    """
+    try:
+        given = None if result is None else JSON_OBJECT.validate_json(result)
+    except ValidationError as error:
+        raise CommandError(f"--result {result!r:.80} is not a JSON object", USAGE) from error
+    try:
+        completion = Completion(key=key, status=status, result=given, reason=reason, by=by or getpass.getuser())
+    except ValidationError as error:
+        raise CommandError(as_one_line(error), USAGE) from error
+    async with temporal_client() as client:
+        receipt = await complete_step(client, completion, load_approver(Settings()))
+    if json_output:
+        print_json({"key": key, "receipt": receipt})
+    else:
+        stdout().print(f"{one_line(key)}: {receipt}", markup=False)
+    return COMMITTED
 
 
 @saga.command

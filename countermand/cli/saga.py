@@ -110,6 +110,8 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
                 console.print(f"locks of step {step.no}: {one_line(', '.join(step.call.locks))}", markup=False)
         for wait in detail.lock_waits:
             console.print(one_line(str(wait)), style="yellow", markup=False)
+        for pending in detail.pending:
+            console.print(one_line(f"{pending.key}: {pending}"), style="yellow", markup=False, soft_wrap=True)
         for residual in detail.residuals:
             console.print(f"not undone: step {residual.step_no}, {one_line(residual.message)}", style="red")
         for model, item in used.items():
@@ -121,11 +123,12 @@ def _row(step: RecordedStep, began: datetime | None) -> list[str]:
     seconds = f"{(step.ended - step.started).total_seconds():.2f}" if step.ended and step.started else ""
     at = f"+{(step.started - began).total_seconds():.2f}" if step.started and began else ""
     had_no_effect = step.outcome is Outcome.UNKNOWN and step.probe is ProbeAnswer.NOT_LANDED
+    outcome = "pending" if step.pending and not step.pending.undo else step.outcome
     return [
         str(step.no),
         step.tool,
         step.call.agent or "",
-        Outcome.REFUSED if had_no_effect else step.outcome,
+        Outcome.REFUSED if had_no_effect else outcome,
         step.compensation,
         str(step.undo_no or ""),
         at,

@@ -98,6 +98,7 @@ async def web(
             state_folder=settings.state_folder,
             door=door,
             secret=secret,
+            callback_secret=settings.callback_secret.get_secret_value(),
             url=public_url,
             simulator=pack_of(template.client).simulator_for(agents, endpoints.world_url),
             approver=load_approver(settings),

@@ -15,6 +15,7 @@ from countermand.demo.fields import Identifier
 from countermand.demo.inventory import Plan, find_quote, quote_total
 from countermand.demo.mail import confirmation_of
 from countermand.demo.pack import DEMO
+from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import Frozen, Limit, StepContext, Undone
 from countermand.tools.decorator import compensable, irreversible
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
@@ -65,7 +66,9 @@ async def _charge(args: HoldOrderPayment) -> Charge:
     )
 
 
-async def release_order_payment(call: StepContext, args: HoldOrderPayment, result: CardPayment | None) -> Undone:
+async def release_order_payment(
+    call: StepContext, args: HoldOrderPayment, result: CardPayment | None
+) -> Undone | Pending:
     """Release the hold, or refund the payment if it was captured since."""
     return await payments.release(call, None if result else await _charge(args), result)
 
@@ -78,12 +81,12 @@ async def release_order_payment(call: StepContext, args: HoldOrderPayment, resul
     execution=Execution(timeout=SLOWEST, independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_order_payment"), money="hold"),
 )
-async def hold_order_payment(call: StepContext, args: HoldOrderPayment) -> CardPayment:
+async def hold_order_payment(call: StepContext, args: HoldOrderPayment) -> CardPayment | Pending:
     """Hold a quote's total on the customer's card. The card is not charged yet."""
     return await payments.authorize(call, await _charge(args))
 
 
-async def terminate_environment(call: StepContext, _args: OfQuote, result: Instances | None) -> Undone:
+async def terminate_environment(call: StepContext, _args: OfQuote, result: Instances | None) -> Undone | Pending:
     """Terminate the environment's instances."""
     return await instances.terminate(call, result)
 
@@ -111,11 +114,12 @@ async def launch_environment(call: StepContext, args: OfQuote) -> Instances:
 
 @irreversible(
     approval="never",
+    outbox=True,
     cost="free",
     execution=Execution(timeout=SENT_WITHIN, max_attempts=1, provider="smtp"),
 )
 async def mail_confirmation(call: StepContext, args: OfQuote) -> SentMail:
-    """Mail the customer an order confirmation. It can't be undone: call it last, just before commit."""
+    """Mail the customer an order confirmation. It is sent when the transaction commits."""
     message = confirmation_of(await find_quote(args.quote_id))
     return await smtp.send(call, to=message.to[0], subject=message.subject, body=message.body)
 

@@ -35,7 +35,11 @@ def _url_and_token() -> tuple[str, str]:
 def stripe_account() -> StripeAccount:
     """The world's Stripe."""
     url, token = _url_and_token()
-    return StripeAccount(api_key=SecretStr(f"sk_test_{token}" if token else API_KEY), api_base=f"{url}{STRIPE}")
+    return StripeAccount(
+        api_key=SecretStr(f"sk_test_{token}" if token else API_KEY),
+        api_base=f"{url}{STRIPE}",
+        return_url="https://shop.example/paid",
+    )
 
 
 def aws_account() -> AwsAccount:

@@ -14,6 +14,7 @@ from typing_extensions import override
 from countermand.saga.model.errors import ToolError, ToolUnavailable
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
+from countermand.testing.finishing import finish_call, poll
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -132,12 +133,13 @@ class _Case(Generic[ArgsT, ResultT]):
         return StepContext(saga_id=self.saga_id, step_no=1, key=f"{self.saga_id}:1{suffix}", attempt=attempt)
 
     async def forward(self, attempt: int = 1) -> ResultT:
-        return await self.tool.forward(self.call(attempt=attempt), self.args)
+        return await finish_call(self.tool, self.call(attempt=attempt), self.args)
 
     async def undo(self, result: ResultT | None, suffix: str = ":undo") -> Undone:
-        if self.tool.undo is None:
+        if (undo := self.tool.undo) is None:
             raise TypeError("the tool has no compensation")
-        return await self.tool.undo(self.call(suffix), self.args, result)
+        call = self.call(suffix)
+        return await poll(lambda pending: undo(call.model_copy(update={"undo_reference": pending}), self.args, result))
 
     async def probe(self) -> Probed[ResultT]:
         if self.tool.probe is None:

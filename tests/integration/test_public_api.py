@@ -20,8 +20,8 @@ PUBLIC = {
         Saga SagaFailed SagaMiddleware
         SagaOptions SagaReport SagaRolledBack SagaState SagaTool Say SessionState Settings StepContext StepReport Team
         TemporalUnreachable Tool ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset
-        TransactionBlock Trust TurnResult TurnState TurnTicket Undone Usage Used Verdict compensable from_mcp
-        irreversible read_only served_tools tool_for transaction
+        TransactionBlock Trust TurnResult TurnState TurnTicket Undone Usage Used Verdict callback_url compensable
+        from_mcp irreversible read_only served_tools tool_for transaction
     """,
     "countermand.operations": """
         Choice Completion Decided Decision InvalidCompletion NotRevocable Signer complete decide execute_plan revocable

@@ -4,10 +4,13 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import timedelta
 
+from temporalio.client import Client
+
 from countermand import (
     Failed,
     Frozen,
     Pending,
+    PendingStep,
     StepContext,
     ToolRefused,
     Toolset,
@@ -15,6 +18,8 @@ from countermand import (
     compensable,
     irreversible,
 )
+from countermand.saga.recovery.sagas import read_report
+from countermand.testing.waiting import until
 
 
 @dataclass
@@ -121,3 +126,16 @@ async def mail_now(call: StepContext, args: Item) -> Item:
 
 
 SLOW_BANK = Toolset(slow_transfer, blind_transfer, book_item, mail_later, mail_now)
+
+
+async def awaited(client: Client, saga_id: str) -> PendingStep:
+    """Wait until a saga waits."""
+    shown: list[PendingStep] = []
+
+    async def is_shown() -> bool:
+        report = await read_report(client, saga_id)
+        shown.extend(report.pending if report else ())
+        return bool(shown)
+
+    await until(is_shown)
+    return shown[0]

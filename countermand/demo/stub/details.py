@@ -68,7 +68,7 @@ class _Found(NamedTuple):
 _TOKEN = re.compile(r"[^\s,;<>()\"']+")
 _HOST = pattern(r"(?:https?://)?((?:[\w-]+\.)+[\w-]*[a-z][\w-]*)[./]*")
 _PAY = r"(?:\b(?:pay(?:ing)?|charge|with|to|on|the|my)\s+)*"
-_CARD = pattern(rf"{_PAY}\b(tok_[A-Za-z0-9_]+)")
+_CARD = pattern(rf"{_PAY}\b((?:tok|pm)_[A-Za-z0-9_]+)")
 _MASKED_CARD = pattern(rf"{_PAY}(?:\b(?:credit\s+)?card(?:\s+number)?(?:\s+is)?\s*:?\s*)?{re.escape(CARD_NUMBER)}")
 
 _AREAS = {"eu": "eu", "europe": "eu", "us": "us", "usa": "us", "america": "us", "ap": "ap", "apac": "ap", "asia": "ap"}

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 
 from pydantic import JsonValue
 
@@ -37,9 +38,9 @@ def _quote(_desk: Desk, quote: Quote) -> list[Args]:
     return [{"quote_id": quote.quote_id}]
 
 
-def _payment(desk: Desk, quote: Quote) -> list[Args]:
+def _payment(desk: Desk, quote: Quote, field: str = "card_token") -> list[Args]:
     card = desk.draft.card if desk.draft else None
-    chosen: Args = {"card_token": card} if card else {}
+    chosen: Args = {field: card} if card else {}
     return [{"quote_id": quote.quote_id} | chosen]
 
 
@@ -96,7 +97,7 @@ def _real_capture(desk: Desk, _quote: Quote) -> list[Args]:
 
 
 REAL_STEPS: Mapping[str, OrderStep] = {
-    "hold_order_payment": OrderStep((), _quote),
+    "hold_order_payment": OrderStep((), partial(_payment, field="payment_method")),
     "launch_environment": OrderStep(("hold_order_payment",), _quote),
     "balance_instances": OrderStep(("launch_environment",), _real_balancers),
     "read_host_name": OrderStep(("balance_instances",), _real_host_name),

@@ -14,6 +14,9 @@ from countermand.settings import WORLD_TOKEN
 LOOPBACK = frozenset({"127.0.0.1", "localhost", "[::1]"})
 _JSON = "application/json"
 
+CHALLENGE = "/bank/3ds/"
+"""The one page for browsers. Its address is its only credential, as at a real bank."""
+
 
 class Access:
     """Refuses requests before any of them is handled.
@@ -29,7 +32,7 @@ class Access:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle a request, or refuse it."""
-        if scope["type"] == "http":
+        if scope["type"] == "http" and not scope["path"].startswith(CHALLENGE):
             try:
                 self._check(Headers(scope=scope), str(scope["path"]))
             except ApiError as error:

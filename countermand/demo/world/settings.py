@@ -18,6 +18,7 @@ class Settings(WireModel):
     propagation_delay_s: float = Field(default=0, ge=0)
     refund_delay_s: float = Field(default=60, ge=0)
     refunds_held: bool = Field(default=False, description="The balance is too low: refunds stay pending.")
+    captures_held: bool = Field(default=False, description="Captures on Stripe's wire stay processing.")
     cluster_quota: NonNegativeInt = Field(default=10_000, description="Maximum clusters per region.")
 
 
@@ -29,6 +30,7 @@ class Seed(WireModel):
     propagation_delay_s: float | None = Field(default=None, ge=0)
     refund_delay_s: float | None = Field(default=None, ge=0)
     refunds_held: bool | None = None
+    captures_held: bool | None = None
     cluster_quota: NonNegativeInt | None = None
     stock: dict[str, NonNegativeInt] = Field(default={}, description="Available units by plan.")
     records: list[Content] = Field(default=[], description="Existing DNS records.")

@@ -11,9 +11,10 @@ from starlette.responses import FileResponse, Response
 from starlette.staticfiles import StaticFiles
 
 from countermand.agents.team.packs import pack_of
+from countermand.runtime.callback_urls import CALLBACKS
 from countermand.saga.model.types import ANONYMOUS
 from countermand.servers.access.users import GRANTS, Permission
-from countermand.servers.web import actions, audit, events, faults, sign_in, uploads
+from countermand.servers.web import actions, audit, callbacks, events, faults, sign_in, uploads
 from countermand.servers.web.endpoints import OfSaga, Unread, guarded, public
 from countermand.servers.web.protocols.routes import protocol_endpoints
 from countermand.servers.web.same_origin import SameOrigin
@@ -75,6 +76,8 @@ ENDPOINTS = (
     guarded("POST /api/batches", Permission.OPERATE, uploads.Upload, uploads.start, max_bytes=uploads.MAX_BYTES),
     guarded("POST /api/faults", Permission.OPERATE, faults.Switch, faults.switch),
     *protocol_endpoints(),
+    public(f"POST {CALLBACKS}{{token}}", callbacks.callback),
+    public("POST /webhooks/stripe", callbacks.stripe_webhook),
     public("GET /api/login", sign_in.methods),
     public("POST /api/login", sign_in.with_token),
     public("POST /api/logout", sign_in.sign_out),

@@ -24,6 +24,7 @@ class Site:
         feed: The sessions' feed.
         door: The users.
         secret: Signs the cookies.
+        callback_secret: Verifies callback URLs.
         hosts: The names and addresses under which the page is served.
         url: The page's address behind a proxy.
         state_folder: The folder with the audit log.
@@ -38,6 +39,7 @@ class Site:
     feed: Feed
     door: Door
     secret: str = field(repr=False)
+    callback_secret: str = field(default="", repr=False)
     hosts: frozenset[str]
     url: str = ""
     state_folder: Path

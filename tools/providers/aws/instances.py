@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import Frozen, ListedEffect, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.providers.aws.connection import (
     KEY_TAG,
@@ -21,10 +22,10 @@ from countermand.tools.providers.aws.connection import (
     call_all,
     visible_within,
 )
-from countermand.tools.providers.aws.waiting import poll
+from countermand.tools.providers.aws.waiting import SETTLES_WITHIN, poll
 
 TERMINATION_DELAY = timedelta(seconds=15)
-"""Delay before an instance that is still shutting down is looked at again."""
+"""Delay before an instance that is not visible yet is looked at again."""
 
 _GONE = frozenset({"shutting-down", "terminated"})
 
@@ -109,24 +110,19 @@ async def find_launch(step: StepContext, _args: object) -> Probed[Instances]:
     return Probed(ProbeAnswer.LANDED, _result(alive)) if alive else Probed(ProbeAnswer.NOT_LANDED)
 
 
-async def terminate(step: StepContext, result: Instances | None) -> Undone:
-    """Terminate a step's instances, and wait until they are terminated."""
+async def terminate(step: StepContext, result: Instances | None) -> Undone | Pending:
+    """Terminate a step's instances; pending while they shut down."""
     ids = result.instance_ids if result else _result(await _launched(step)).instance_ids
     if not ids:
         return Undone(effective=False)
-
-    async def terminated() -> bool:
-        try:
-            return {instance.state.name for instance in await describe(*ids)} == {"terminated"}
-        except Refused as refused:
-            raise _not_visible(refused) from None
-
     try:
-        await call("ec2", "terminate_instances", Response, InstanceIds=ids)
+        if step.undo_reference is None:
+            await call("ec2", "terminate_instances", Response, InstanceIds=ids)
+        states = {instance.state.name for instance in await describe(*ids)}
     except Refused as refused:
         raise _not_visible(refused) from None
-    if not await poll(terminated, within=visible_within()):
-        raise ToolUnavailable(f"{', '.join(ids)}: still shutting down", retry_after=TERMINATION_DELAY)
+    if states != {"terminated"}:
+        return Pending(reference=ids[0], deadline=SETTLES_WITHIN, message="the instances to shut down")
     return Undone(effective=True, detail=f"terminated {', '.join(ids)}")
 
 

@@ -6,20 +6,17 @@ same settings succeeds. A deleted name is free again, so an undo is repeated whe
 """
 
 import hashlib
-from datetime import timedelta
 
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import Frozen, ListedEffect, ProbeAnswer, Probed, StepContext, Undone
-from countermand.tools.providers.aws.connection import KEY_TAG, Refused, Response, call, call_all, visible_within
+from countermand.tools.providers.aws.connection import KEY_TAG, Refused, Response, call, call_all
 from countermand.tools.providers.aws.instances import Tag, describe
-from countermand.tools.providers.aws.waiting import poll
+from countermand.tools.providers.aws.waiting import SETTLES_WITHIN
 
 PORT = 80
-
-IN_USE_DELAY = timedelta(seconds=10)
-"""Delay before a target group is deleted again, while its load balancer still disappears."""
 
 _TAGS_PER_CALL = 20
 
@@ -147,24 +144,18 @@ async def find(step: StepContext, _args: object) -> Probed[LoadBalancer]:
     return Probed(ProbeAnswer.LANDED, _result(balancer)) if complete else Probed(ProbeAnswer.UNKNOWN)
 
 
-async def delete(step: StepContext) -> Undone:
+async def delete(step: StepContext) -> Undone | Pending:
     """Delete a step's load balancer and its target group."""
     balancer, group = await _balancer(step), await _group(step)
     if balancer is not None:
         await call("elbv2", "delete_load_balancer", Response, LoadBalancerArn=balancer.load_balancer_arn)
-
-    async def deleted() -> bool:
-        try:
-            if group is not None:
-                await call("elbv2", "delete_target_group", Response, TargetGroupArn=group.target_group_arn)
-        except Refused as refused:
-            if refused.code != "ResourceInUse":
-                raise
-            return False
-        return True
-
-    if not await poll(deleted, within=visible_within()):
-        raise ToolUnavailable("the target group is still in use", retry_after=IN_USE_DELAY)
+    try:
+        if group is not None:
+            await call("elbv2", "delete_target_group", Response, TargetGroupArn=group.target_group_arn)
+    except Refused as refused:
+        if refused.code != "ResourceInUse":
+            raise
+        return Pending(reference=_name(step), deadline=SETTLES_WITHIN, message="the load balancer to disappear")
     return Undone(effective=balancer is not None or group is not None)
 
 

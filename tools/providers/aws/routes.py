@@ -7,16 +7,16 @@ Source: the documentation of ChangeResourceRecordSets.
 """
 
 from collections.abc import Iterable
-from datetime import timedelta
 from typing import Annotated, Literal
 
 from pydantic import Field, StringConstraints
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.types import Frozen, JsonObject, ListedEffect, ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.pending import Pending
+from countermand.saga.model.types import Frozen, JsonObject, ListedEffect, StepContext, Undone
 from countermand.tools.providers.aws.connection import Refused, Response, call, call_all
 from countermand.tools.providers.aws.load_balancers import Target
-from countermand.tools.providers.aws.waiting import poll
+from countermand.tools.providers.aws.waiting import SETTLES_WITHIN
 
 HostName = Annotated[
     str, StringConstraints(to_lower=True, max_length=253, pattern=r"^([A-Za-z0-9-]{1,63}\.)+[A-Za-z0-9-]{2,63}$")
@@ -24,9 +24,6 @@ HostName = Annotated[
 
 Records = tuple[JsonObject, ...]
 """Record sets, exactly as AWS returns them."""
-
-SPREADS_WITHIN = timedelta(seconds=55)
-"""How long a change may take to reach all of Route 53's servers; usually it takes less than a minute."""
 
 _OWNER, _LABEL = "_countermand.", "countermand "
 
@@ -82,8 +79,8 @@ async def current_records(hostname: str) -> Records:
     return await _current(await _zone_of(hostname), hostname)
 
 
-async def replace(step: StepContext, route: RouteHostName) -> Routed:
-    """Lead a host name to load balancers, if its records are still the expected ones, and wait for all servers."""
+async def replace(step: StepContext, route: RouteHostName) -> Routed | Pending:
+    """Lead a host name to load balancers, if it has the expected records; pending until all servers have it."""
     own = [(f"{route.hostname}.", "A"), (f"{_OWNER}{route.hostname}.", "TXT")]
     for record in route.replaces:
         if (record.get("Name"), record.get("Type")) not in own:
@@ -99,24 +96,24 @@ async def replace(step: StepContext, route: RouteHostName) -> Routed:
             raise
         # An earlier attempt did it.
         return Routed(hostname=route.hostname)
-
-    async def in_sync() -> bool:
-        try:
-            described = await call("route53", "get_change", Changed, Id=changed.id)
-        except ToolRefused as refused:
-            raise ToolUnavailable(f"the change was made, but its status can't be read: {refused}") from None
-        return described.change_info.status == "INSYNC"
-
-    if not await poll(in_sync, within=SPREADS_WITHIN):
-        raise ToolUnavailable(f"the change of {route.hostname} is still spreading")
-    return Routed(hostname=route.hostname)
+    return await _spread(changed.id, route)
 
 
-async def find_replacement(step: StepContext, route: RouteHostName) -> Probed[Routed]:
-    """Whether a host name has a step's records."""
-    if _same(await current_records(route.hostname), _records(step, route)):
-        return Probed(ProbeAnswer.LANDED, Routed(hostname=route.hostname))
-    return Probed(ProbeAnswer.NOT_LANDED)
+async def find_replacement(step: StepContext, route: RouteHostName) -> Routed | Pending | None:
+    """A step's route, if the host name has its records."""
+    if not _same(await current_records(route.hostname), _records(step, route)):
+        return None
+    return await _spread(step.reference, route) if step.reference else Routed(hostname=route.hostname)
+
+
+async def _spread(change_id: str, route: RouteHostName) -> Routed | Pending:
+    try:
+        described = await call("route53", "get_change", Changed, Id=change_id)
+    except ToolRefused as refused:
+        raise ToolUnavailable(f"the change was made, but its status can't be read: {refused}") from None
+    if described.change_info.status == "INSYNC":
+        return Routed(hostname=route.hostname)
+    return Pending(reference=change_id, deadline=SETTLES_WITHIN, message=f"{route.hostname} to reach all name servers")
 
 
 async def restore(step: StepContext, route: RouteHostName, result: Routed | None) -> Undone:

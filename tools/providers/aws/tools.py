@@ -6,7 +6,7 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
-from countermand.saga.model.errors import ToolUnavailable
+from countermand.saga.model.pending import Pending
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
 from countermand.tools.decorator import compensable, read_only
@@ -15,14 +15,12 @@ from countermand.tools.providers.aws import instances, load_balancers, routes
 from countermand.tools.providers.aws.instances import Instances, Launch
 from countermand.tools.providers.aws.load_balancers import LoadBalancer
 from countermand.tools.providers.aws.routes import HostName, Routed, RouteHostName
-from countermand.tools.providers.aws.waiting import poll
+from countermand.tools.providers.aws.waiting import SETTLES_WITHIN
 
 InstanceId = Annotated[str, StringConstraints(pattern=r"^i-[0-9a-f]{8,17}$")]
 
 LATEST = timedelta(seconds=15)
 """Start-to-close of the calls that create something: the undo of an unknown one waits for this time."""
-
-READY_WITHIN = timedelta(minutes=5)
 
 
 class LaunchInstances(Frozen):
@@ -38,7 +36,7 @@ class LaunchInstances(Frozen):
     )
 
 
-async def terminate_instances(call: StepContext, _args: LaunchInstances, result: Instances | None) -> Undone:
+async def terminate_instances(call: StepContext, _args: LaunchInstances, result: Instances | None) -> Undone | Pending:
     """Terminate the instances."""
     return await instances.terminate(call, result)
 
@@ -64,7 +62,7 @@ class BalanceInstances(Frozen):
     instance_ids: tuple[InstanceId, ...] = Field(min_length=1, description="The instances, as launched.")
 
 
-async def delete_balancer(call: StepContext, _args: BalanceInstances, _result: LoadBalancer | None) -> Undone:
+async def delete_balancer(call: StepContext, _args: BalanceInstances, _result: LoadBalancer | None) -> Undone | Pending:
     """Delete the load balancer and its target group."""
     return await load_balancers.delete(call)
 
@@ -110,10 +108,10 @@ async def restore_host_name(call: StepContext, args: RouteHostName, result: Rout
     probe=routes.find_replacement,
     guarantees=Guarantees(idempotent=True),
     cost="free",
-    execution=Execution(timeout=routes.SPREADS_WITHIN + timedelta(seconds=5), provider="route53"),
+    execution=Execution(timeout=LATEST, provider="route53"),
     monitoring=Monitoring(list_effects=routes.list_routes),
 )
-async def route_host_name(call: StepContext, args: RouteHostName) -> Routed:
+async def route_host_name(call: StepContext, args: RouteHostName) -> Routed | Pending:
     """Lead a host name to load balancers. It is refused if the current records are not the given ones."""
     return await routes.replace(call, args)
 
@@ -130,11 +128,11 @@ class Active(Frozen):
     load_balancer_arn: str
 
 
-@read_only(execution=Execution(timeout=READY_WITHIN + LATEST, provider="elb"))
-async def await_load_balancer(_call: StepContext, args: AwaitLoadBalancer) -> Active:
-    """Wait until a load balancer is active, for up to 5 minutes."""
-    if not await poll(lambda: load_balancers.is_active(args.load_balancer_arn), within=READY_WITHIN):
-        raise ToolUnavailable(f"{args.load_balancer_arn} is not active yet")
+@read_only(execution=Execution(provider="elb"))
+async def await_load_balancer(_call: StepContext, args: AwaitLoadBalancer) -> Active | Pending:
+    """Wait until a load balancer is active."""
+    if not await load_balancers.is_active(args.load_balancer_arn):
+        return Pending(reference=args.load_balancer_arn, deadline=SETTLES_WITHIN, message="the load balancer to start")
     return Active(load_balancer_arn=args.load_balancer_arn)
 
 

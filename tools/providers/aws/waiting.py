@@ -7,6 +7,9 @@ from typing import TypeVar
 
 ValueT = TypeVar("ValueT")
 
+SETTLES_WITHIN = timedelta(minutes=30)
+"""The deadline of what is pending at AWS; most changes take a minute or two."""
+
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
 
 

@@ -20,7 +20,7 @@ from http import HTTPStatus
 from typing import TypeVar
 
 import stripe
-from pydantic import SecretStr
+from pydantic import Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
@@ -36,7 +36,13 @@ IN_USE_DELAY = timedelta(seconds=3)
 
 
 class StripeAccount(BaseSettings):
-    """The account that tools charge for: ``STRIPE_API_KEY``, in the worker's environment only."""
+    """The account that tools charge for: ``STRIPE_API_KEY``, in the worker's environment only.
+
+    Attributes:
+        return_url: Where the customer lands after 3-D Secure. Without it, a card that requires this is declined.
+        challenge_minutes: How long the customer has for it.
+        webhook_secret: For ``countermand web``, which then needs a key that can read refunds.
+    """
 
     # A key from a file may end with a line end: the HTTP client would reject it, and log it.
     model_config = SettingsConfigDict(
@@ -45,6 +51,9 @@ class StripeAccount(BaseSettings):
 
     api_key: SecretStr = SecretStr("")
     api_base: str = "https://api.stripe.com"
+    return_url: str = ""
+    challenge_minutes: float = Field(default=15, gt=0, le=24 * 60)
+    webhook_secret: SecretStr = SecretStr("")
 
 
 class Refused(ToolRefused):
@@ -71,13 +80,18 @@ def use_account(account: Callable[[], StripeAccount]) -> AbstractContextManager[
     return bound(_account, account)
 
 
+def current_account() -> StripeAccount:
+    """The account that requests are made for."""
+    return _account.get()()
+
+
 def client() -> stripe.StripeClient:
     """The SDK's client for the account.
 
     Raises:
         ToolRefused: No account is configured.
     """
-    account = _account.get()()
+    account = current_account()
     if not account.api_key:
         raise ToolRefused("no Stripe account: set STRIPE_API_KEY in the worker's environment")
     return _client(account.api_key.get_secret_value(), account.api_base)

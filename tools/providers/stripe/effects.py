@@ -9,7 +9,7 @@ from countermand.saga.model.types import EffectStatus, ListedEffect
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.tools.providers.stripe.amounts import from_stripe
 from countermand.tools.providers.stripe.connection import answered, client
-from countermand.tools.providers.stripe.payments import CAPTURE_KEY, KEY, TOOL, metadata_of
+from countermand.tools.providers.stripe.metadata import CAPTURE_KEY, KEY, TOOL, metadata_of
 
 
 async def list_holds(tool: str) -> list[ListedEffect]:

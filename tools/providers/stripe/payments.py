@@ -7,19 +7,22 @@ import time
 from dataclasses import dataclass
 from datetime import timedelta
 
-from stripe import PaymentIntent, Refund
+from stripe import PaymentIntent
 from stripe.params import PaymentIntentCaptureParams, PaymentIntentCreateParams
 
-from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import Frozen, Money, ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.pending import Failed, Pending
+from countermand.saga.model.types import Frozen, Money, StepContext, Undone
 from countermand.tools.providers.stripe.amounts import from_stripe, to_stripe
-from countermand.tools.providers.stripe.connection import Refused, answered, client
+from countermand.tools.providers.stripe.connection import Refused, answered, client, current_account
 from countermand.tools.providers.stripe.keys import close, send_once
+from countermand.tools.providers.stripe.metadata import CAPTURE_KEY, KEY, TOOL, metadata_of
+from countermand.tools.providers.stripe.refunds import refund_once
 
-KEY, CAPTURE_KEY, TOOL = "countermand_key", "countermand_capture_key", "countermand_tool"
-"""The metadata fields with the keys of the steps that made a hold, a refund or a capture, and with the hold's tool."""
+_ABANDONED, _WRONG_STATE = "abandoned", "payment_intent_unexpected_state"
+_HELD, _CAPTURED = ("requires_capture", "succeeded"), ("processing", "succeeded")
 
-_ABANDONED = "abandoned"
+_PROCESSED_WITHIN = timedelta(days=3)
 
 _SEARCHABLE_AFTER = timedelta(hours=1)
 """The search index can lag behind by this time; newer payments are listed. Source: https://docs.stripe.com/search."""
@@ -44,61 +47,82 @@ class CardPayment(Frozen):
     total: Money
 
 
-async def authorize(call: StepContext, charge: Charge) -> CardPayment:
-    """Hold an amount on a card."""
-    made = await send_once(call.key, lambda key: _authorize(call, charge, key), lambda: _find(call.step_key))
-    return _payment(await _still_in_effect(made))
+async def authorize(call: StepContext, charge: Charge) -> CardPayment | Pending:
+    """Hold an amount on a card. It is pending while the customer answers the bank's challenge."""
+    made = await send_once(call.key, lambda key: _authorize(call, charge, key), lambda: _find(call))
+    return _accepted(_outcome(await _still_in_effect(made), *_HELD))
 
 
-async def find_authorization(call: StepContext, _args: object) -> Probed[CardPayment]:
-    """Whether a step's hold was made, and is still held or captured."""
-    made = await _find(call.step_key)
-    if made is None or made.status in {"canceled", "requires_payment_method"}:
-        return Probed(ProbeAnswer.NOT_LANDED)
-    return Probed(ProbeAnswer.LANDED, _payment(made))
+async def find_authorization(call: StepContext) -> CardPayment | Pending | Failed | None:
+    """A step's hold, if it is still held or captured."""
+    made = await _find(call)
+    return _outcome(made, *_HELD) if made else None
 
 
-async def release(call: StepContext, charge: Charge | None, result: CardPayment | None) -> Undone:
+async def release(call: StepContext, charge: Charge | None, result: CardPayment | None) -> Undone | Pending:
     """Release a hold, or refund it if it was captured since. The charge is only needed without a result."""
-    if charge is not None:
+    if charge is not None and not (call.reference or call.undo_reference):
         amount = to_stripe(charge.amount)
         await close(call.step_key, amount, charge.amount.currency, lambda key: _authorize(call, charge, key))
-    made = await (_read(result.payment_id) if result else _find(call.step_key))
+    made = await (_read(result.payment_id) if result else _find(call))
     if made is None:
         return Undone(effective=False)
-    if made.status == "succeeded":
-        return await _refund(call, made)
+    if made.status in _CAPTURED:
+        return await _pay_back(call, made)
     if made.status == "canceled":
         # By an earlier attempt, or by Stripe when the hold expired.
         return Undone(effective=made.cancellation_reason == _ABANDONED)
+    # Stripe would repeat the refusal of a cancel that the end of the challenge has overtaken.
+    key = f"{call.key}:challenge" if made.status == "requires_action" else call.key
+    try:
+        await send_once(key, lambda key: _cancel(made.id, key), lambda: _canceled(made.id))
+    except Refused as refused:
+        if refused.code != _WRONG_STATE:
+            raise
+        raise ToolUnavailable(f"payment {made.id} changed while it was being canceled") from None
     held = made.status == "requires_capture"
-    await send_once(call.key, lambda key: _cancel(made.id, key), lambda: _canceled(made.id))
     return Undone(effective=held, detail="hold released" if held else "")
 
 
-async def capture(call: StepContext, payment_id: str, amount: Money | None) -> CardPayment:
+async def capture(call: StepContext, payment_id: str, amount: Money | None) -> CardPayment | Pending:
     """Capture a hold, or a part of it; the rest is released."""
-    made = await send_once(
-        call.key, lambda key: _capture(call, payment_id, amount, key), lambda: _captured(call, payment_id)
-    )
-    return _payment(await _still_in_effect(made))
+    try:
+        made = await send_once(
+            call.key, lambda key: _capture(call, payment_id, amount, key), lambda: _captured(call, payment_id)
+        )
+    except Refused as refused:
+        if refused.code == _WRONG_STATE and (await _read(payment_id)).cancellation_reason in {"automatic", "expired"}:
+            raise ToolRefused(f"the authorization of {payment_id} has expired: hold the amount again") from None
+        raise
+    return _accepted(_outcome(await _still_in_effect(made), "succeeded"))
 
 
-async def find_capture(call: StepContext, payment_id: str) -> Probed[CardPayment]:
-    """Whether a step captured the payment, and it is not refunded."""
-    made = await _captured(call, payment_id)
+async def find_capture(call: StepContext, payment_id: str) -> CardPayment | Pending | Failed | None:
+    """A step's capture, unless it is refunded."""
+    made = await (_read(payment_id) if call.reference else _captured(call, payment_id))
     if made is None or _is_refunded(made):
-        return Probed(ProbeAnswer.NOT_LANDED)
-    return Probed(ProbeAnswer.LANDED, _payment(made))
+        return None
+    return (
+        Failed(reason="Stripe: the capture failed")
+        if made.status == "requires_capture"
+        else _outcome(made, "succeeded")
+    )
 
 
-async def refund(call: StepContext, payment_id: str, amount: Money | None, result: CardPayment | None) -> Undone:
+async def refund(
+    call: StepContext, payment_id: str, amount: Money | None, result: CardPayment | None
+) -> Undone | Pending:
     """Refund what a step captured."""
-    if result is None:
+    if result is None and not (call.reference or call.undo_reference):
         held = await _read(payment_id)
         await close(call.step_key, held.amount, held.currency, lambda key: _capture(call, payment_id, amount, key))
     made = await _captured(call, payment_id)
-    return await _refund(call, made) if made else Undone(effective=False)
+    return await _pay_back(call, made) if made else Undone(effective=False)
+
+
+async def _pay_back(call: StepContext, made: PaymentIntent) -> Undone | Pending:
+    """A payment that is processing can be neither canceled nor refunded yet."""
+    return _processing(made) if made.status == "processing" else await refund_once(call, made.id)
 
 
 async def _authorize(call: StepContext, charge: Charge, key: str) -> PaymentIntent:
@@ -107,13 +131,15 @@ async def _authorize(call: StepContext, charge: Charge, key: str) -> PaymentInte
         "currency": charge.amount.currency,
         "capture_method": "manual",
         "confirm": True,
-        # Nobody is there to authenticate: such a card is declined.
-        "error_on_requires_action": True,
         "payment_method": charge.payment_method,
         "allowed_payment_method_types": ["card"],
         "description": charge.description,
         "metadata": {KEY: call.step_key, TOOL: charge.tool},
     }
+    if return_url := current_account().return_url:
+        params["return_url"] = return_url
+    else:
+        params["error_on_requires_action"] = True
     if charge.customer is not None:
         params["customer"] = charge.customer
     return await answered(client().v1.payment_intents.create_async(params, {"idempotency_key": key}))
@@ -144,16 +170,18 @@ async def _canceled(payment_id: str) -> PaymentIntent | None:
 
 async def _captured(call: StepContext, payment_id: str) -> PaymentIntent | None:
     made = await _read(payment_id)
-    return made if made.status == "succeeded" and metadata_of(made, CAPTURE_KEY) == call.step_key else None
+    return made if made.status in _CAPTURED and metadata_of(made, CAPTURE_KEY) == call.step_key else None
 
 
 async def _read(payment_id: str) -> PaymentIntent:
     return await answered(client().v1.payment_intents.retrieve_async(payment_id, {"expand": ["latest_charge"]}))
 
 
-async def _find(key: str) -> PaymentIntent | None:
+async def _find(call: StepContext) -> PaymentIntent | None:
     """The payment intent of a step: a recent one by listing, an older one by the search, which lags behind."""
-    intents = client().v1.payment_intents
+    if call.reference:
+        return await _read(call.reference.partition("/")[0])
+    intents, key = client().v1.payment_intents, call.step_key
     since = int(time.time() - _SEARCHABLE_AFTER.total_seconds())
     recent = await answered(intents.list_async({"created": {"gte": since}, "limit": 100}))
     async for made in recent.auto_paging_iter():
@@ -185,41 +213,32 @@ def _is_refunded(made: PaymentIntent) -> bool:
     return charge is not None and not isinstance(charge, str) and charge.refunded
 
 
-async def _refund(call: StepContext, made: PaymentIntent) -> Undone:
-    """Refund a payment once, also if the first attempt was made more than 24 hours ago.
-
-    Without an amount, Stripe refunds what has not been refunded yet.
-    """
-    refunds = client().v1.refunds
-
-    async def find() -> str | None:
-        listed = await answered(refunds.list_async({"payment_intent": made.id, "limit": 100}))
-        async for existing in listed.auto_paging_iter():
-            if metadata_of(existing, KEY) == call.key:
-                if existing.status == "failed":
-                    raise ToolRefused(
-                        f"refund {existing.id} failed ({existing.failure_reason}): pay the customer another way"
-                    )
-                return f"refund {existing.id} {existing.status}"
-        return None
-
-    async def send(key: str) -> str:
-        created = await answered(
-            refunds.create_async({"payment_intent": made.id, "metadata": {KEY: call.key}}, {"idempotency_key": key})
-        )
-        return f"refund {created.id} {created.status}"
-
-    try:
-        return Undone(effective=True, detail=await find() or await send_once(call.key, send, find))
-    except Refused as refused:
-        if refused.code != "charge_already_refunded":
-            raise
-        return Undone(effective=False, detail="it was already refunded")
+def _outcome(made: PaymentIntent, *done: str) -> CardPayment | Pending | Failed:
+    """What a payment's status means for a step. Source: https://docs.stripe.com/payments/paymentintents/lifecycle."""
+    if made.status in done:
+        return _payment(made)
+    if made.status == "requires_action":
+        redirect = getattr(made.next_action, "redirect_to_url", None)
+        within = timedelta(minutes=current_account().challenge_minutes)
+        message = f"the confirmation of {_payment(made).total} with the card's bank"
+        return Pending(reference=made.id, deadline=within, message=message, url=redirect.url if redirect else None)
+    if made.status not in {"canceled", "requires_payment_method"}:
+        return _processing(made)
+    error = getattr(made, "last_payment_error", None)
+    return Failed(reason=f"Stripe: {error.message if error else f'payment {made.id} was canceled'}")
 
 
-def metadata_of(made: PaymentIntent | Refund, field: str) -> str | None:
-    """A field of an object's metadata."""
-    return made.metadata[field] if made.metadata and field in made.metadata else None
+def _processing(made: PaymentIntent) -> Pending:
+    # Another reference than the challenge's, so that it gets a deadline of its own.
+    return Pending(
+        reference=f"{made.id}/processing", deadline=_PROCESSED_WITHIN, message="Stripe to process the payment"
+    )
+
+
+def _accepted(outcome: CardPayment | Pending | Failed) -> CardPayment | Pending:
+    if isinstance(outcome, Failed):
+        raise ToolRefused(outcome.reason)
+    return outcome
 
 
 def _payment(made: PaymentIntent) -> CardPayment:

@@ -6,8 +6,9 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
+from countermand.saga.model.pending import Failed, Pending
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, Money, Probed, StepContext, Undone
+from countermand.saga.model.types import Frozen, Money, StepContext, Undone
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 from countermand.tools.providers.stripe import payments
@@ -38,7 +39,9 @@ class CaptureCardPayment(Frozen):
     amount: Money | None = Field(default=None, description="A part of the held amount; the rest is released.")
 
 
-async def release_card_payment(call: StepContext, args: HoldCardPayment, result: CardPayment | None) -> Undone:
+async def release_card_payment(
+    call: StepContext, args: HoldCardPayment, result: CardPayment | None
+) -> Undone | Pending:
     """Release the hold, or refund the payment if it was captured since."""
     return await payments.release(call, None if result else _charge(args), result)
 
@@ -55,17 +58,19 @@ async def _amount(args: HoldCardPayment) -> Money:
     execution=Execution(timeout=SLOWEST, independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_card_payment"), money="hold"),
 )
-async def hold_card_payment(call: StepContext, args: HoldCardPayment) -> CardPayment:
+async def hold_card_payment(call: StepContext, args: HoldCardPayment) -> CardPayment | Pending:
     """Hold an amount on a customer's card, for up to 7 days. The card is not charged yet."""
     return await payments.authorize(call, _charge(args))
 
 
-async def refund_card_payment(call: StepContext, args: CaptureCardPayment, result: CardPayment | None) -> Undone:
+async def refund_card_payment(
+    call: StepContext, args: CaptureCardPayment, result: CardPayment | None
+) -> Undone | Pending:
     """Refund the captured amount."""
     return await payments.refund(call, args.payment_id, args.amount, result)
 
 
-async def _find_capture(call: StepContext, args: CaptureCardPayment) -> Probed[CardPayment]:
+async def _find_capture(call: StepContext, args: CaptureCardPayment) -> CardPayment | Pending | Failed | None:
     return await payments.find_capture(call, args.payment_id)
 
 
@@ -77,7 +82,7 @@ async def _find_capture(call: StepContext, args: CaptureCardPayment) -> Probed[C
     execution=Execution(timeout=SLOWEST, provider="stripe"),
     monitoring=Monitoring(list_effects=list_captures, money="capture"),
 )
-async def capture_card_payment(call: StepContext, args: CaptureCardPayment) -> CardPayment:
+async def capture_card_payment(call: StepContext, args: CaptureCardPayment) -> CardPayment | Pending:
     """Capture a payment that hold_card_payment holds. This charges the card."""
     return await payments.capture(call, args.payment_id, args.amount)
 

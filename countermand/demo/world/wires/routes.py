@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from fastapi import FastAPI, Request, Response
 from fastapi.responses import JSONResponse
 
+from countermand.demo.world.access import CHALLENGE
 from countermand.demo.world.simulation import Simulation
 from countermand.demo.world.wires import smtp
 
@@ -47,9 +48,15 @@ def add_wires(app: FastAPI, simulation: Simulation) -> None:
 
         return await handle(simulation, request, request.url.path.removeprefix(AWS))
 
+    async def challenge(request: Request) -> Response:
+        from countermand.demo.world.wires.stripe.challenge import handle  # noqa: PLC0415
+
+        return await handle(simulation, request)
+
     async def smtp_port(request: Request) -> Response:
         return JSONResponse(request.app.state.smtp_port)
 
+    app.add_route(f"{CHALLENGE}{{payment}}", challenge, methods=["GET", "POST"])
     app.add_route(SMTP_PORT, smtp_port)
     for path, serve in ((f"{STRIPE}/{{rest:path}}", stripe), (AWS, aws), (f"{AWS}/{{rest:path}}", aws)):
         app.add_route(path, serve, methods=["GET", "POST"])

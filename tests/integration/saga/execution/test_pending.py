@@ -26,7 +26,7 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from tests.support.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer
+from tests.support.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer, awaited
 
 
 @compensable(undo=lambda: None)
@@ -54,17 +54,8 @@ class Order:
     def books(self) -> Books:
         return BOOKS[self.handle.id]
 
-    async def awaited(self, *, undo: bool = False) -> PendingStep:
-        shown: list[PendingStep] = []
-
-        async def is_shown() -> bool:
-            shown.extend(
-                wait for wait in (await read_saga(self.env.client, self.handle.id)).pending if wait.undo == undo
-            )
-            return bool(shown)
-
-        await until(is_shown)
-        return shown[0]
+    async def awaited(self) -> PendingStep:
+        return await awaited(self.env.client, self.handle.id)
 
     async def report(self, key: str, **news: object) -> str:
         return await complete(self.env.client, Completion.model_validate({"key": key, **news}))

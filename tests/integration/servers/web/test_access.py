@@ -38,6 +38,7 @@ OPERATORS = callers("operator")
 ALL_OPERATORS = OPERATORS | {"operator-foreign"}
 
 PUBLIC = {
+    *("POST /callbacks/{token}", "POST /webhooks/stripe"),
     *(f"GET {page}" for page in PAGES),
     *("GET /static/{file}", "GET /.well-known/agent-card.json"),
     *("GET /api/login", "POST /api/login", "POST /api/logout", "GET /auth/login", "GET /auth/callback"),

@@ -9,6 +9,7 @@ class Card:
 
     code: str | None = None
     decline_code: str | None = None
+    challenged: bool = False
     disputed: bool = False
     refund_fails: bool = False
 
@@ -21,7 +22,8 @@ CARDS = {
     "pm_card_visa_chargeDeclinedLostCard": Card("card_declined", "lost_card"),
     "pm_card_chargeDeclinedExpiredCard": Card("expired_card"),
     "pm_card_chargeDeclinedProcessingError": Card("processing_error"),
-    "pm_card_authenticationRequired": Card("authentication_required", "authentication_required"),
+    "pm_card_authenticationRequired": Card("authentication_required", "authentication_required", challenged=True),
+    "pm_card_threeDSecure2Required": Card("authentication_required", "authentication_required", challenged=True),
     "pm_card_createDispute": Card(disputed=True),
     "pm_card_refundFail": Card(refund_fails=True),
 }

@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from fastapi import Request, Response
 from pydantic import BaseModel, JsonValue, ValidationError
 
+from countermand.demo.world.access import CHALLENGE
 from countermand.demo.world.errors import ApiError
 from countermand.demo.world.fault_injection import answer, as_http
 from countermand.demo.world.faults import Fault
@@ -23,7 +24,13 @@ from countermand.demo.world.wires.stripe.errors import StripeFailure, invalid
 from countermand.demo.world.wires.stripe.form import parse_form
 from countermand.demo.world.wires.stripe.objects import Charge
 from countermand.demo.world.wires.stripe.payment_intents import Params
-from countermand.demo.world.wires.stripe.refunds import CreateRefund, ListRefunds, create_refund, list_refunds
+from countermand.demo.world.wires.stripe.refunds import (
+    CreateRefund,
+    ListRefunds,
+    create_refund,
+    list_refunds,
+    read_refund,
+)
 
 ParamsT = TypeVar("ParamsT", bound=Params)
 Found = StoredObject | Sequence[StoredObject]
@@ -58,6 +65,7 @@ OPERATIONS = (
     _operation("read_payment_intent", "GET /v1/payment_intents/:id", Params, intents.read),
     _operation("create_refund", "POST /v1/refunds", CreateRefund, create_refund),
     _operation("list_refunds", "GET /v1/refunds", ListRefunds, list_refunds),
+    _operation("read_refund", "GET /v1/refunds/:id", Params, read_refund),
 )
 
 
@@ -72,7 +80,7 @@ async def handle(simulation: Simulation, request: Request, path: str) -> Respons
         if len(key) > keys.MAX_LENGTH:
             raise invalid("Idempotency-Key", f"Idempotency keys are at most {keys.MAX_LENGTH} characters.")
         fingerprint = hashlib.sha256(f"{path} {params.model_dump_json()}".encode()).hexdigest()
-        handler = _Handler(simulation, operation, identity, params, key, fingerprint)
+        handler = _Handler(simulation, operation, identity, params, key, fingerprint, str(request.base_url).rstrip("/"))
         with simulation.claim("stripe", key, "") if key else nullcontext():
             fault = simulation.next_fault(operation.name, key)
             return await answer(simulation, request, handler, fault)
@@ -92,6 +100,7 @@ class _Handler:
     params: Params
     key: str
     fingerprint: str
+    base_url: str
 
     def fail(self, fault: Fault) -> RawResponse:
         response = fault.response()
@@ -121,13 +130,13 @@ class _Handler:
         output = self.operation.run(store, self.id, self.params)
         expand = {name.removeprefix("data.") for name in self.params.expand}
         if isinstance(output, StoredObject):
-            return _success(_expanded(store, output, expand))
+            return _success(_expanded(store, output, expand, self.base_url))
         limit = getattr(self.params, "limit", len(output))
         page: dict[str, JsonValue] = {
             "object": "search_result" if isinstance(self.params, intents.Search) else "list",
             "url": self.operation.path.pattern,
             "has_more": len(output) > limit,
-            "data": [_expanded(store, item, expand) for item in output[:limit]],
+            "data": [_expanded(store, item, expand, self.base_url) for item in output[:limit]],
         }
         return _success(page)
 
@@ -156,8 +165,11 @@ def _parsed(model: type[Params], sent: str) -> Params:
         raise invalid(name, f"{name}: {first['msg']}") from error
 
 
-def _expanded(store: Store, resource: BaseModel, expand: set[str]) -> JsonValue:
+def _expanded(store: Store, resource: BaseModel, expand: set[str], base_url: str) -> JsonValue:
     fields = resource.model_dump(mode="json")
+    if fields.get("status") == "requires_action":
+        page = {"url": f"{base_url}{CHALLENGE}{fields['id']}"}
+        fields["next_action"] = {"type": "redirect_to_url", "redirect_to_url": page}
     for name in expand:
         if name != "latest_charge" or name not in fields:
             raise invalid("expand", f"This property cannot be expanded ({name}).")

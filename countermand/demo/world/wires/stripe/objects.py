@@ -5,7 +5,9 @@ from typing import Literal
 from countermand.demo.world.wires.store import StoredObject
 
 Metadata = dict[str, str]
-Status = Literal["requires_payment_method", "requires_capture", "canceled", "succeeded"]
+Status = Literal[
+    "requires_payment_method", "requires_action", "requires_capture", "processing", "canceled", "succeeded"
+]
 
 
 class PaymentIntent(StoredObject):
@@ -22,6 +24,7 @@ class PaymentIntent(StoredObject):
     currency: str
     customer: str | None = None
     description: str | None = None
+    last_payment_error: dict[str, str] | None = None
     latest_charge: str | None = None
     livemode: Literal[False] = False
     metadata: Metadata

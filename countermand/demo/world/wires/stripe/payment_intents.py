@@ -47,6 +47,7 @@ class Create(Params):
     metadata: Metadata = Field(default={})
     off_session: bool = False
     payment_method: str | None = None
+    return_url: str | None = None
 
 
 class Capture(Params):
@@ -100,6 +101,8 @@ def create(store: Store, _id: str, params: Create) -> PaymentIntent:
     card = CARDS.get(params.payment_method or "")
     if card is None:
         raise missing("PaymentMethod", params.payment_method or "", "payment_method")
+    if card.challenged and not (params.error_on_requires_action or params.off_session):
+        return _changed(store, made, status="requires_action", payment_method=params.payment_method)
     if card.code:
         store.put(made)
         raise StripeFailure(
@@ -110,7 +113,25 @@ def create(store: Store, _id: str, params: Create) -> PaymentIntent:
             decline_code=card.decline_code,
             payment_intent=made.model_dump(mode="json"),
         )
-    manual = params.capture_method == "manual"
+    return _authorized(store, made.model_copy(update={"payment_method": params.payment_method}))
+
+
+def answer_challenge(store: Store, made: PaymentIntent, *, approved: bool) -> PaymentIntent:
+    """End the challenge of a payment that requires action."""
+    if approved:
+        return _authorized(store, made)
+    error = {"code": "payment_intent_authentication_failure", "message": "The payment method has failed authentication"}
+    return _changed(store, made, status="requires_payment_method", payment_method=None, last_payment_error=error)
+
+
+def _changed(store: Store, made: PaymentIntent, **fields: object) -> PaymentIntent:
+    changed = made.model_copy(update=fields)
+    store.put(changed)
+    return changed
+
+
+def _authorized(store: Store, made: PaymentIntent) -> PaymentIntent:
+    manual = made.capture_method == "manual"
     charge = Charge(
         id=store.new_id("ch"),
         amount=made.amount,
@@ -118,7 +139,7 @@ def create(store: Store, _id: str, params: Create) -> PaymentIntent:
         captured=not manual,
         created=made.created,
         currency=made.currency,
-        disputed=card.disputed,
+        disputed=CARDS[made.payment_method or ""].disputed,
         payment_intent=made.id,
     )
     made = made.model_copy(
@@ -127,7 +148,6 @@ def create(store: Store, _id: str, params: Create) -> PaymentIntent:
             "amount_capturable": made.amount if manual else 0,
             "amount_received": charge.amount_captured,
             "latest_charge": charge.id,
-            "payment_method": params.payment_method,
         }
     )
     store.put(made)
@@ -148,7 +168,7 @@ def capture(store: Store, identity: str, params: Capture) -> PaymentIntent:
         )
     made = made.model_copy(
         update={
-            "status": "succeeded",
+            "status": "processing" if store.call.settings.captures_held else "succeeded",
             "amount_capturable": 0,
             "amount_received": amount,
             "metadata": {**made.metadata, **params.metadata},
@@ -163,8 +183,8 @@ def capture(store: Store, identity: str, params: Capture) -> PaymentIntent:
 def cancel(store: Store, identity: str, params: Cancel) -> PaymentIntent:
     """Cancel a payment intent and release its hold."""
     made = read(store, identity)
-    if made.status not in {"requires_payment_method", "requires_capture"}:
-        raise wrong_state(made.status, "canceled", "requires_payment_method, requires_capture, requires_confirmation")
+    if made.status not in {"requires_payment_method", "requires_action", "requires_capture"}:
+        raise wrong_state(made.status, "canceled", "requires_payment_method, requires_capture, requires_action")
     return _canceled(store, made, params.cancellation_reason)
 
 
@@ -175,6 +195,8 @@ def read(store: Store, identity: str, _params: Params | None = None) -> PaymentI
         raise missing("payment_intent", identity, "intent")
     if made.status == "requires_capture" and made.created + HOLD_S < store.call.now:
         return _canceled(store, made, "automatic")
+    if made.status == "processing" and not store.call.settings.captures_held:
+        return _changed(store, made, status="succeeded")
     return made
 
 

@@ -5,7 +5,7 @@ from pydantic import Field
 from countermand.demo.world.models.common import Money
 from countermand.demo.world.wires.store import Store
 from countermand.demo.world.wires.stripe.cards import CARDS
-from countermand.demo.world.wires.stripe.errors import StripeFailure
+from countermand.demo.world.wires.stripe.errors import StripeFailure, missing
 from countermand.demo.world.wires.stripe.objects import Metadata, Refund
 from countermand.demo.world.wires.stripe.payment_intents import Listing, Params, charge_of, read
 
@@ -32,7 +32,7 @@ def create_refund(store: Store, _id: str, params: CreateRefund) -> Refund:
     left = charge.amount_captured - charge.amount_refunded
     if charge.disputed:
         raise StripeFailure(400, "charge_disputed", f"Charge {charge.id} has been charged back; cannot issue a refund.")
-    if not charge.captured:
+    if payment.status != "succeeded":
         raise StripeFailure(
             400, "charge_not_refundable", "This PaymentIntent is not captured: cancel it instead of refunding it."
         )
@@ -52,13 +52,19 @@ def create_refund(store: Store, _id: str, params: CreateRefund) -> Refund:
         metadata=params.metadata,
         payment_intent=payment.id,
         reason=params.reason,
-        status="pending" if store.call.settings.refunds_held else "succeeded",
+        status="pending",
     )
     refunded = charge.amount_refunded + amount
     store.put(refund)
     store.put(charge.model_copy(update={"amount_refunded": refunded, "refunded": refunded == charge.amount_captured}))
-    store.call.record("undo", "charge", payment.id, Money(amount=amount, currency=charge.currency))
-    return refund
+    return _settled(store, refund)
+
+
+def read_refund(store: Store, identity: str, _params: Params) -> Refund:
+    """A refund as it is now."""
+    if (refund := store.find(Refund, identity)) is None:
+        raise missing("refund", identity)
+    return _settled(store, refund)
 
 
 def list_refunds(store: Store, _id: str, params: ListRefunds) -> list[Refund]:
@@ -74,8 +80,14 @@ def list_refunds(store: Store, _id: str, params: ListRefunds) -> list[Refund]:
 
 
 def _settled(store: Store, refund: Refund) -> Refund:
-    """Some refunds fail later, and the money stays with the merchant."""
+    """A refund is paid once the balance allows it. Some fail later, and the money stays with the merchant."""
     payment = read(store, refund.payment_intent)
+    money = Money(amount=refund.amount, currency=refund.currency)
+    if refund.status == "pending" and not store.call.settings.refunds_held:
+        paid = refund.model_copy(update={"status": "succeeded"})
+        store.put(paid)
+        store.call.record("undo", "charge", payment.id, money)
+        return paid
     due = refund.created + store.call.settings.refund_delay_s < store.call.now
     if refund.status != "succeeded" or not due or not CARDS[payment.payment_method or ""].refund_fails:
         return refund
@@ -84,4 +96,5 @@ def _settled(store: Store, refund: Refund) -> Refund:
     store.put(failed)
     update = {"amount_refunded": charge.amount_refunded - refund.amount, "refunded": False}
     store.put(charge.model_copy(update=update))
+    store.call.record("do", "charge", payment.id, money)
     return failed

@@ -4,8 +4,10 @@ import pytest
 
 from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.types import ProbeAnswer
+from countermand.saga.model.pending import Pending
+from countermand.saga.model.types import ProbeAnswer, Undone
 from countermand.testing.contract import check_tool
+from countermand.testing.finishing import finish_call
 from countermand.tools.providers.aws.tools import (
     AwaitLoadBalancer,
     BalanceInstances,
@@ -64,6 +66,7 @@ async def test_an_instance_that_is_not_yet_visible_is_found_and_terminated(world
         await launch_instances.forward(call, args)
     hidden = await world.fault("ec2.DescribeInstances", "stale", times=2, delay_s=3600)
     undone = await terminate_instances(undo_of(call), args, None)
+    assert isinstance(undone, Undone)
     assert undone.effective
     assert await world.fired(hidden) == 2
     assert await world.active_effects() == []
@@ -82,10 +85,9 @@ async def test_an_undo_waits_until_the_instances_are_terminated(world: WorldUnde
     args, call = await a_launch(), a_call()
     made = await launch_instances.forward(call, args)
     await world.seed(terminate_delay_s=40)
-    with pytest.raises(ToolUnavailable, match="still shutting down"):
-        await terminate_instances(undo_of(call), args, made)
+    assert isinstance(await terminate_instances(undo_of(call), args, made), Pending)
     await world.advance_clock(60)
-    assert (await terminate_instances(again(undo_of(call)), args, made)).effective
+    assert isinstance(await terminate_instances(again(undo_of(call)), args, made), Undone)
 
 
 @pytest.mark.parametrize("failing", ["elbv2.CreateLoadBalancer", "elbv2.CreateListener"])
@@ -123,7 +125,7 @@ async def test_a_route_is_done_once_all_servers_have_it(world: WorldUnderTest) -
     args = await a_route()
     await world.seed(propagation_delay_s=0.5)
     asked = await world.fault("route53.GetChange", "slow", delay_s=0)
-    await route_host_name.forward(a_call(), args)
+    await finish_call(route_host_name, a_call(), args)
     assert await world.fired(asked) > 1
 
 
@@ -133,7 +135,7 @@ async def test_a_load_balancer_is_awaited(world: WorldUnderTest) -> None:
     balancer = await balance_instances.forward(a_call(), args)
     wanted = AwaitLoadBalancer(load_balancer_arn=balancer.load_balancer_arn)
     asked = await world.fault("elbv2.DescribeLoadBalancers", "slow", delay_s=0)
-    await await_load_balancer.forward(a_call(), wanted)
+    await finish_call(await_load_balancer, a_call(), wanted)
     assert await world.fired(asked) > 1
 
 

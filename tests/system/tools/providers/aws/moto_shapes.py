@@ -16,6 +16,7 @@ from pydantic import SecretStr
 
 from countermand.saga.model.types import ProbeAnswer
 from countermand.testing import until
+from countermand.testing.finishing import finish_call
 from countermand.testing.servers import servers_group
 from countermand.tools.providers.aws.connection import AwsAccount, Response, call, use_account
 from countermand.tools.providers.aws.tools import (
@@ -76,7 +77,7 @@ async def test_moto_accepts_every_request_and_its_responses_are_understood(moto:
     instances = await launch_instances.forward(launching, launch)
     balancing, balance = a_call(), BalanceInstances(instance_ids=instances.instance_ids)
     balancer = await balance_instances.forward(balancing, balance)
-    await await_load_balancer.forward(a_call(), AwaitLoadBalancer(load_balancer_arn=balancer.load_balancer_arn))
+    await finish_call(await_load_balancer, a_call(), AwaitLoadBalancer(load_balancer_arn=balancer.load_balancer_arn))
     before = await read_host_name.forward(a_call(), ReadHostName(hostname=HOST))
     routing = a_call()
     route = RouteHostName(hostname=HOST, targets=(balancer.target,), replaces=before.records)
