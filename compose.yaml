@@ -1,4 +1,4 @@
-# Countermand on one machine: Temporal on PostgreSQL, Redis and workers. docs/guides/deploy.md shows how to start it.
+# Countermand on one machine: Temporal on PostgreSQL, Redis, workers and the page. See docs/guides/deploy.md.
 name: countermand
 
 x-service: &service
@@ -13,7 +13,6 @@ x-service: &service
 x-countermand: &countermand
   <<: *service
   image: ${COUNTERMAND_IMAGE:-countermand:latest}
-  build: {context: ., dockerfile: deploy/Dockerfile}
   environment: &environment
     COUNTERMAND_TEMPORAL_HOST: temporal:7233
     COUNTERMAND_SECRETS_FOLDER: /run/secrets
@@ -153,6 +152,9 @@ services:
 
   setup:
     <<: *countermand
+    # The only service that builds, and under a fixed name: "--build" never overwrites COUNTERMAND_IMAGE.
+    image: countermand:latest
+    build: {context: ., dockerfile: deploy/Dockerfile}
     command: [setup]
     restart: on-failure
     depends_on:
@@ -168,6 +170,44 @@ services:
     <<: *worker
     command: [worker, --queues, swarms, --metrics, "0.0.0.0:9464"]
     cpu_shares: 256 # a quarter of a worker's, so that batches don't slow down chats
+
+  # The page, its API and callbacks, AG-UI, A2A and /v1/responses.
+  web:
+    <<: *countermand
+    command: [web, --host, 0.0.0.0, --port, "8720", --url, "${WEB_URL:-http://localhost:8720}", --users, /run/secrets/users, --json]
+    depends_on:
+      worker: {condition: service_healthy}
+    secrets:
+      - users
+      - COUNTERMAND_AUDIT_DATABASE
+      - COUNTERMAND_PAYLOAD_KEY
+      - COUNTERMAND_REDIS_URL
+      - COUNTERMAND_SESSION_KEY
+      - COUNTERMAND_WORLD_URL
+    # For the public keys of the audit log.
+    volumes: ["countermand:/var/lib/countermand:ro"]
+    ports: ["127.0.0.1:8720:8720"]
+    healthcheck:
+      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8720/api/login', timeout=5)"]
+      interval: 30s
+      timeout: 10s
+      start_period: 60s
+      start_interval: 2s
+
+  # It starts its own worker, which calls the MCP servers of deploy/gateway.yaml.
+  gateway:
+    <<: *worker
+    profiles: [gateway]
+    command: [gateway, /etc/countermand/gateway.yaml, --transport, http, --host, 0.0.0.0, --port, "8730", --users, /run/secrets/users, --json]
+    secrets: [users, COUNTERMAND_AUDIT_DATABASE, COUNTERMAND_AUDIT_KEY, COUNTERMAND_AUDIT_SALTS, COUNTERMAND_PAYLOAD_KEY]
+    volumes: ["countermand:/var/lib/countermand", "./deploy/gateway.yaml:/etc/countermand/gateway.yaml:ro"]
+    ports: ["127.0.0.1:8730:8730"]
+    healthcheck:
+      test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', 8730), timeout=5)"]
+      interval: 30s
+      timeout: 10s
+      start_period: 60s
+      start_interval: 2s
 
   mcp:
     <<: *countermand
@@ -256,6 +296,7 @@ secrets:
   temporal_password: {file: secrets/temporal_password}
   audit_password: {file: secrets/audit_password}
   grafana_password: {file: secrets/grafana_password}
+  users: {file: secrets/users}
   redis_acl: {file: secrets/redis_acl}
   COUNTERMAND_AUDIT_DATABASE: {file: secrets/COUNTERMAND_AUDIT_DATABASE}
   COUNTERMAND_AUDIT_KEY: {file: secrets/COUNTERMAND_AUDIT_KEY}
@@ -263,6 +304,7 @@ secrets:
   COUNTERMAND_CODEC_TOKEN: {file: secrets/COUNTERMAND_CODEC_TOKEN}
   COUNTERMAND_PAYLOAD_KEY: {file: secrets/COUNTERMAND_PAYLOAD_KEY}
   COUNTERMAND_REDIS_URL: {file: secrets/COUNTERMAND_REDIS_URL}
+  COUNTERMAND_SESSION_KEY: {file: secrets/COUNTERMAND_SESSION_KEY}
   COUNTERMAND_TOKEN: {file: secrets/COUNTERMAND_TOKEN}
   COUNTERMAND_WORLD_TOKEN: {file: secrets/COUNTERMAND_WORLD_TOKEN}
   COUNTERMAND_WORLD_URL: {file: secrets/COUNTERMAND_WORLD_URL}

@@ -32,7 +32,16 @@ ORDER = "a small environment in eu-west for ada@example.com at {}.example.dev"
 async def page_server() -> AsyncGenerator[httpx2.AsyncClient]:
     """Run ``countermand web``; returns a client that is logged in."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "countermand", "web", "--port", "0", "--json", stdout=asyncio.subprocess.PIPE
+        sys.executable,
+        "-m",
+        "countermand",
+        "web",
+        "--port",
+        "0",
+        "--json",
+        stdout=asyncio.subprocess.PIPE,
+        # All pages are those of one user.
+        env={**os.environ, "COUNTERMAND_REQUESTS_PER_MINUTE": "1000000"},
     )
     try:
         assert process.stdout is not None  # noqa: S101 - it is a pipe

@@ -218,6 +218,9 @@ class Settings(BaseSettings):
         default="",
         description="A command that receives each head of the audit log as JSON, to keep it out of reach of the log.",
     )
+    record_days: float = Field(
+        default=180, gt=0, le=36_500, description="Days for which a closed saga can be listed, shown and revoked."
+    )
     oidc_issuer: Annotated[str, AfterValidator(_issuer)] = Field(
         default="", description="The OpenID Connect provider that signs users in, exactly as its tokens name it."
     )

@@ -19,7 +19,7 @@ _CACHE_PERMISSIONS = (
 
 def new_secrets() -> dict[str, str]:
     """The content of each file. Those in capitals are environment variables of Countermand's commands."""
-    postgres, temporal, audit, redis, grafana, mcp, codec, world = (secrets.token_hex(24) for _ in range(8))
+    postgres, temporal, audit, redis, grafana, mcp, codec, world, admin = (secrets.token_hex(24) for _ in range(9))
     signing_key = base64.b64encode(_ED25519 + secrets.token_bytes(32)).decode()
     return {
         "postgres_password": postgres,
@@ -34,6 +34,10 @@ def new_secrets() -> dict[str, str]:
         "COUNTERMAND_AUDIT_SALTS": f"postgresql+psycopg://countermand:{audit}@postgresql:5432/audit_salts",
         "COUNTERMAND_AUDIT_KEY": f"-----BEGIN PRIVATE KEY-----\n{signing_key}\n-----END PRIVATE KEY-----",
         "COUNTERMAND_PAYLOAD_KEY": base64.b64encode(secrets.token_bytes(32)).decode(),
+        "COUNTERMAND_SESSION_KEY": secrets.token_hex(32),
+        # The token is for you; the servers get only its hash.
+        "admin_token": admin,
+        "users": f'admin: {{role: operator, sha256: "{hashlib.sha256(admin.encode()).hexdigest()}"}}',
         "COUNTERMAND_TOKEN": mcp,
         "COUNTERMAND_CODEC_TOKEN": codec,
         "COUNTERMAND_WORLD_TOKEN": world,

@@ -142,7 +142,9 @@ class Monitoring:
         canary: The arguments of a harmless call, which ``countermand drill`` makes and undoes. An argument can be a
             field of another tool's result, if that tool has a canary too.
         list_effects: Lists this tool's effects that are still in effect, for ``countermand reconcile``.
-        money: What a call does with the ``Money`` in its result, for swarm reports.
+        money: What a call does with the ``Money`` in its result, for swarm reports and the list of orders.
+        summary: What a call adds to its order's line in that list, as a template over the fields of its arguments and
+            its result: ``"{nights} nights in {city}"``. By default its name and its first arguments.
 
     Example::
 
@@ -152,6 +154,7 @@ class Monitoring:
     canary: Canary | None = None
     list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None = None
     money: MoneyMove | None = None
+    summary: str = ""
 
 
 class ToolOptions(TypedDict, total=False):

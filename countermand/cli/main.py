@@ -64,6 +64,15 @@ for _place, _help in (
         """,
     ),
     (
+        "forget:forget",
+        """Erase a user's conversations and sagas for good; their orders can no longer be revoked.
+
+        The audit log stays verifiable. Exit codes: 0 erased; 1 a saga of the user has not ended, or an error.
+
+        Example: countermand forget ada --tenant acme
+        """,
+    ),
+    (
         "up:up",
         """Run Temporal, Valkey, the world simulator and workers until Ctrl-C. Other commands find them automatically.
 

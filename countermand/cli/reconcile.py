@@ -40,6 +40,10 @@ def _show(reconciliation: Reconciliation, repairs: Repairs | None) -> None:
     console = stdout()
     differences = counted(len(reconciliation.findings), "difference")
     console.print(f"Compared {reconciliation.effects} effects with {reconciliation.sagas} sagas: {differences}.")
+    if reconciliation.expired:
+        console.print(
+            f"Not compared: {counted(reconciliation.expired, 'effect')} whose saga's record has expired or was erased."
+        )
     if reconciliation.findings:
         table = Table("finding", "tool", "key", "id", "amount", "detail")
         for finding in reconciliation.findings:

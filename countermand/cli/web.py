@@ -58,18 +58,16 @@ async def web(
     """Serve the page until a signal stops the command."""
     settings = Settings()
     has_users = users is not None or bool(settings.oidc_issuer)
-    if host not in _LOOPBACK and not has_users:
+    if (url or host not in _LOOPBACK) and not has_users:
+        option = f"--url {url}" if url else f"--host {host}"
         raise CommandError(
-            f"--host {host}: others can reach this address: add --users, or set COUNTERMAND_OIDC_ISSUER", USAGE
+            f"{option}: others can reach this address: add --users, or set COUNTERMAND_OIDC_ISSUER", USAGE
         )
     public_url = _checked_url(url) if url else ""
     log_to_stderr()
     # uvicorn reports every page that is still open when the server stops.
     logging.getLogger("uvicorn.error").addFilter(lambda line: "without completing response" not in line.getMessage())
-    make_folder(settings.state_folder)
-    secret = os.environ.get("COUNTERMAND_SESSION_KEY") or access_secret(settings.state_folder)
-    if len(secret) < _SHORTEST_KEY:
-        raise CommandError("COUNTERMAND_SESSION_KEY is too short: generate one with: openssl rand -hex 32", USAGE)
+    secret = _cookie_secret(settings)
     # Loopback needs a token too: it is open to every user of the machine.
     token = "" if has_users else hmac.new(secret.encode(), b"countermand web", "sha256").hexdigest()
     door = open_door(settings, users, {token: User(name=local_user(), role=Role.OPERATOR)})
@@ -127,6 +125,16 @@ async def web(
         )
         await serve_http(config, listener, announce, on_stop=_end_streams)
     return 0
+
+
+def _cookie_secret(settings: Settings) -> str:
+    secret = os.environ.get("COUNTERMAND_SESSION_KEY")
+    if not secret:
+        make_folder(settings.state_folder)
+        return access_secret(settings.state_folder)
+    if len(secret) < _SHORTEST_KEY:
+        raise CommandError("COUNTERMAND_SESSION_KEY is too short: generate one with: openssl rand -hex 32", USAGE)
+    return secret
 
 
 def _checked_url(url: str) -> str:

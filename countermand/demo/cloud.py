@@ -75,7 +75,9 @@ async def _list_clusters() -> list[ListedEffect]:
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(quote_total, purchase="quote_id", paid_by="authorize_payment"),
     execution=Execution(timeout=timedelta(minutes=2)),
-    monitoring=Monitoring(canary={"quote_id": (quote_order, "quote_id")}, list_effects=_list_clusters),
+    monitoring=Monitoring(
+        canary={"quote_id": (quote_order, "quote_id")}, list_effects=_list_clusters, summary="{region}"
+    ),
 )
 async def provision_cluster(call: StepContext, args: ProvisionCluster) -> Cluster:
     """Provision the cluster of a quote, after its payment is authorized. Returns when the cluster is ready."""

@@ -92,6 +92,7 @@ async def _list_routes() -> list[ListedEffect]:
             "load_balancer_ids": [(create_load_balancer, "load_balancer_id")],
         },
         list_effects=_list_routes,
+        summary="{hostname}",
     ),
 )
 async def register_domain_route(call: StepContext, args: RegisterDomainRoute) -> DomainRoute:

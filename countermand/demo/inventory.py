@@ -119,7 +119,11 @@ async def _list_reservations() -> list[ListedEffect]:
     probe=_find_reservation,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
-    monitoring=Monitoring(canary={"quote_id": (quote_order, "quote_id")}, list_effects=_list_reservations),
+    monitoring=Monitoring(
+        canary={"quote_id": (quote_order, "quote_id")},
+        list_effects=_list_reservations,
+        summary="{quantity} x {plan} environment",
+    ),
 )
 async def reserve_stock(call: StepContext, args: ReserveStock) -> Reservation:
     """Reserve the machines of a quote."""

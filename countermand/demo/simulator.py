@@ -34,7 +34,7 @@ _FAULTS = {
     ),
     "lost": _Fault(
         "Answers get lost",
-        "The order still gets exactly one cluster.",
+        "The unconfirmed cluster is found and undone.",
         {"operation": "cloud.create_cluster", "kind": "http_504", "effect": "after"},
     ),
     "undo": _Fault(

@@ -1,8 +1,12 @@
 """The audit log of the settings."""
 
+from datetime import timedelta
+from functools import cache, partial
 from pathlib import Path
 
+from countermand.saga.audit.database import LogTables, open_database
 from countermand.saga.audit.log import LOG_FILE, SALTS_FILE, AuditLog
+from countermand.saga.records.store import Records
 from countermand.settings import Settings
 
 
@@ -17,6 +21,17 @@ def open_audit_log(settings: Settings) -> AuditLog:
         database=settings.audit_database,
         salts=settings.audit_salts,
         witness=settings.audit_witness,
+        record_retention=timedelta(days=settings.record_days),
+    )
+
+
+def open_records(settings: Settings) -> Records:
+    """The record of closed sagas, for a client. Its database is opened when it is first needed."""
+    place = log_place(settings)
+    engine = cache(partial(open_database, place, LogTables, create=False))
+    return Records(
+        lambda: engine() if settings.audit_database or Path(place).exists() else None,
+        timedelta(days=settings.record_days),
     )
 
 

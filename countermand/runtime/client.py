@@ -59,7 +59,11 @@ async def connect(
     converter = _with_storage(settings) if plugin else configured_converter(settings)
     plugins = [*([plugin] if plugin else []), *tracing_plugins()]
     if tools is not None:
-        plugins.append(SimplePlugin("countermand.Toolset", interceptors=[ToolsetInterceptor(tools)]))
+        from countermand.runtime.audit_log import open_records  # noqa: PLC0415 - other clients start faster without SQL
+
+        plugins.append(
+            SimplePlugin("countermand.Toolset", interceptors=[ToolsetInterceptor(tools), open_records(settings)])
+        )
     until = asyncio.get_running_loop().time() + patience
     while True:
         try:

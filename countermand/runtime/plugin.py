@@ -30,8 +30,6 @@ from countermand.payloads.converter import data_converter
 from countermand.runtime.blocked_loop import BlockedLoopWatch
 from countermand.runtime.deployment import upgrading_runner
 from countermand.runtime.initial_state import InitialState
-from countermand.saga.audit.append_activity import AuditWriter
-from countermand.saga.audit.append_workflow import AuditSaga
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.drills.workflows import UndoDrill, UndoDrills
 from countermand.saga.driven.application import ApplicationSaga
@@ -47,6 +45,9 @@ from countermand.saga.notifications.notifier import Notifier
 from countermand.saga.notifications.workflow import Notify
 from countermand.saga.planned import PlannedSaga
 from countermand.saga.policy.daily_limits import LimitsWorkflow
+from countermand.saga.records.append_activity import AuditWriter
+from countermand.saga.records.append_workflow import AuditSaga
+from countermand.saga.records.store import Records
 from countermand.saga.recovery.completions import CompletionDelivery, deliver_completion
 from countermand.saga.recovery.janitor import Janitor
 from countermand.saga.recovery.late_results import LateAttempt, hold_late_result
@@ -100,6 +101,7 @@ class CountermandPlugin(SimplePlugin):
         notifiers = [Notifier(notify)] if notify else []
         self._watch = BlockedLoopWatch()
         tracers = [LangSmithTurns()] if tracing_is_enabled() else []
+        records = [Records(lambda: audit.engine, audit.record_retention)] if audit else []
         super().__init__(
             "countermand.CountermandPlugin",
             data_converter=partial(data_converter, cipher),
@@ -142,7 +144,7 @@ class CountermandPlugin(SimplePlugin):
                 *(writer.append for writer in audit_writers),
                 *(notifier.send for notifier in notifiers),
             ],
-            interceptors=[self._serving, InitialState(), self._watch, *audit_writers, *notifiers, *tracers],
+            interceptors=[self._serving, InitialState(), self._watch, *records, *audit_writers, *notifiers, *tracers],
             workflow_runner=partial(_pass_through, served),
         )
 

@@ -1,5 +1,5 @@
 # kubectl apply -k deploy/kubernetes
 namespace: countermand
-resources: [settings.yaml, setup.yaml, worker.yaml, mcp.yaml]
+resources: [settings.yaml, setup.yaml, worker.yaml, web.yaml, mcp.yaml]
 images:
   - {name: countermand, newName: registry.example/countermand, newTag: "0.1.0"} # your image

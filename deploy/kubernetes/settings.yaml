@@ -13,3 +13,4 @@ data:
   COUNTERMAND_TEMPORAL_HOST: temporal-frontend.temporal:7233
   COUNTERMAND_NAMESPACE: production-transactions
   COUNTERMAND_SECRETS_FOLDER: /run/secrets/countermand
+  WEB_URL: https://orders.example.com # where browsers reach the page

@@ -5,6 +5,7 @@ import tempfile
 from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from typing import ClassVar
 
 from sqlalchemy import (
     BigInteger,
@@ -26,13 +27,16 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from countermand._extras import install_command
 from countermand.saga.audit.errors import AuditError
+from countermand.saga.audit.migrations import upgrade
 
 _WRITE = "countermand_write"
 _WRITERS_LOCK = 0x636F756E  # arbitrary, but the same for all writers of a database
 
 
 class LogTables(DeclarativeBase):
-    """The tables of the log."""
+    """The tables of the log, and of the record of closed sagas. To change them, add a revision to ``migrations``."""
+
+    branch: ClassVar[str] = "log"
 
 
 class ReceiptRow(LogTables):
@@ -78,6 +82,8 @@ class HeadRow(LogTables):
 class SaltTables(DeclarativeBase):
     """The salts, in a separate database: a deleted salt is gone, however many copies of the log exist."""
 
+    branch: ClassVar[str] = "salts"
+
 
 class SaltRow(SaltTables):
     """A saga's salt."""
@@ -87,8 +93,8 @@ class SaltRow(SaltTables):
     salt: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-def open_database(where: str | Path, tables: type[DeclarativeBase], *, create: bool) -> Engine:
-    """Open a database by path (SQLite) or SQLAlchemy URL.
+def open_database(where: str | Path, tables: type[LogTables | SaltTables], *, create: bool) -> Engine:
+    """Open a database by path (SQLite) or SQLAlchemy URL. ``create`` also brings its schema up to date.
 
     Raises:
         AuditError: The URL is invalid, the file does not exist and ``create`` is false, or the database is unreachable.
@@ -110,7 +116,7 @@ def open_database(where: str | Path, tables: type[DeclarativeBase], *, create: b
             event.listen(engine, "begin", _begin_sqlite)
         if create:
             with writing(engine) as connection:
-                tables.metadata.create_all(connection)
+                upgrade(connection, tables.branch)
         else:
             engine.connect().close()
     except ImportError as error:
@@ -143,6 +149,13 @@ def reading(engine: Engine) -> Generator[Connection]:
     except DBAPIError as error:
         name = engine.url.render_as_string(hide_password=True)
         raise AuditError(f"{name}: cannot be read as an audit log: {str(error.orig).splitlines()[0]}") from error
+
+
+def truncate_journal(engine: Engine) -> None:
+    """Remove deleted rows from the disk: SQLite's write-ahead log still contains their pages."""
+    if engine.dialect.name == "sqlite":
+        with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
+            connection.exec_driver_sql("PRAGMA wal_checkpoint(TRUNCATE)")
 
 
 def _prepare_file(path: Path, *, create: bool) -> None:

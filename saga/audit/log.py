@@ -1,8 +1,8 @@
 """Appends to the log: each append adds one receipt as a leaf and one signed head. Idempotent by saga and content."""
 
 import threading
-from collections.abc import Sequence
-from datetime import UTC, datetime
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from sqlalchemy import Connection, insert, select
@@ -30,6 +30,9 @@ SALTS_FILE = "audit-salts.db"
 HEADS_FILE = "audit-heads.jsonl"
 
 
+RECORD_RETENTION = timedelta(days=180)
+
+
 class AuditLog:
     """Writes to a log. Several processes may write to the same log; their appends run one at a time.
 
@@ -39,12 +42,21 @@ class AuditLog:
         signer: Signs receipts and heads.
         heads: File to publish each head to, ideally on storage that this process can only append to.
         witness: A command that receives each head on its standard input.
+        record_retention: How long the records of closed sagas are kept in its database; the log itself is forever.
     """
 
     def __init__(
-        self, where: str | Path, *, salts: Salts, signer: Signer, heads: Path | None = None, witness: str = ""
+        self,
+        where: str | Path,
+        *,
+        salts: Salts,
+        signer: Signer,
+        heads: Path | None = None,
+        witness: str = "",
+        record_retention: timedelta = RECORD_RETENTION,
     ) -> None:
-        self._engine = open_database(where, LogTables, create=True)
+        self.engine = open_database(where, LogTables, create=True)
+        self.record_retention = record_retention
         self._salts = salts
         self._signer = signer
         self._heads = heads
@@ -53,7 +65,15 @@ class AuditLog:
         self._turn = threading.Lock()
 
     @classmethod
-    def in_folder(cls, folder: Path, *, database: str = "", salts: str = "", witness: str = "") -> "AuditLog":
+    def in_folder(
+        cls,
+        folder: Path,
+        *,
+        database: str = "",
+        salts: str = "",
+        witness: str = "",
+        record_retention: timedelta = RECORD_RETENTION,
+    ) -> "AuditLog":
         """The log of a state folder, in which the signing key must exist.
 
         Args:
@@ -61,16 +81,26 @@ class AuditLog:
             database: Path or SQLAlchemy URL of the log, if it is not in the folder.
             salts: The same for the salts.
             witness: See above.
+            record_retention: See above.
         """
         signer = load_signer(folder)
         kept = Salts(salts or folder / SALTS_FILE)
-        return cls(database or folder / LOG_FILE, salts=kept, signer=signer, heads=folder / HEADS_FILE, witness=witness)
+        return cls(
+            database or folder / LOG_FILE,
+            salts=kept,
+            signer=signer,
+            heads=folder / HEADS_FILE,
+            witness=witness,
+            record_retention=record_retention,
+        )
 
-    def append(self, saga_id: str, entries: Sequence[Entry]) -> Receipt:
+    def append(
+        self, saga_id: str, entries: Sequence[Entry], also: Callable[[Connection], None] | None = None
+    ) -> Receipt:
         """Append a saga's entries and return their receipt. Blocks for a few milliseconds.
 
         Appending the same entries again returns the existing receipt. Other entries of the same saga get another
-        receipt, an amendment that refers to the previous one.
+        receipt, an amendment that refers to the previous one. ``also`` writes in the transaction of a new receipt.
 
         Raises:
             pydantic.ValidationError: There are no entries, or they are not numbered from 1.
@@ -78,24 +108,24 @@ class AuditLog:
         """
         batch = SagaEntries(saga_id=saga_id, entries=tuple(entries))
         with self._turn:
-            receipt, head = self._write(batch)
+            receipt, head = self._write(batch, also)
         if head is not None:
             self._publish(head)
         return receipt
 
     def close(self) -> None:
         """Close the connections."""
-        self._engine.dispose()
+        self.engine.dispose()
         self._salts.close()
 
-    def _write(self, batch: SagaEntries) -> tuple[Receipt, TreeHead | None]:
+    def _write(self, batch: SagaEntries, also: Callable[[Connection], None] | None) -> tuple[Receipt, TreeHead | None]:
         """Write a saga's entries, unless the log has them; returns their receipt, and the new head."""
         saga_id = batch.saga_id
         salt = self._salts.get_or_create(saga_id)
         records = [to_record(entry, salt) for entry in batch.entries]
         digests = [sha256(body) for body in records]
         content = content_hash(digests)
-        with writing(self._engine) as connection:
+        with writing(self.engine) as connection:
             receipts = connection.execute(
                 select(ReceiptRow.content, ReceiptRow.body).where(ReceiptRow.saga == saga_id).order_by(ReceiptRow.n)
             ).all()
@@ -114,6 +144,8 @@ class AuditLog:
                 insert(EntryRow),
                 [{"leaf": leaf, "seq": seq, "body": text.decode()} for seq, text in enumerate(records, start=1)],
             )
+            if also is not None:
+                also(connection)
             return receipt, self._add_leaf(connection, leaf, leaf_hash(body), now)
 
     def _publish(self, head: TreeHead) -> None:

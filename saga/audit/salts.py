@@ -5,7 +5,7 @@ from pathlib import Path
 
 from sqlalchemy import delete, insert, select
 
-from countermand.saga.audit.database import SaltRow, SaltTables, open_database, writing
+from countermand.saga.audit.database import SaltRow, SaltTables, open_database, truncate_journal, writing
 
 _SALT_BYTES = 32
 
@@ -40,10 +40,7 @@ class Salts:
         """Delete the saga's salt. Returns whether it had one."""
         with writing(self._engine) as connection:
             deleted = connection.execute(delete(SaltRow).where(SaltRow.saga == saga_id)).rowcount > 0
-        if self._engine.dialect.name == "sqlite":
-            # The write-ahead log still contains the old page: truncate it, so that the salt is no longer on disk.
-            with self._engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
-                connection.exec_driver_sql("PRAGMA wal_checkpoint(TRUNCATE)")
+        truncate_journal(self._engine)
         return deleted
 
     def close(self) -> None:

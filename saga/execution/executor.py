@@ -325,5 +325,5 @@ class Executor:
         self._ledger.locks.release(step for step in self.steps if step.settled or self.state is SagaState.COMMITTED)
         for step in self.steps:
             self.journal.record_outcome(step)
-        await self.journal.close(self.report())
+        await self._ledger.close(self.report())
         await self._ledger.locks.flush()

@@ -1,6 +1,7 @@
 """The audit journal: a workflow collects a saga's entries in order, and submits them when the saga closes."""
 
 import asyncio
+from collections.abc import Callable
 from datetime import timedelta
 
 from pydantic import JsonValue
@@ -8,7 +9,6 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ActivityError, WorkflowAlreadyStartedError
 
-from countermand.saga.audit.append_workflow import APPEND, HAS_LOG, AuditSaga
 from countermand.saga.audit.chain import Receipt
 from countermand.saga.audit.entries import (
     ApprovalEntry,
@@ -29,10 +29,12 @@ from countermand.saga.audit.entries import (
 )
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.uninterrupted import uninterrupted
+from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.recorded_answers import recorded_answer
 from countermand.saga.model.types import ANONYMOUS, Outcome, Principal, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import AUDIT
+from countermand.saga.records.append_workflow import APPEND, HAS_LOG, AuditSaga
 
 _APPEND_TIMEOUT = timedelta(seconds=2)
 """How long a saga's result waits for the log, at most."""
@@ -106,15 +108,15 @@ class Journal:
         hashed = digest(reason) if reason else None
         self._add(ResidualEntry, by, step, tool=step.tool.name, decision=decision, reason=hashed)
 
-    async def close(self, report: SagaReport) -> None:
-        """Append all entries to the log. An unavailable log delays the saga's result by two seconds at most."""
+    async def close(self, report: SagaReport, record: Callable[[], ClosedSaga | None]) -> None:
+        """Append all entries and the saga's record. An unavailable log delays its result by two seconds at most."""
         if not recorded_answer("audited", answer=self._worker_has_log):
             return
         cause = report.cause
         why = {"cause": cause.kind, "cause_step": cause.step_no, "message": digest(cause.message)} if cause else {}
         self._add(CloseEntry, "executor", state=report.state, cancelled=report.cancelled, **why)
         submitted, self._entries = SagaEntries(saga_id=self._saga_id, entries=tuple(self._entries)), []
-        await uninterrupted(asyncio.create_task(_append(submitted)))
+        await uninterrupted(asyncio.create_task(_append(submitted, record())))
 
     def _add(self, kind: type[Entry], actor: str, step: Step | None = None, /, **fields: object) -> None:
         if self._enabled:
@@ -123,7 +125,7 @@ class Journal:
             self._entries.append(kind.model_validate({**base, **of_step, **fields}))
 
 
-async def _append(entries: SagaEntries) -> None:
+async def _append(entries: SagaEntries, closed: ClosedSaga | None) -> None:
     """Append the entries with one activity. If it fails, a workflow that outlives this one retries it.
 
     Not as a local activity: if its workflow task were lost, the log could say that a saga committed which did not.
@@ -131,21 +133,21 @@ async def _append(entries: SagaEntries) -> None:
     try:
         await workflow.execute_activity(
             APPEND,
-            entries,
+            args=[entries, closed],
             result_type=Receipt,
             schedule_to_close_timeout=_APPEND_TIMEOUT,
             retry_policy=RetryPolicy(maximum_attempts=1),
         )
     except ActivityError:
-        await _retry_in_background(entries)
+        await _retry_in_background(entries, closed)
 
 
-async def _retry_in_background(entries: SagaEntries) -> None:
+async def _retry_in_background(entries: SagaEntries, closed: ClosedSaga | None) -> None:
     try:
         # Await the child's start, not its result: the server drops a child that has not started when its parent closes.
         await workflow.start_child_workflow(
             AuditSaga.run,
-            entries,
+            args=[entries, closed],
             id=f"{AUDIT}{workflow.info().workflow_id}",
             id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
             parent_close_policy=workflow.ParentClosePolicy.ABANDON,

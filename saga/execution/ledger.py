@@ -1,6 +1,7 @@
 """The saga's ledger: what the parts of the executor share while the saga runs."""
 
 from datetime import datetime
+from functools import partial
 
 from temporalio import workflow
 
@@ -8,20 +9,29 @@ from countermand.saga.execution.completion_handler import CompletionHandler
 from countermand.saga.execution.journal import Journal
 from countermand.saga.execution.local_calls import LocalCalls
 from countermand.saga.execution.metrics import measure_ending
+from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_locks import StepLocks
+from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.types import (
     UNFINISHED,
     Cause,
+    CauseKind,
     Compensation,
+    Effect,
     Outcome,
     PendingStep,
     Principal,
     SagaOptions,
+    SagaReport,
     SagaState,
 )
+from countermand.saga.model.workflow_ids import DRILL
+
+_RECORD_BYTES = 128_000
+"""Of arguments and results in the append's input, which also has the entries; it reads the others from history."""
 
 
 class Ledger:
@@ -45,6 +55,7 @@ class Ledger:
         self.state = SagaState.OPEN
         self.planned_irreversible: int | None = 0
         self.failure: Cause | None = None
+        self._entered: datetime | None = None
         self._rollback_began: datetime | None = None
         CompletionHandler(lambda: self.steps, options.approver).register()
 
@@ -71,7 +82,7 @@ class Ledger:
 
     def enter(self, state: SagaState) -> None:
         """Change the saga's state."""
-        self.state = state
+        self.state, self._entered = state, workflow.now()
         publish_state(self.options, state, self.principal)
         if state is SagaState.COMPENSATING:
             self._rollback_began = workflow.now()
@@ -79,3 +90,34 @@ class Ledger:
             measure_ending(state, self._rollback_began)
         if self.options.visibility:
             self.local_calls.count_event()
+
+    async def close(self, report: SagaReport) -> None:
+        """Write the audit entries so far, and the saga's record."""
+        await self.journal.close(report, partial(self._record, report))
+
+    def _record(self, report: SagaReport) -> ClosedSaga | None:
+        """None if the saga only read, committed no effect, or was a drill."""
+        if self.saga_id.startswith(DRILL):
+            return None
+        effects = [step for step in self.steps if step.tool.effect is not Effect.READ]
+        if not any(report.state is not SagaState.COMMITTED or step.may_be_in_effect for step in effects):
+            return None
+        return ClosedSaga(
+            id=self.saga_id,
+            state=report.state,
+            cause=report.cause,
+            failed_tool=self._failed_tool(report.cause) if report.cause else None,
+            residuals=report.residuals,
+            steps=slim((step.recorded() for step in effects), _RECORD_BYTES),
+            started=workflow.info().workflow_start_time,
+            # Not now: the workflow that took over its residuals may have ended meanwhile.
+            decided=self._entered or workflow.now(),
+            task_queue=workflow.info().task_queue,
+            options=self.options,
+        )
+
+    def _failed_tool(self, cause: Cause) -> str | None:
+        # An agent that gives up after a refusal names no step.
+        gave_up = cause.kind in {CauseKind.ABORTED, CauseKind.NOT_COMMITTED}
+        failed = [step for step in self.steps if step.no == cause.step_no or (gave_up and step.failure)]
+        return failed[-1].tool.name if failed else None

@@ -143,7 +143,7 @@ class ResidualsWorkflow:
             if self._state() is not self._published:
                 await self._publish(self._state())
             elif self._ended():
-                await self._ledger.journal.close(self.report().saga)
+                await self._ledger.close(self.report().saga)
                 await self._ledger.locks.flush()
                 # ``reopen`` may have added residuals meanwhile.
                 if self._ended():

@@ -11,6 +11,7 @@ from temporalio.exceptions import ApplicationError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.entries import digest
+from countermand.saga.history.closed import read_closed
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
 from countermand.saga.model.idempotency_keys import execution_of
@@ -64,9 +65,10 @@ async def describe_workflow(client: Client, workflow_id: str) -> WorkflowExecuti
 
 async def inherited_options(client: Client, saga_id: str, options: SagaOptions) -> SagaOptions:
     """The options for a saga's recovery or revocation: these, with the saga's own ``approver`` and ``heal_for``."""
-    started = (await _first_event(client, saga_id)).workflow_execution_started_event_attributes
-    own = SagaOptions()
-    if started.workflow_type.name in OWN_WORKFLOWS:
+    first, own = await if_found(_first_event(client, saga_id)), SagaOptions()
+    if first is None:
+        own = closed.options if (closed := await read_closed(client, saga_id)) else own
+    elif (started := first.workflow_execution_started_event_attributes).workflow_type.name in OWN_WORKFLOWS:
         start: list[JsonObject] = await client.data_converter.decode(started.input.payloads)
         own = SagaOptions.model_validate(start[0].get("options", {}))
     return options.model_copy(update={"approver": own.approver, "heal_for": own.heal_for})
@@ -131,6 +133,8 @@ async def _runs(client: Client, saga_id: str) -> list[list[RecordedStep]]:
     for name in workflow_ids_of(saga_id):
         newest = await describe_workflow(client, name)
         if newest is None:
+            if name == saga_id and (closed := await read_closed(client, saga_id)):
+                runs.append([*closed.steps])
             continue
         for run_id in reversed(dict.fromkeys([newest.run_id, *await _listed_runs(client, name)])):
             history = await client.get_workflow_handle(name, run_id=run_id).fetch_history()

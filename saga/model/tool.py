@@ -90,6 +90,7 @@ class Tool(Generic[ArgsT, ResultT]):
     result_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
     untrusted_output: bool = False
     money: MoneyMove | None = None
+    summary: str = ""
     list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None = field(default=None, repr=False)
     max_bytes: int = MAX_BYTES
     canary: "Canary | None" = field(default=None, repr=False, compare=False)

@@ -5,30 +5,18 @@ thing that a field names follows from the field's name (``payment_id``, ``loadBa
 declares (``argument_ids``, ``result_ids``).
 """
 
-import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 
 from pydantic import BaseModel, JsonValue, TypeAdapter
 
+from countermand.saga.model.id_fields import kind_of
 from countermand.saga.model.tool import AnyTool
 
 MAX_ID = 100
 """The length of the longest id that a session keeps: its state has to fit into a payload."""
 
-_ID_FIELD = re.compile(r"(?P<kind>\w+?)_ids?")
-_CAMEL = re.compile(r"(?<=[a-z0-9])(?=[A-Z])")
 _SCHEMA: TypeAdapter[JsonValue] = TypeAdapter(JsonValue)
-
-
-@lru_cache(maxsize=4_096)
-def kind_of(field: str) -> str | None:
-    """The kind of thing that a field with this name refers to, or None if it is not named like an id.
-
-    Cached, because a call may be compared with the fields of all tools.
-    """
-    match = _ID_FIELD.fullmatch(_CAMEL.sub("_", field).replace("-", "_").lower())
-    return match["kind"] if match else None
 
 
 def owned_ids(tool: AnyTool, result: JsonValue) -> list[str]:

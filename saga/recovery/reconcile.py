@@ -7,6 +7,7 @@ from enum import StrEnum
 from pydantic import Field
 from temporalio.client import Client
 
+from countermand.saga.history.closed import why_gone
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
@@ -24,6 +25,7 @@ from countermand.saga.model.types import (
     Outcome,
     SagaState,
 )
+from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.saga.recovery.sagas import RecordedSaga, list_saga_ids, read_recorded_saga
 
 
@@ -62,6 +64,7 @@ class Reconciliation(Frozen):
     began: datetime
     effects: int
     sagas: int
+    expired: int = Field(default=0, description="Effects that were not compared: their saga's record is gone.")
     findings: tuple[Finding, ...]
 
 
@@ -80,6 +83,8 @@ async def reconcile(client: Client) -> Reconciliation:
     effects = {(tool, effect.key): effect for tool, listed in listing.items() for effect in listed}
     named = {saga_id for _, key in effects if (saga_id := _parse_key(key)[0]) is not None}
     sagas = await read_recorded_sagas(client, named | await list_saga_ids(client))
+    gone = {saga_id for saga_id in named - sagas.keys() if await why_gone(client, saga_id)}
+    expired = [effects.pop((tool, key)) for tool, key in [*effects] if _parse_key(key)[0] in gone]
     if unknown := {step.tool for saga in sagas.values() for step in saga.steps} - tools.keys():
         # Without these tools their effects can't be listed, and the comparison would be incomplete.
         raise ToolMissing(*unknown)
@@ -90,11 +95,13 @@ async def reconcile(client: Client) -> Reconciliation:
     ]
     for saga in sagas.values():
         findings += _missing_effects(saga, listing.keys(), effects.keys(), began)
-    return Reconciliation(began=began, effects=len(effects), sagas=len(sagas), findings=tuple(findings))
+    return Reconciliation(
+        began=began, effects=len(effects), sagas=len(sagas), expired=len(expired), findings=tuple(findings)
+    )
 
 
 async def read_recorded_sagas(client: Client, saga_ids: Iterable[str]) -> dict[str, RecordedSaga]:
-    """The sagas of these ids, without those that have no history (any more)."""
+    """The sagas of these ids, without those that have neither history nor record."""
     recorded = await bounded_gather(lambda saga_id: read_recorded_saga(client, saga_id), saga_ids)
     return {saga.id: saga for saga in recorded if saga is not None}
 
@@ -155,7 +162,8 @@ def _missing_effects(
     saga: RecordedSaga, listed_tools: Collection[str], listed: Collection[tuple[str, str]], began: datetime
 ) -> list[Finding]:
     """The effects that a committed saga keeps and no provider lists."""
-    if saga.running:
+    # Providers need not list older effects.
+    if saga.running or (saga.closed is not None and saga.closed < began - RETENTION_AT_LEAST):
         return []
     return [
         Finding(
@@ -172,7 +180,7 @@ def _missing_effects(
         )
         for step in saga.steps
         if step.tool in listed_tools and _keeps(saga, step) and (step.tool, step.call.step_key) not in listed
-        if step.ended is not None and step.ended < began
+        if (ended := step.ended or saga.closed) is not None and ended < began
     ]
 
 

@@ -65,8 +65,9 @@ def decide_recovery(snapshot: SagaSnapshot) -> RecoveryAction:
         healing = snapshot.state is SagaState.COMPENSATING and snapshot.returned and snapshot.residuals is not None
         if snapshot.state in UNFINISHED and not healing:
             return RecoveryAction.ROLL_BACK
-        if snapshot.revocation not in {None, running, completed}:
-            return RecoveryAction.RESUME_REVOCATION
+    # Also without the saga's history: it was revoked by its record.
+    if snapshot.revocation not in {None, running, completed}:
+        return RecoveryAction.RESUME_REVOCATION
     if snapshot.residuals in CUT_OFF:
         return RecoveryAction.RESUME_RESIDUALS
     not_held = (

@@ -5,6 +5,7 @@ from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.execution.slim_steps import slim
+from countermand.saga.history.closed import ClosedSaga, read_closed, why_gone
 from countermand.saga.history.ledgers import all_steps, describe_workflow, inherited_options, predates_saga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
@@ -85,7 +86,7 @@ async def resume_revocation(client: Client, saga_id: str) -> bool:
 
 async def _start(client: Client, request: RevokeInput) -> bool:
     """Start the revocation workflow; returns False if it was started before."""
-    saga = await client.get_workflow_handle(request.saga_id).describe()
+    saga = await describe_workflow(client, request.saga_id) or await _record(client, request.saga_id)
     options = await inherited_options(client, request.saga_id, SagaOptions())
     earlier = await describe_workflow(client, f"{REVOKE}{request.saga_id}")
     reuse = WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY
@@ -113,10 +114,14 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
     """
     saga, recovery = await describe_workflow(client, saga_id), await describe_workflow(client, f"{RECOVER}{saga_id}")
     if saga is None:
-        raise NotRevocable(f"saga {saga_id!r} does not exist")
-    if WorkflowExecutionStatus.RUNNING in {saga.status, recovery.status if recovery else None}:
+        state = (await _record(client, saga_id)).state
+        # The record has the state after a revocation, whose result a repeated request gets while Temporal has it.
+        if await revocation(client, saga_id):
+            state = SagaState.COMMITTED
+    elif WorkflowExecutionStatus.RUNNING in {saga.status, recovery.status if recovery else None}:
         raise NotRevocable(f"saga {saga_id!r} is still running: cancel it instead")
-    state = final_state(saga, recovery)
+    else:
+        state = final_state(saga, recovery)
     if state != SagaState.COMMITTED:
         raise NotRevocable(f"saga {saga_id!r} is {state}: only a committed saga can be revoked")
     tools = tools_of(client)
@@ -124,3 +129,10 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
     if not any(tools.named(step.tool).effect is Effect.COMPENSABLE for step in steps):
         raise NotRevocable(f"saga {saga_id!r} did nothing that can be undone")
     return steps
+
+
+async def _record(client: Client, saga_id: str) -> ClosedSaga:
+    """The record of a saga without a history. Raises ``NotRevocable``."""
+    if closed := await read_closed(client, saga_id):
+        return closed
+    raise NotRevocable(await why_gone(client, saga_id) or f"saga {saga_id!r} does not exist")

@@ -16,18 +16,19 @@ from temporalio.common import QueryRejectCondition
 from temporalio.service import RPCError
 
 from countermand.saga.execution.residuals import ResidualsReport
+from countermand.saga.history.closed import read_closed, why_gone
 from countermand.saga.history.ledgers import all_steps, describe_workflow, predates_saga, quoted
-from countermand.saga.history.search_attributes import SAGA_STATE, owner_query
+from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.types import (
     Cause,
+    CauseKind,
     Compensation,
     Frozen,
     LockWait,
     PendingStep,
-    Principal,
     Residual,
     SagaReport,
     SagaState,
@@ -85,16 +86,15 @@ class RecordedSaga(Frozen):
     running: bool = Field(description="Whether one of these is running.")
     residuals: SagaState | None = Field(description="Of the workflow that holds its residuals, if any.")
     task_queue: str
+    closed: datetime | None = Field(default=None, description="Set if only its record is left.")
     steps: tuple[RecordedStep, ...]
 
 
 async def list_sagas(
-    client: Client, *, state: SagaState | None = None, prefix: str = "", owner: Principal | None = None, limit: int
+    client: Client, *, state: SagaState | None = None, prefix: str = "", limit: int
 ) -> list[SagaSummary]:
-    """The newest sagas, optionally of one state or owner, or whose id begins with a prefix."""
+    """The newest sagas, optionally of one state, or whose id begins with a prefix."""
     chosen = [f"SagaState = {quoted(state)}" if state else "SagaState IS NOT NULL"]
-    if owner:
-        chosen.append(owner_query(owner))
     if prefix:
         named = " OR ".join(f"WorkflowId STARTS_WITH {quoted(name)}" for name in workflow_ids_of(prefix))
         chosen.append(f"({named})")
@@ -155,7 +155,7 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     """
     executions = await _workflows_of(client, saga_id)
     if not executions:
-        raise SagaNotFound(f"saga {saga_id!r} not found: 'countermand saga list' shows all sagas")
+        return await _from_record(client, saga_id)
     last = executions[-1]
     if last.id.startswith(RESIDUALS):
         held = await read_residuals(client, last.id)
@@ -184,14 +184,32 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     )
 
 
+async def _from_record(client: Client, saga_id: str) -> SagaDetail:
+    closed = await read_closed(client, saga_id)
+    if closed is None:
+        unknown = f"saga {saga_id!r} not found: 'countermand saga list' shows all sagas"
+        raise SagaNotFound(await why_gone(client, saga_id) or unknown)
+    return SagaDetail(
+        id=saga_id,
+        state=closed.state,
+        running=False,
+        cause=closed.cause,
+        cancelled=closed.cause is not None and closed.cause.kind is CauseKind.CANCELLED,
+        residuals=closed.residuals,
+        steps=closed.steps,
+    )
+
+
 async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | None:
-    """Read a saga from its histories; None if it does not exist or its retention has ended."""
+    """Read a saga from its histories, or else its record; None if it has neither."""
     executions = await _workflows_of(client, saga_id)
-    if not executions:
+    has_history = any(not execution.id.startswith(RESIDUALS) for execution in executions)
+    closed = None if has_history else await read_closed(client, saga_id)
+    if not executions and closed is None:
         return None
     states = {execution.id: execution.typed_search_attributes.get(SAGA_STATE) for execution in executions}
-    residuals = states.pop(f"{RESIDUALS}{saga_id}", None)
-    state = list(states.values())[-1] if states else None
+    residuals = states.pop(f"{RESIDUALS}{saga_id}", closed.state if closed and closed.residuals else None)
+    state = list(states.values())[-1] if states else closed and closed.state
     if state == SagaState.COMPENSATING:
         state = residuals or state
     return RecordedSaga(
@@ -201,7 +219,8 @@ async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | Non
             execution.id in states and execution.status is WorkflowExecutionStatus.RUNNING for execution in executions
         ),
         residuals=SagaState(residuals) if residuals else None,
-        task_queue=executions[0].task_queue,
+        task_queue=(closed or executions[0]).task_queue,
+        closed=closed.decided if closed else None,
         steps=tuple(await all_steps(client, saga_id)),
     )
 

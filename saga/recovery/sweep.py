@@ -1,5 +1,6 @@
 """Sweep: find the sagas whose workflow closed before they ended, and recover each."""
 
+import asyncio
 from datetime import UTC, datetime
 
 from pydantic import Field
@@ -7,6 +8,7 @@ from temporalio import activity
 from temporalio.client import Client, WorkflowExecution
 
 from countermand.saga.execution.activities import heartbeats
+from countermand.saga.history.closed import closed_sagas_of
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.plan import PLANNED_SAGA
@@ -89,6 +91,7 @@ async def sweep_activity(look: SweepInput) -> Sweep:
     """``sweep`` as an activity of the janitor's workflow."""
     async with heartbeats():
         swept = await sweep(activity.client(), look)
+        await _delete_expired_records(activity.client())
     await _measure(activity.client(), swept)
     for alert in (*swept.problems, *swept.stuck):
         activity.logger.error("needs a person: %s", alert)
@@ -108,3 +111,11 @@ async def _measure(client: Client, swept: Sweep) -> None:
         ("countermand_audit_backlog", "Sagas whose entries are not in the audit log yet.", backlog.audit_appends),
     ):
         meter.create_gauge(name, description).set(count)
+
+
+async def _delete_expired_records(client: Client) -> None:
+    if records := closed_sagas_of(client):
+        try:
+            await asyncio.wait_for(records.delete_expired(), timeout=5)
+        except Exception as error:  # noqa: BLE001 - recovery must not depend on the database; the next sweep continues
+            activity.logger.warning("not all expired records were deleted: %r", error)

@@ -3,12 +3,11 @@
 from contextlib import suppress
 
 from temporalio.client import Client, WorkflowExecution
-from temporalio.common import WorkflowIDReusePolicy
+from temporalio.common import RawValue, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
-from countermand.saga.audit.append_workflow import APPEND, AuditSaga
-from countermand.saga.audit.entries import SagaEntries
 from countermand.saga.model.workflow_ids import AUDIT
+from countermand.saga.records.append_workflow import APPEND, AuditSaga
 
 
 async def resume_append(client: Client, run: WorkflowExecution) -> None:
@@ -16,11 +15,11 @@ async def resume_append(client: Client, run: WorkflowExecution) -> None:
     async for event in client.get_workflow_handle(run.id, run_id=run.run_id).fetch_history_events():
         task = event.activity_task_scheduled_event_attributes
         if task.activity_type.name == APPEND:
-            (entries,) = await client.data_converter.decode(task.input.payloads, [SagaEntries])
+            arguments = await client.data_converter.decode(task.input.payloads, [RawValue, RawValue])
             with suppress(WorkflowAlreadyStartedError):
                 await client.start_workflow(
                     AuditSaga.run,
-                    entries,
+                    args=arguments,
                     id=f"{AUDIT}{run.id}",
                     task_queue=run.task_queue,
                     id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,

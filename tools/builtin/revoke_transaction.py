@@ -10,7 +10,7 @@ from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Residual, SagaReport, SagaState, StepContext
 from countermand.saga.recovery.revoke import NotRevocable, revocable, revocation, revoke
 from countermand.tools.decorator import irreversible
-from countermand.tools.options import Execution, Guarantees, Trust
+from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 
 _TURN = re.compile(r"^(?P<session>[^/]+)/t(?P<turn>\d+)$")
 
@@ -49,13 +49,14 @@ async def _find_revocation(call: StepContext, args: RevokeTransaction) -> Probed
     guarantees=Guarantees(idempotent=True),
     cost="free",
     execution=Execution(timeout=timedelta(minutes=2)),
+    monitoring=Monitoring(summary="Cancellation of an earlier order"),
     trust=Trust(argument_ids={"saga_id": None}),
 )
 async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> Revoked:
     """Cancel a transaction that was committed earlier in this conversation. Its steps are undone in reverse order."""
     saga_id = await _find_saga(call, args)
     if saga_id is None:
-        raise ToolRefused("this conversation has no transaction that can be cancelled")
+        raise ToolRefused("this conversation has no transaction that can be cancelled, or it is too old for that")
     try:
         report = await revoke(
             activity.client(), saga_id, by=call.step_key, actor="user", reason="cancelled by the user"

@@ -32,6 +32,9 @@ LOW_LATENCY = (
     "--dynamic-config-value", "history.timerProcessorMaxPollRPS=2000",
     # By default a retry after milliseconds is delayed by up to a second.
     "--dynamic-config-value", 'history.timerProcessorMaxTimeShift="1ms"',
+    # By default a workflow that has just closed can't be deleted for up to a minute.
+    "--dynamic-config-value", 'history.transferProcessorUpdateAckInterval="1s"',
+    "--dynamic-config-value", 'history.visibilityProcessorUpdateAckInterval="1s"',
 )  # fmt: skip
 """Options of Temporal's dev server without which a saga mostly waits for polling intervals."""
 

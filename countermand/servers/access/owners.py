@@ -3,6 +3,7 @@
 from temporalio.client import Client
 
 from countermand.agents.swarm.status import SWARM
+from countermand.saga.history.closed import read_closed
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.search_attributes import owner_in
 from countermand.saga.model.types import Principal
@@ -17,7 +18,7 @@ async def owner_of_saga(client: Client, saga_id: str) -> Principal | None:
         return None
     saga = await describe_workflow(client, saga_id)
     if saga is None:
-        return None
+        return closed.principal if (closed := await read_closed(client, saga_id)) else None
     return None if saga.workflow_type in {SESSION_TYPE, SWARM_TYPE} else owner_in(saga.typed_search_attributes)
 
 

@@ -12,9 +12,10 @@ from starlette.staticfiles import StaticFiles
 
 from countermand.agents.team.packs import pack_of
 from countermand.runtime.callback_urls import CALLBACKS
-from countermand.saga.model.types import ANONYMOUS
+from countermand.saga.model.types import ANONYMOUS, Effect
+from countermand.saga.records.lines import Search
 from countermand.servers.access.users import GRANTS, Permission
-from countermand.servers.web import actions, audit, callbacks, events, faults, sign_in, uploads
+from countermand.servers.web import actions, audit, callbacks, events, faults, orders, sign_in, uploads
 from countermand.servers.web.endpoints import OfSaga, Unread, guarded, public
 from countermand.servers.web.protocols.routes import protocol_endpoints
 from countermand.servers.web.same_origin import SameOrigin
@@ -48,7 +49,7 @@ async def _file(_site: Site, request: Request) -> Response:
 
 
 async def _me(call: Call, _given: Unread) -> JsonValue:
-    site, user = call.site, call.user
+    site, user, pack = call.site, call.user, pack_of(call.site.client)
     # Temporal's page and the simulator are shared by all tenants.
     runs_the_site = Permission.OPERATE in GRANTS[user.role] and user.tenant == ANONYMOUS.tenant
     return {
@@ -57,13 +58,15 @@ async def _me(call: Call, _given: Unread) -> JsonValue:
         "temporal": site.temporal_ui if runs_the_site else None,
         "simulator": runs_the_site and site.simulator is not None,
         "replies": {**site.simulator.replies} if site.simulator else {},
-        "examples": [*pack_of(site.client).examples],
+        "tools": [name for name in sorted(site.template.team.tools & pack.keys()) if pack[name].effect != Effect.READ],
+        "examples": [*pack.examples],
     }
 
 
 ENDPOINTS = (
     guarded("GET /api/me", Permission.VIEW, Unread, _me),
     guarded("GET /api/live", Permission.VIEW, Unread, events.stream),
+    guarded("GET /api/sagas", Permission.VIEW, Search, orders.search),
     guarded("GET /api/audit/{saga:path}", Permission.INSPECT, OfSaga, audit.receipts),
     guarded("POST /api/say", Permission.CHAT, actions.Message, actions.say),
     guarded("POST /api/plan", Permission.CHAT, actions.Wish, actions.plan),

@@ -5,15 +5,17 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
+from urllib.parse import parse_qsl
 
 from sse_starlette.sse import EventSourceResponse
 from starlette.responses import Response
 from temporalio.client import Client
 
 from countermand.saga.model.types import Principal
+from countermand.saga.records.lines import Search
 from countermand.servers.access.quotas import TooManyRequests
 from countermand.servers.access.users import NotFound, Permission
-from countermand.servers.web import conversations, faults, inbox, swarms
+from countermand.servers.web import conversations, faults, inbox, orders, swarms
 from countermand.servers.web.endpoints import OfBatch, OfSaga, Unread
 from countermand.servers.web.live import Source, Table, repeated
 from countermand.servers.web.sagas import follow_page
@@ -38,8 +40,8 @@ async def _saga(call: Call, permission: Permission, saga: str) -> Source:
 
 
 async def _sagas(call: Call, permission: Permission, query: str) -> Source:
-    scope = call.user.scope(permission)
-    return Source(f"sagas {scope} {query}", repeated(partial(inbox.sagas, call.site.client, scope, query)))
+    scope, search = call.user.scope(permission), Search.model_validate(dict(parse_qsl(query)))
+    return Source(f"sagas {scope} {search}", repeated(partial(orders.follow, call.site.client, scope, search)))
 
 
 async def _swarm(call: Call, permission: Permission, batch: str) -> Source:
@@ -63,6 +65,8 @@ TOPICS: Mapping[str, tuple[Permission, Opener]] = {
     "session": (Permission.VIEW, _session),
     "saga": (Permission.VIEW, _saga),
     "sagas": (Permission.VIEW, _sagas),
+    "overview": (Permission.VIEW, _list(orders.overview)),
+    "health": (Permission.INSPECT, _list(inbox.health)),
     "conversations": (Permission.CHAT, _list(inbox.conversations)),
     "approvals": (Permission.INSPECT, _list(inbox.approvals)),
     "residuals": (Permission.INSPECT, _list(inbox.residuals)),

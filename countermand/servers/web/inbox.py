@@ -1,19 +1,20 @@
-"""What people look at to decide or to search: sagas by state, approvals, and effects that could not be undone."""
+"""What people look at to decide: approvals, effects that could not be undone, and what is wrong with the servers."""
 
 from datetime import timedelta
 
 from pydantic import JsonValue
 from temporalio.client import Client
 
-from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.requests import bounded_gather, if_found
 from countermand.saga.history.search_attributes import owner_query
 from countermand.saga.history.start_input import read_start_input
-from countermand.saga.model.types import ApprovalRequest, Principal, SagaState
+from countermand.saga.model.types import ApprovalRequest, Principal
 from countermand.saga.model.workflow_ids import saga_id_of
 from countermand.saga.policy.approvals import pending_approvals
+from countermand.saga.records.store import records_of
+from countermand.saga.recovery.backlog import read_backlog
 from countermand.saga.recovery.janitor_schedule import janitor_health
-from countermand.saga.recovery.sagas import list_sagas, read_residuals
+from countermand.saga.recovery.sagas import read_residuals
 from countermand.servers.access.owners import owner_of_saga
 from countermand.servers.web.live import Table
 from countermand.servers.web.sagas import Said
@@ -26,30 +27,14 @@ _RECENT_CONVERSATIONS = 6
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
 
-async def sagas(client: Client, scope: Principal, query: str, table: Table) -> None:
-    """The newest sagas of one state, or of any, whose id begins with a prefix; and the number of sagas by state."""
-    state, _, prefix = query.partition(":")
-    lines = await list_sagas(
-        client, state=SagaState(state) if state else None, owner=scope, prefix=prefix, limit=MAX_LISTED
-    )
-    table.put("sagas", [as_json(line) for line in lines])
-    table.put("counts", await _counts(client, scope))
-    health = await janitor_health(client)
-    table.put("janitor", health.problem or "")
-
-
-async def _counts(client: Client, scope: Principal) -> dict[str, JsonValue]:
-    async def count(state: SagaState) -> int:
-        # The workflow that holds a saga's residuals knows whether they still need attention.
-        needs_attention = state is SagaState.NEEDS_ATTENTION
-        types = "= 'ResidualsWorkflow'" if needs_attention else "NOT IN ('RecoverySaga', 'RevokeSaga')"
-        return (
-            await client.count_workflows(
-                f"SagaState = {quoted(state)} AND WorkflowType {types} AND {owner_query(scope)}"
-            )
-        ).count
-
-    return dict(zip(SagaState, await bounded_gather(count, SagaState), strict=True))
+async def health(client: Client, _scope: Principal, table: Table) -> None:
+    """What makes the lists incomplete or late, for all tenants alike. It names no saga."""
+    problems: list[JsonValue] = []
+    if (await janitor_health(client)).problem:
+        problems.append("The janitor reports a problem, so lost sagas may not be recovered")
+    if (await read_backlog(client)).audit_appends:
+        problems.append("The audit log can't be written, so orders that have just ended may be missing here")
+    table.put("health", problems)
 
 
 async def approvals(client: Client, scope: Principal, table: Table) -> None:
@@ -72,7 +57,9 @@ async def residuals(client: Client, scope: Principal, table: Table) -> None:
     reports = await bounded_gather(
         lambda name: read_residuals(client, name, within=_QUERY_TIMEOUT), names, limit=MAX_LISTED
     )
-    table.put("residuals", [as_json(report) for report in reports if report])
+    lines = await records_of(client).lines_of(client, scope, [*map(saga_id_of, names)])
+    orders = {line.id: line.model_dump(mode="json", include={"summary", "user", "money"}) for line in reversed(lines)}
+    table.put("residuals", [{**as_json(report), "order": orders.get(report.saga.id)} for report in reports if report])
     table.put("unresponsive", [saga_id_of(name) for name, report in zip(names, reports, strict=True) if report is None])
 
 

@@ -11,11 +11,14 @@ from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.saga.history.closed import read_closed, why_gone
+from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import decode, recorded_steps
 from countermand.saga.history.unrecorded import STEP
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.types import Principal, SagaState
-from countermand.saga.recovery.sagas import read_report, read_saga
+from countermand.saga.model.types import Effect, Principal, SagaState
+from countermand.saga.records.lines import contents_of
+from countermand.saga.recovery.sagas import SagaNotFound, read_report, read_saga
 from countermand.servers.web.live import Table, repeated
 from countermand.servers.web.markdown import as_elements
 from countermand.servers.web.subjects import subjects_of
@@ -78,8 +81,8 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
         SagaNotFound: No saga has this id.
         RPCError: Temporal does not respond.
     """
-    history = await client.get_workflow_handle(saga_id).fetch_history()
-    own = await _view(client, saga_id, history.events)
+    history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
+    own = await (_view(client, saga_id, history.events) if history else _recorded_view(client, saga_id))
     detail = await read_saga(client, saga_id)
     # Other workflows may have undone steps since, but only the saga's own report has the reason of a refusal.
     undos = {step.no: step.undo for step in step_views(tools_of(client), detail.steps, None, {})}
@@ -88,12 +91,34 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
         update={
             "state": detail.state,
             # The janitor undoes a terminated saga after some seconds.
-            "running": detail.running or not is_final(detail.state),
+            "running": detail.running or (own.running and not is_final(detail.state)),
             "cause": detail.cause,
             "cancelled": detail.cancelled,
             "residuals": detail.residuals,
             "steps": steps,
         }
+    )
+
+
+async def _recorded_view(client: Client, saga_id: str) -> SagaView:
+    """A saga whose history is gone."""
+    closed, tools = await read_closed(client, saga_id), tools_of(client)
+    if closed is None:
+        raise SagaNotFound(await why_gone(client, saga_id) or f"saga {saga_id!r}: not found")
+    # A step without an end would be shown as running.
+    ended = [step.model_copy(update={"ended": closed.decided}) for step in closed.steps]
+    return SagaView(
+        id=saga_id,
+        state=closed.state,
+        running=False,
+        cause=closed.cause,
+        cancelled=False,
+        steps=step_views(tools, ended, None, {}),
+        residuals=closed.residuals,
+        started=closed.started,
+        ended=None,
+        summary=contents_of(saga_id, closed.state, closed.steps, tools).summary,
+        by=closed.principal.user,
     )
 
 
@@ -113,9 +138,11 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
     given = start.workflow_execution_started_event_attributes.input
     said = await decode(converter, given, Said) if is_turn else Said()
     views = step_views(tools_of(client), steps, report, _attempts(events))
+    state = report.state if report else SagaState.OPEN
+    reads = {view.no for view in views if view.effect is Effect.READ}
     return SagaView(
         id=saga_id,
-        state=report.state if report else SagaState.OPEN,
+        state=state,
         running=running,
         cause=report.cause if report else None,
         cancelled=report.cancelled if report else False,
@@ -123,8 +150,9 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
         residuals=report.residuals if report else (),
         started=start.event_time.ToDatetime(UTC),
         ended=None if running else last.event_time.ToDatetime(UTC),
+        summary=contents_of(saga_id, state, [step for step in steps if step.no not in reads], tools_of(client)).summary,
         said=said.text,
-        by=said.principal.user,
+        by=(steps[0].call if steps else said).principal.user,
         text=result.text if result else "",
         answer=tuple(as_elements(result.text)) if result else (),
         ending=result.ending if result else "",
@@ -172,8 +200,6 @@ async def follow_page(client: Client, saga_id: str, table: Table) -> None:
     except RPCError as error:
         if error.status is not RPCStatusCode.NOT_FOUND:
             raise
-        table.put("missing", value=True)
-        return
 
     async def read(table: Table) -> None:
         table.put("saga", as_json(await read_view(client, saga_id)))

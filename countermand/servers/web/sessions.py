@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from pydantic import BaseModel
@@ -13,9 +14,12 @@ from countermand.agents.context.step_feed import TEXT
 from countermand.agents.conversation.workflow import SHOWN_TURNS
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
+from countermand.saga.audit.errors import AuditError
+from countermand.saga.history.closed import read_closed
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.model.types import SagaState
 from countermand.saga.model.workflow_ids import REVOKE
+from countermand.saga.recovery.sagas import SagaNotFound
 from countermand.servers.web.live import Table
 from countermand.servers.web.sagas import changes, follow_saga, read_view
 from countermand.servers.web.views import SagaView, as_json
@@ -25,6 +29,10 @@ RETRY_AFTER = 0.3
 
 FEED_RETRY = 2.0
 """Seconds until the feed is read again after Redis was unavailable."""
+
+
+_UNSETTLED = {SagaState.OPEN, SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+_UNSETTLED_INTERVAL = 2.0
 
 
 class _Start(BaseModel):
@@ -97,10 +105,18 @@ class SessionReader:
         if state is SagaState.COMMITTED:
             self._committed.append(turn)
             earlier.append(turn)
-        for previous in earlier:
-            saga_id = self._saga_id(previous)
-            if await describe_workflow(self.client, f"{REVOKE}{saga_id}") is not None:
-                self._put(previous, await read_view(self.client, saga_id))
+        undone = [past for past in earlier if await describe_workflow(self.client, f"{REVOKE}{self._saga_id(past)}")]
+        await asyncio.gather(*map(self._until_settled, [*undone, *([turn] if state in _UNSETTLED else [])]))
+
+    async def _until_settled(self, turn: int) -> None:
+        """Show a saga after its turn has ended, for as long as its rollback continues."""
+        while True:
+            with suppress(RPCError):
+                view = await read_view(self.client, self._saga_id(turn))
+                self._put(turn, view)
+                if view.state not in _UNSETTLED:
+                    return
+            await asyncio.sleep(_UNSETTLED_INTERVAL)
 
     async def _follow_saga(self, turn: int) -> tuple[SagaState | None, bool]:
         """Show a turn's saga until it has ended; returns its state, and whether it was running before."""
@@ -111,11 +127,22 @@ class SessionReader:
                 async for view in follow_saga(self.client, self._saga_id(turn)):
                     state, seen_running = view.state, seen_running or view.running
                     self._put(turn, view)
-            except RPCError:
+            except RPCError as error:
+                if error.status is RPCStatusCode.NOT_FOUND and await self._has_ended(turn):
+                    # It is older than Temporal's retention; only an order has a record.
+                    with suppress(SagaNotFound):
+                        await self._until_settled(turn)
+                    return None, False
                 # The turn's workflow does not exist yet, or Temporal is being restarted.
                 await asyncio.sleep(RETRY_AFTER)
             else:
                 return state, seen_running
+
+    async def _has_ended(self, turn: int) -> bool:
+        """For a turn without a workflow: whether it had one, or is about to start."""
+        with suppress(AuditError):
+            return turn < max(self._turns) or await read_closed(self.client, self._saga_id(turn)) is not None
+        return False
 
     def _saga_id(self, turn: int | str) -> str:
         return f"{self.session}/t{turn}"

@@ -8,9 +8,9 @@ from temporalio.client import Client
 
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.model.id_fields import kind_of
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import JsonObject
-from countermand.saga.policy.ownership import kind_of
 from countermand.servers.access.owners import owner_of_session
 from countermand.servers.web.views import Subject, without_secrets
 

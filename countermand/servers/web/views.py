@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from functools import reduce
 
-from pydantic import BaseModel, JsonValue, ValidationError
+from pydantic import BaseModel, JsonValue
 
 from countermand.agents.models.usage import Usage
 from countermand.saga.history.steps import RecordedStep
@@ -21,7 +21,6 @@ from countermand.saga.model.types import (
     Effect,
     Frozen,
     JsonObject,
-    Money,
     Outcome,
     ProbeAnswer,
     Residual,
@@ -30,6 +29,7 @@ from countermand.saga.model.types import (
     StepReport,
 )
 from countermand.saga.policy.approvals import describe_undo
+from countermand.saga.records.lines import amount_of
 
 
 class UndoView(Frozen):
@@ -83,6 +83,7 @@ class SagaView(Frozen):
     residuals: tuple[Residual, ...]
     started: datetime | None
     ended: datetime | None
+    summary: str = ""
     said: str = ""
     by: str | None = None
     text: str = ""
@@ -115,7 +116,7 @@ def _step_view(
 ) -> StepView:
     approval = waiting.get(without_execution(report.key)) if report else None
     name = recorded.tool if recorded else report.tool if report else ""
-    tool = tools.get(name)
+    tool = tools.find(name)
     result = recorded.result if recorded else None
     return StepView(
         no=no,
@@ -129,7 +130,7 @@ def _step_view(
         outcome=report.outcome if report else recorded.outcome if recorded and recorded.ended else None,
         attempts=attempts,
         probe=recorded.probe if recorded else None,
-        money=_money(tool, result) or (str(approval.cost) if approval and approval.cost else ""),
+        money=str((recorded and amount_of(recorded, tools)) or (approval and approval.cost) or ""),
         started=recorded.started if recorded else None,
         ended=recorded.ended if recorded else None,
         undo=_undo_view(tool, recorded, report),
@@ -146,16 +147,6 @@ def _undo_view(tool: AnyTool | None, recorded: RecordedStep | None, report: Step
         started=recorded.undo_started if recorded else None,
         ended=recorded.undo_ended if recorded else None,
     )
-
-
-def _money(tool: AnyTool | None, result: JsonObject | None) -> str:
-    """The amount that a step held, captured or refunded."""
-    if tool is None or tool.money is None or not result:
-        return ""
-    try:
-        return str(Money.model_validate(result.get(tool.money_fields[0])))
-    except ValidationError:
-        return ""
 
 
 def is_final(state: SagaState | None) -> bool:

@@ -57,7 +57,7 @@ async def machine(temporal_local: Client, tmp_path: Path) -> AsyncGenerator[Mach
     secrets = tmp_path / "secrets"
     (tmp_path / "state").mkdir(mode=0o700)
     create_secrets(secrets)
-    assert {file.name for file in secrets.iterdir()} == COMPOSITION.secrets.keys()
+    assert {file.name for file in secrets.iterdir()} == COMPOSITION.secrets.keys() | {"admin_token"}
     redis, world = free_port(), free_port()
     async with serve_postgresql() as port:
         places = {
@@ -69,6 +69,7 @@ async def machine(temporal_local: Client, tmp_path: Path) -> AsyncGenerator[Mach
             "temporal:7233": temporal_local.service_client.config.target_host,
             "world:8700": f"127.0.0.1:{world}",
             "8700": str(world),
+            "8720": str(free_port()),
             "8710": str(free_port()),
         }
         machine = Machine(tmp_path, places)
@@ -90,9 +91,10 @@ async def test_an_order_is_placed_although_one_of_two_workers_is_lost(machine: M
     )
     replicas = [machine.replica() for _ in range(2)]
     async with AsyncExitStack() as running:
-        _, _, *workers = await asyncio.gather(
+        _, _, _, *workers = await asyncio.gather(
             running.enter_async_context(machine.run(SERVICES["world"])),
             running.enter_async_context(machine.run(SERVICES["mcp"])),
+            running.enter_async_context(machine.run(SERVICES["web"])),
             *(running.enter_async_context(replica.run(SERVICES["worker"])) for replica in replicas),
         )
         world = WorldUnderTest(machine.secret("COUNTERMAND_WORLD_URL"))
@@ -116,6 +118,9 @@ async def test_an_order_is_placed_although_one_of_two_workers_is_lost(machine: M
             checked = await commands.run(*command.split())
             assert checked.code == 0, checked
         async with httpx2.AsyncClient() as http:
+            admin = {"authorization": f"Bearer {machine.secret('admin_token')}"}
+            orders = await http.get(machine.here("http://localhost:8720/api/sagas?tool=capture_payment"), headers=admin)
+            assert [order["money"] for order in orders.json()["sagas"]] == [["185.00 USD"]]
             served = (await http.get(f"http://127.0.0.1:{survivor.places[METRICS_PORT]}/metrics")).text
         assert [name for name in metrics_of_the_dashboard("temporal") if name not in served] == []
 

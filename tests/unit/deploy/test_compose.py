@@ -10,6 +10,7 @@ from jsonschema import Draft202012Validator
 
 from countermand.cli.main import app
 from countermand.runtime.embedded.servers import LOW_LATENCY
+from countermand.servers.gateway.config import load_config
 from tests.support.compose_services import ROOT, read_composition
 
 COMPOSITION = read_composition()
@@ -43,6 +44,16 @@ def test_our_services_run_commands_that_exist() -> None:
     assert len(ours) > 5
     for command in ours:
         app.parse_args(command, exit_on_error=False, print_error=False)
+
+
+def test_no_build_overwrites_the_users_image() -> None:
+    services = yaml.safe_load((ROOT / "compose.yaml").read_text("utf-8"))["services"].values()
+
+    assert [service["image"] for service in services if "build" in service] == ["countermand:latest"]
+
+
+def test_the_gateways_example_is_valid() -> None:
+    assert load_config(ROOT / "deploy" / "gateway.yaml").servers
 
 
 def test_every_mounted_file_exists() -> None:

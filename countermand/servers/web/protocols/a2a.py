@@ -225,5 +225,7 @@ def _status(saga: SagaView) -> TaskStatus:
         return TaskStatus(state=TaskState.TASK_STATE_AUTH_REQUIRED, message=new_text_message(words))
     if saga.running or saga.state is None:
         return TaskStatus(state=TaskState.TASK_STATE_WORKING)
-    state = TaskState.TASK_STATE_CANCELED if saga.cancelled else _STATES.get(saga.state, TaskState.TASK_STATE_WORKING)
+    state = _STATES.get(saga.state, TaskState.TASK_STATE_WORKING)
+    if saga.cancelled and saga.state is SagaState.COMPENSATED:
+        state = TaskState.TASK_STATE_CANCELED
     return TaskStatus(state=state, message=new_text_message(saga.cause.message) if saga.cause else None)

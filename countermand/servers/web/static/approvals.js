@@ -4,7 +4,7 @@ import { data } from "./api.js";
 import { act, app, may } from "./app.js";
 import { h, icon } from "./dom.js";
 import { planned } from "./plan.js";
-import { fields, moment, money, title } from "./words.js";
+import { fields, moment, money, sagaLink, title } from "./words.js";
 
 export const approvals = {
   title: () => "Approvals",
@@ -34,7 +34,7 @@ function card(request) {
       "header",
       null,
       h("h2", null, title(request.tool), request.by && ` for ${request.by}`),
-      h("a", { href: `/sagas/${request.saga}` }, "Show the order"),
+      h("a", { href: sagaLink(request.saga) }, "Show the order"),
     ),
     approvalForm(request, request.subjects),
   );
@@ -43,8 +43,10 @@ function card(request) {
 /** What a call is about: the result that its ids go back to. The call itself is one click away. */
 function purchase(request, subjects) {
   if (!subjects.length) return fields(request.args);
-  const isId = ([name]) => /(_id|Id)s?$/.test(name);
-  const described = (values) => fields(Object.fromEntries(Object.entries(values).filter((field) => !isId(field))));
+  // An id that no earlier result explains stays in view: it may be the payee's.
+  const explained = subjects.flatMap(({ result }) => Object.entries(result).map((field) => JSON.stringify(field)));
+  const matters = (field) => !(/(_id|Id)s?$/.test(field[0]) && explained.includes(JSON.stringify(field)));
+  const described = (values) => fields(Object.fromEntries(Object.entries(values).filter(matters)));
   return [
     h(
       "div",

@@ -7,7 +7,7 @@ import { planned } from "./plan.js";
 import { stopButton } from "./sagas.js";
 import { simulator } from "./simulator.js";
 import { spoken, summary, track } from "./track.js";
-import { badge, moment, title } from "./words.js";
+import { badge, moment, stateOf, title } from "./words.js";
 
 // What this window has sent and the conversation does not show yet, and a plan that was only made.
 const local = { session: "", sent: null, plan: null, planning: false };
@@ -105,11 +105,15 @@ function turnView(saga, words) {
   return h(
     "section",
     { class: "turn-view", "data-key": saga.id },
-    h("p", { class: "said" }, saga.said),
+    saga.said && h("p", { class: "said" }, saga.said),
     saga.steps.length > 0 && (acted ? sagaCard(saga) : reads(saga)),
     text
       ? h("div", { class: "answer" }, text)
       : saga.running && !saga.steps.length && h("p", { class: "answer thinking" }, "Thinking …"),
+    // The answer was given before the rollback had ended.
+    ["compensating", "needs_attention"].includes(saga.ending) &&
+      saga.state === "compensated" &&
+      h("p", { class: "answer" }, "Since then, the rollback has finished."),
   );
 }
 
@@ -128,11 +132,14 @@ function sagaCard(saga) {
     h(
       "header",
       null,
-      badge(saga.running || saga.state !== "committed" ? saga.state : saga.ending || saga.state),
+      badge(stateOf(saga)),
       h("span", { class: "soft" }, summary(saga)),
       h("a", { href: `/sagas/${saga.id}` }, "Details"),
     ),
     track(saga),
+    saga.state === "compensating" &&
+      !saga.running &&
+      h("p", { class: "soft" }, "The rollback continues by itself. This page follows it."),
     saga.state === "needs_attention" &&
       h(
         "p",

@@ -9,7 +9,9 @@ export async function followLink() {
   const token = new URLSearchParams(location.hash.slice(1)).get("token");
   if (!token) return;
   history.replaceState(null, "", location.pathname);
-  await login(token).catch((error) => notice(error.message));
+  // Elsewhere, a stranger's link could sign a customer in to the stranger's account.
+  if (["127.0.0.1", "localhost"].includes(location.hostname))
+    await login(token).catch((error) => notice(error.message));
 }
 
 /** The ways to sign in that the server offers. */
@@ -18,7 +20,7 @@ export function loginView(methods) {
     "section",
     { class: "card login" },
     h("img", { src: "/static/mark.svg", alt: "", width: "2.5rem" }),
-    h("h1", null, "Sign in to Countermand"),
+    h("h1", null, "Countermand"),
     h("p", { class: "soft" }, "Orders that are completed, or undone step by step."),
     methods.provider && h("button", { class: "main", onclick: toProvider }, "Sign in with your account"),
     methods.token &&

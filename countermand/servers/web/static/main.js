@@ -6,14 +6,15 @@ import { approvals, empty } from "./approvals.js";
 import { chat } from "./chat.js";
 import { h, render } from "./dom.js";
 import { followLink, loginView, returnToPage } from "./login.js";
+import { orders } from "./orders.js";
 import { residuals, undecided } from "./residuals.js";
-import { saga, sagas } from "./sagas.js";
+import { saga } from "./sagas.js";
 import { swarm, swarms } from "./swarms.js";
 
 const PAGES = [
   [/^\/(?:chat)?$/, chat],
   [/^\/chat\/(.+)$/, chat],
-  [/^\/sagas$/, sagas],
+  [/^\/sagas$/, orders],
   [/^\/sagas\/(.+)$/, saga],
   [/^\/approvals$/, approvals],
   [/^\/residuals$/, residuals],

@@ -4,18 +4,25 @@ import { data } from "./api.js";
 import { act, may } from "./app.js";
 import { empty } from "./approvals.js";
 import { h, icon } from "./dom.js";
-import { title } from "./words.js";
+import { sagaLink, title } from "./words.js";
 
 export const residuals = {
   title: () => "Residuals",
   topics: () => ["residuals"],
   view() {
     const { residuals: held, unresponsive = [] } = data.get("residuals") ?? {};
+    const healing = held?.filter((report) => !needsPerson(report));
     return [
       h("h1", null, "Residuals"),
-      h("p", { class: "lead" }, "Effects that remain although their saga did not commit. Each one needs a decision."),
-      held?.length === 0 && !unresponsive.length && empty("Nothing is left behind", "Every saga has committed, or was undone completely."),
-      h("div", { class: "cards" }, held?.map(card), unresponsive.map(silentCard)),
+      h("p", { class: "lead" }, "Effects that remain although their order did not commit."),
+      healing?.length === 0 &&
+        !undecided() &&
+        empty("Nothing needs a decision", "An effect that can't be undone appears here."),
+      h("div", { class: "cards" }, held?.filter(needsPerson).map(card), unresponsive.map(silentCard)),
+      healing?.length > 0 && [
+        h("h2", null, "Rollbacks that continue by themselves"),
+        h("div", { class: "cards" }, healing.map(card)),
+      ],
     ];
   },
 };
@@ -23,25 +30,34 @@ export const residuals = {
 /** How many sagas the page lists as waiting for a person. */
 export function undecided() {
   const { residuals: held = [], unresponsive = [] } = data.get("residuals") ?? {};
-  return held.length + unresponsive.length;
+  return held.filter(needsPerson).length + unresponsive.length;
+}
+
+function needsPerson({ saga }) {
+  return saga.state === "needs_attention";
 }
 
 function silentCard(saga) {
   return h(
     "article",
     { class: "card", "data-key": saga },
-    h("header", null, h("h2", null, h("a", { href: `/sagas/${saga}` }, saga))),
+    h("header", null, h("h2", null, h("a", { href: sagaLink(saga) }, saga))),
     h("p", null, "No worker responds for its residuals: start the worker of its task queue."),
   );
 }
 
-function card({ saga, decisions }) {
+function card({ saga, decisions, order }) {
   return h(
     "article",
     { class: "card", "data-key": saga.id },
-    h("header", null, h("h2", null, h("a", { href: `/sagas/${saga.id}` }, saga.id))),
+    h(
+      "header",
+      null,
+      h("h2", null, h("a", { href: sagaLink(saga.id) }, order?.summary || saga.id)),
+      order && h("span", { class: "soft" }, [order.user, ...order.money].filter(Boolean).join(" · ")),
+    ),
     saga.cause && h("p", { class: "soft" }, saga.cause.message),
-    saga.residuals.map((one) =>
+    saga.residuals.toReversed().map((one) =>
       residualForm(
         saga.id,
         one,
@@ -66,6 +82,7 @@ export function residualForm(saga, residual, decisions = []) {
     await act("residuals", { saga, step: residual.step_no, choice, reason: reason.value });
     for (const button of buttons) button.disabled = false;
   };
+  const waits = residual.status === "waiting";
   return h(
     "form",
     { class: "residual", "data-key": `residual-${residual.step_no}`, onsubmit: (event) => event.preventDefault() },
@@ -85,7 +102,11 @@ export function residualForm(saga, residual, decisions = []) {
         }),
         h("button", { type: "button", onclick: (event) => decide(event, "give_up") }, "Leave it"),
         h("button", { type: "button", onclick: (event) => decide(event, "done_by_hand") }, "I undid it"),
-        h("button", { type: "button", class: "main", onclick: (event) => decide(event, "retry") }, "Undo again"),
+        h(
+          "button",
+          { type: "button", class: !waits && "main", onclick: (event) => decide(event, "retry") },
+          waits ? "Undo out of order" : "Undo again",
+        ),
       ),
   );
 }

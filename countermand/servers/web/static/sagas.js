@@ -1,109 +1,11 @@
-// All sagas: their number by state, a search, and one saga in full.
+// One saga in full: its track, what remains of it, and its audit entries.
 
 import { data, get } from "./api.js";
-import { act, app, go, may } from "./app.js";
-import { empty } from "./approvals.js";
+import { act, app, may } from "./app.js";
 import { h, icon } from "./dom.js";
 import { residualForm } from "./residuals.js";
 import { spoken, summary, track } from "./track.js";
-import { STATES, badge, between, moment, ordinal, title } from "./words.js";
-
-const FILTERS = ["open", "compensating", "committed", "compensated", "needs_attention"];
-
-function filter() {
-  const query = new URLSearchParams(location.search);
-  return { state: query.get("state") ?? "", search: query.get("search") ?? "" };
-}
-
-function filtered(state, search) {
-  const query = new URLSearchParams({ ...(state && { state }), ...(search && { search }) });
-  return query.size ? `/sagas?${query}` : "/sagas";
-}
-
-const topic = () => `sagas:${filter().state}:${filter().search}`;
-
-export const sagas = {
-  title: () => "Sagas",
-  topics: () => [topic()],
-  view() {
-    const { state, search } = filter();
-    const { sagas: lines, counts, janitor } = data.get(topic()) ?? {};
-    return [
-      h("h1", null, "Sagas"),
-      janitor && h("p", { class: "warning" }, icon("alert"), janitor),
-      h(
-        "nav",
-        { class: "tiles", "aria-label": "Sagas by state" },
-        FILTERS.map((one) =>
-          h(
-            "a",
-            {
-              href: filtered(one === state ? "" : one, search),
-              class: ["tile", STATES[one][1]],
-              "aria-current": one === state && "true",
-            },
-            h("strong", null, counts ? counts[one].toLocaleString("en") : "–"),
-            h("span", null, STATES[one][0]),
-          ),
-        ),
-      ),
-      h(
-        "form",
-        {
-          class: "search",
-          role: "search",
-          onsubmit: (event) => {
-            event.preventDefault();
-            go(filtered(state, event.target.elements.search.value.trim()));
-          },
-        },
-        h("input", {
-          type: "search",
-          name: "search",
-          value: search,
-          "aria-label": "Find sagas whose id begins with",
-          placeholder: "Find by the beginning of an id",
-        }),
-        h("button", null, "Find"),
-      ),
-      lines?.length === 0 &&
-        (state || search
-          ? empty("No saga matches", "Choose another state, or search for another id.")
-          : empty("No sagas yet", "Every order that you place in a chat is a saga, and appears here.")),
-      lines?.length > 0 && table(lines),
-    ];
-  },
-};
-
-function table(lines) {
-  return h(
-    "table",
-    { class: "list" },
-    h(
-      "thead",
-      null,
-      h(
-        "tr",
-        null,
-        ["Saga", "State", "Started", "Took"].map((head) => h("th", { scope: "col" }, head)),
-      ),
-    ),
-    h(
-      "tbody",
-      null,
-      lines.map((line) =>
-        h(
-          "tr",
-          { "data-key": line.id },
-          h("td", null, h("a", { href: `/sagas/${line.id}` }, line.id)),
-          h("td", null, badge(line.state)),
-          h("td", null, moment(line.started)),
-          h("td", null, between(line.started, line.closed)),
-        ),
-      ),
-    ),
-  );
-}
+import { badge, moment, ordinal, stateOf, title } from "./words.js";
 
 // The audit log of the shown saga; it grows when the saga closes.
 let audit = { key: "", receipts: [], problem: "" };
@@ -114,7 +16,7 @@ async function readAudit(saga) {
   audit = { key, receipts: [], problem: "" };
   // The entries are written just after the saga has closed.
   for (let tries = 0; tries < 10 && audit.key === key && !audit.receipts.length; tries += 1) {
-    const found = await get(`audit/${saga.id}`).catch((error) => ({ receipts: [], problem: error.message }));
+    const found = await get(`audit/${encodeURIComponent(saga.id)}`).catch((error) => ({ receipts: [], problem: error.message }));
     if (audit.key !== key) return;
     audit = { key, ...found };
     app.refresh();
@@ -123,19 +25,17 @@ async function readAudit(saga) {
 }
 
 export const saga = {
-  title: (id) => id,
+  title: (id) => data.get(`saga:${id}`)?.saga?.summary || "Order",
   topics: (id) => [`saga:${id}`],
   view(id) {
-    const { saga: shown, missing } = data.get(`saga:${id}`) ?? {};
-    if (missing)
-      return [h("h1", null, id), empty("No saga has this id", "Temporal may have deleted it after its retention.")];
-    if (!shown) return [h("h1", null, id)];
+    const shown = data.get(`saga:${id}`)?.saga;
+    if (!shown) return [h("h1", null, "Order")];
     if (may("inspect")) readAudit(shown);
     document.getElementById("status").textContent = spoken(shown);
     return [
-      h("p", { class: "crumbs" }, h("a", { href: "/sagas" }, "Sagas")),
-      h("div", { class: "head" }, h("h1", null, id), badge(shown.state)),
-      shown.said && h("blockquote", null, shown.said),
+      h("p", { class: "crumbs" }, h("a", { href: "/sagas" }, "Orders")),
+      h("div", { class: "head" }, h("h1", null, shown.summary || "No effect"), badge(stateOf(shown))),
+      !shown.summary && shown.said && h("blockquote", null, shown.said),
       h(
         "p",
         { class: "soft" },
@@ -145,19 +45,20 @@ export const saga = {
       track(shown),
       remains(shown),
       actions(shown),
+      h("p", { class: "soft saga-id", "data-key": "id" }, "Saga ", h("code", null, id)),
       may("inspect") && receipts(),
     ];
   },
 };
 
 function remains(shown) {
-  if (!shown.residuals.length) return null;
-  if (shown.state === "needs_attention")
+  if (shown.running || !shown.residuals.length) return null;
+  if (shown.state !== "compensated")
     return h(
       "section",
       { class: "card" },
-      h("h2", null, "Still in effect"),
-      shown.residuals.map((one) => residualForm(shown.id, one)),
+      h("h2", null, "Not undone yet"),
+      shown.residuals.toReversed().map((residual) => residualForm(shown.id, residual)),
     );
   const names = shown.residuals.map((one) => title(one.tool)).join(", ");
   return h("p", { class: "soft" }, icon("lock"), ` Can't be undone, and remains in effect: ${names}`);
@@ -190,7 +91,7 @@ function actions(shown) {
   return h(
     "details",
     { class: "card revoke", "data-key": "revoke" },
-    h("summary", null, "Revoke this saga"),
+    h("summary", null, "Revoke this order"),
     h("p", null, "This undoes, in this order:"),
     h(
       "ol",

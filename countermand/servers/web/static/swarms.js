@@ -7,7 +7,7 @@ import { h } from "./dom.js";
 import { upload } from "./upload.js";
 import { STATES, badge, count, title } from "./words.js";
 
-const ORDER = ["committed", "no_effect", "compensated", "needs_attention"];
+const ORDER = ["committed", "no_effect", "compensating", "compensated", "needs_attention"];
 
 export const swarms = {
   title: () => "Batches",

@@ -10,6 +10,14 @@ const PROBED = {
   unknown: "a probe could not tell if it had an effect",
 };
 
+// Why an effect is not known to be gone.
+const REMAINS = {
+  retrying: ["pending", "Trying again"],
+  waiting: ["pending", "Waits for a later undo"],
+  second_check: ["pending", "Will be checked again"],
+  in_doubt: ["failed", "In doubt"],
+};
+
 const UNDONE = new Set(["done", "noop", "failed"]);
 
 /** The track of a saga. */
@@ -103,6 +111,12 @@ function doCell(step) {
 
 function undoCell(step, saga) {
   const { state, no, how } = step.undo;
+  const residual = !saga.running && saga.residuals.find((left) => left.step_no === step.no);
+  const [tone, word] = REMAINS[residual?.status] ?? [];
+  if (word) {
+    const why = residual.status === "waiting" ? how : residual.message;
+    return h("span", { class: ["undo", tone] }, h("span", { class: "name" }, word), h("small", null, why));
+  }
   const words = {
     done: ["Undone", no && h("span", { class: "unseen" }, `, ${ordinal(no)}`)],
     noop: "Nothing to undo",
@@ -114,7 +128,7 @@ function undoCell(step, saga) {
   if (step.effect === "read") return h("span", { class: "undo none" }, h("small", null, "Only reads"));
   if (step.outcome === "refused") return h("span", { class: "undo none" }, h("small", null, "Had no effect"));
   if (step.effect === "irreversible")
-    return h("span", { class: "undo none" }, h("small", null, icon("lock"), "Can't be undone"));
+    return h("span", { class: "undo none" }, h("small", null, icon("lock"), " Can't be undone"));
   return h("span", { class: "undo none" }, h("small", null, saga.running || saga.state === "committed" ? how : ""));
 }
 
@@ -159,7 +173,7 @@ export function summary(saga) {
 export function spoken(saga) {
   const undone = saga.steps.filter((step) => UNDONE.has(step.undo.state)).length;
   if (saga.state === "compensating") return `Rolling back: ${count(undone, "step")} undone`;
-  if (saga.state === "compensated") return `Rolled back: ${count(undone, "step")} undone, nothing remains in effect`;
+  if (saga.state === "compensated") return `Rolled back: ${count(undone, "step")} undone, ${saga.residuals.length} left`;
   if (saga.state === "needs_attention") return "Needs attention: not everything could be undone";
   const last = saga.steps.at(-1);
   return last && saga.running ? `Step ${last.no}, ${title(last.tool)}: ${doing(last)[0]}` : "";

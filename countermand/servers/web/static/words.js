@@ -11,6 +11,11 @@ export const STATES = {
   needs_attention: ["Needs attention", "bad", "alert"],
 };
 
+/** A saga's state, where "committed" means that it had an effect. */
+export function stateOf(saga) {
+  return saga.state === "committed" && saga.ending === "no_effect" ? "no_effect" : saga.state;
+}
+
 /** A saga's state as a small label. */
 export function badge(state) {
   const [text, tone, sign] = STATES[state] ?? ["Starting", "calm", "arrow"];
@@ -86,4 +91,9 @@ function shown(value) {
     { class: "pairs" },
     Object.entries(value).map(([name, item]) => h("span", null, h("small", null, title(name)), " ", shown(item))),
   );
+}
+
+/** The address of a saga's page. */
+export function sagaLink(id) {
+  return `/sagas/${encodeURIComponent(id).replaceAll("%2F", "/")}`;
 }

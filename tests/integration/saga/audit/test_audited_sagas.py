@@ -15,7 +15,6 @@ from countermand import Chat, Policy, SagaState
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
-from countermand.saga.audit.append_workflow import APPEND
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE
 from countermand.saga.audit.reader import read_log
@@ -23,6 +22,7 @@ from countermand.saga.audit.verify import reconcile, verify
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.records.append_workflow import APPEND
 from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconciliation
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.repair import repair

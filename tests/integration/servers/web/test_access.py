@@ -4,18 +4,12 @@ The cases are checked against the servers' own tables: a route without a line he
 """
 
 import json
-import uuid
-from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack
-from dataclasses import dataclass, replace
 
-import httpx2
-import pytest
 from pydantic import JsonValue
 from starlette.routing import Route
 
 from countermand import Policy
-from countermand.agents.conversation.state import TurnTicket
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
@@ -31,6 +25,7 @@ from countermand.testing.waiting import until
 from tests.support.callers import EVERYONE, bearer, callers, door_of
 from tests.support.redis_servers import PATIENT, RedisServer
 from tests.support.web_servers import Served, with_policy
+from tests.support.web_shop import Shop, rpc
 
 OWNER = callers("customer operator", "own")
 STAFF = callers("viewer approver operator")
@@ -45,62 +40,6 @@ PUBLIC = {
 }
 
 
-@dataclass(frozen=True)
-class Shop:
-    """A server for a new tenant, whose payments need an approval."""
-
-    served: Served
-    http: httpx2.AsyncClient
-    tenant: str
-
-    async def post(self, path: str, body: JsonValue, caller: str = "customer-own") -> httpx2.Response:
-        return await self.http.post(path, json=body, headers=bearer(caller))
-
-    async def say(self, session: str, text: str, caller: str = "customer-own", *, wait: bool = True) -> str:
-        """Returns the turn's saga."""
-        answer = await self.post("/api/say", {"session": session, "turn_id": f"t{len(text)}", "text": text}, caller)
-        ticket = TurnTicket.model_validate(answer.json())
-        if wait:
-            await replace(self.served.site.template, session=ticket.saga_id.partition("/")[0]).result(ticket)
-        return ticket.saga_id
-
-    async def admitted(self, address: str, body: JsonValue) -> set[str]:
-        """The callers whom a route lets through. The others learn nothing."""
-        method, _, path = address.partition(" ")
-        assert (await self.http.request(method, path, json=body)).status_code == 401, address
-        admitted: set[str] = set()
-        for caller in sorted(EVERYONE):
-            async with self.http.stream(method, path, json=body, headers=bearer(caller)) as answer:
-                assert answer.status_code in {200, 403, 404, 409}, (address, caller, await answer.aread())
-                no_such_task = path == "/a2a" and b"-32001" in await answer.aread()
-                if answer.status_code in {200, 409} and not no_such_task:
-                    admitted.add(caller)
-        return admitted
-
-    async def sees(self, caller: str, topic: str, text: str) -> bool:
-        async with self.http.stream("GET", "/api/live", params={"topic": topic}, headers=bearer(caller)) as answer:
-            if answer.status_code in {403, 404} or not text:
-                return answer.is_success
-            async for line in answer.aiter_lines():
-                if line.startswith("data: ") and (event := json.loads(line[6:]))["key"] == topic.partition(":")[0]:
-                    return text in json.dumps(event["value"])
-        raise AssertionError(f"{topic} has no events")
-
-
-@pytest.fixture
-async def shop(served: Served) -> AsyncGenerator[Shop]:
-    tenant = f"acme-{uuid.uuid4().hex[:8]}"
-    async with (
-        with_policy(served, Policy(approvals={"authorize_payment": "always"}), door_of(tenant)) as strict,
-        httpx2.AsyncClient(base_url=strict.url, timeout=120, headers={"a2a-version": "1.0"}) as http,
-    ):
-        yield Shop(strict, http, tenant)
-
-
-def rpc(method: str, params: JsonObject) -> JsonObject:
-    return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
-
-
 async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
     saga = await shop.say("talk", "hello")
     session = saga.partition("/")[0]
@@ -112,6 +51,7 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
     message: JsonObject = {"messageId": "t5", "contextId": session, "role": "ROLE_USER", "parts": [{"text": "hi"}]}
     cases: list[tuple[str, JsonValue, frozenset[str]]] = [
         ("GET /api/me", None, EVERYONE),
+        ("GET /api/sagas", None, EVERYONE),
         ("GET /api/live", None, EVERYONE),
         ("GET /api/audit/{saga:path}", None, STAFF),
         ("POST /api/say", {"session": session, "turn_id": "t5", "text": "hi"}, OWNER),
@@ -159,12 +99,18 @@ async def test_every_topic_shows_things_to_exactly_their_readers(shop: Shop) -> 
     await check(f"session:{session}", "", OWNER | STAFF)
     await check(f"saga:{saga}", "", OWNER | STAFF)
     await check("sagas:", saga, OWNER | STAFF)
+    await check("health", "", callers("viewer approver operator", "own other foreign"))
     await check("conversations", session, OWNER)
     await check("swarms", batch, STAFF)
     await check(f"swarm:{batch}", "", STAFF)
     await check("simulator", "", frozenset())
     await shop.post("/api/stop", {"saga": saga})
     await check("residuals", saga, STAFF)
+    await check("overview", '"needs_attention": 1', OWNER | STAFF)
+    await shop.post("/api/residuals", {"saga": saga, "step": 1, "choice": "done_by_hand"}, "operator-other")
+    await check(f"sagas:state=compensated&user=ada&id={saga}", saga, OWNER | STAFF)
+    lists = {caller: await shop.http.get("/api/sagas?user=ada", headers=bearer(caller)) for caller in EVERYONE}
+    assert {caller for caller, answer in lists.items() if saga in answer.text} == OWNER | STAFF
     assert checked == TOPICS.keys()
 
 

@@ -1,29 +1,26 @@
 """The page in a real browser, judged by what it shows and by the providers' ledger."""
 
 import asyncio
+import json
 import uuid
 from collections.abc import Callable
 
 import pytest
 from axe_playwright_python.async_playwright import Axe  # pyright: ignore[reportMissingTypeStubs]
-from playwright.async_api import Browser, Page, Route, expect
+from playwright.async_api import Browser, FilePayload, Page, Route, expect
 from pydantic import BaseModel
 from redis.asyncio import Redis
 from temporalio.client import WorkflowExecution
 
 from countermand import Policy
 from countermand.agents.models.scripted import ScriptStep
-from countermand.agents.swarm import client as swarms
-from countermand.agents.swarm.batch_store import split_into_pages
-from countermand.agents.swarm.line import Line
-from countermand.agents.swarm.state import SwarmState
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import WorldUnderTest
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.policy.approvals import NotApprovable, decide_approval, pending_approvals
 from countermand.testing.waiting import until
 from tests.support.redis_servers import RedisServer
-from tests.support.web_servers import DEADLINE, HEADERS, Served, serve
+from tests.support.web_servers import DEADLINE, HEADERS, TOKEN, Served, serve, with_policy
 
 expect.set_options(timeout=DEADLINE)
 
@@ -67,6 +64,30 @@ async def test_an_order_is_placed_step_by_step(page: Page, served: Served) -> No
     assert len(await served.world.active_effects()) > 0
 
 
+async def test_three_clicks_lead_to_a_rollback(page: Page, served: Served) -> None:
+    await page.context.set_extra_http_headers({})
+    await page.goto(f"/#token={TOKEN}")  # the link that the command prints
+
+    await page.get_by_role("switch", name="DNS is down").click()
+    await page.locator(".examples button").first.click()
+    await page.get_by_role("button", name="Yes, place it").click()
+
+    await expect(page.locator(".saga .badge")).to_have_text("Rolled back")
+    await expect(page.locator(".held .some")).to_have_count(0)
+    assert "payments.void" in await served.world.operations()
+    assert await served.world.active_effects() == []
+
+
+async def test_the_start_page_stays_at_the_top_on_a_phone(page: Page, served: Served) -> None:
+    await asyncio.gather(*(served.say("hello " * 40) for _ in range(6)))
+    await page.set_viewport_size({"width": 360, "height": 640})
+    await page.goto("/")
+
+    await expect(page.locator(".recent li")).to_have_count(6)
+    await expect(page.locator(".simulator")).to_be_visible()
+    assert await page.evaluate("[scrollY, document.documentElement.scrollWidth]") == [0, 360]
+
+
 async def test_a_plan_does_not_count_as_a_saga(page: Page, served: Served) -> None:
     await page.goto("/")
     await page.get_by_label("Your message").fill(served.order())
@@ -107,24 +128,14 @@ async def test_stop_undoes_a_running_order(page: Page, served: Served) -> None:
     assert await served.world.active_effects() == []
 
 
-async def test_an_approval_is_granted_in_another_window(page: Page, served: Served) -> None:
-    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"capture_payment": "always"})})
-    ticket = await served.say(served.order(), team=team)
-    await page.goto(f"/chat/{ticket.saga_id.partition('/')[0]}")
-    await expect(page.locator(".approval")).to_contain_text("capture_payment")
-    other = await page.context.new_page()
-    await other.goto("/approvals")
-    waiting = other.locator(f"[data-key='{ticket.saga_id}:8']")
-    await expect(waiting).to_contain_text("Refund the captured amount")
-    await waiting.get_by_role("button", name="Approve").click()
-    await expect(waiting).to_have_count(0)
-    await expect(page.locator(".track .end")).to_have_text("Committed")
-
-
 async def test_who_sent_a_message_can_not_approve_its_calls(page: Page, served: Served) -> None:
-    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"capture_payment": "always"}, four_eyes=True)})
-    session = (await served.say("hello", team=team)).saga_id.partition("/")[0]
-    await page.goto(f"/chat/{session}")
+    async with with_policy(served, Policy(approvals={"capture_payment": "always"}, four_eyes=True)) as strict:
+        await order_with_four_eyes(page, strict)
+
+
+async def order_with_four_eyes(page: Page, served: Served) -> None:
+    session = (await served.say("hello")).saga_id.partition("/")[0]
+    await page.goto(f"{served.url}/chat/{session}")
     for text in (served.order(), "yes"):
         await page.get_by_label("Your message").fill(text)
         await page.keyboard.press("Enter")
@@ -177,7 +188,7 @@ async def test_a_residual_is_undone_again(page: Page, served: Served) -> None:
 async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
     ticket = await served.say(served.order())
     await page.goto(f"/sagas/{ticket.saga_id}")
-    await page.get_by_text("Revoke this saga").click()
+    await page.get_by_text("Revoke this order").click()
     await expect(page.locator(".revoke")).to_contain_text("Can't be undone: Send confirmation")
     await page.get_by_role("button", name="Revoke").click()
     await expect(page.locator(".head .badge")).to_have_text("Rolled back")
@@ -187,16 +198,20 @@ async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
     await expect(page.locator(".audit .badge").first).to_have_text("Signature valid")
 
 
-async def test_a_swarm_is_watched(page: Page, served: Served) -> None:
-    batch = f"batch-{uuid.uuid4().hex[:8]}"
-    lines = [Line(number=no, id=f"l{no}", text=served.order() + ", card tok_decline" * (no == 2)) for no in (1, 2, 3)]
-    lines[2] = lines[2].model_copy(update={"text": lines[2].text + " please" * 100})
-    ref, _ = split_into_pages(batch, lines)
-    template = served.site.template
-    state = SwarmState(batch=ref, model="stub", team=template.team)
-    await swarms.start(served.client, batch, lines, state, task_queue=swarms.queue_of_swarms(template.task_queue))
+async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Served) -> None:
+    async def upload(content: str) -> None:
+        file = FilePayload(name=f"{uuid.uuid4().hex[:8]}.jsonl", mimeType="text/plain", buffer=content.encode())
+        await page.get_by_label("New batch").set_input_files(file)
+
+    additions = {"l1": "", "l2": ", card tok_decline", "l3": " please" * 100}
+    lines = "\n".join(json.dumps({"id": id_, "text": served.order() + more}) for id_, more in additions.items())
     await page.goto("/swarms")
-    await page.get_by_role("link", name=batch).click()
+    await upload(f"{lines}\nnot JSON")
+    await expect(page.locator(".upload")).to_contain_text("1 invalid line")
+    await upload(lines)
+    await expect(page.locator(".upload")).to_contain_text("Valid")
+    assert await served.world.ledger() == []
+    await page.get_by_role("button", name="Start 3 orders").click()
     await expect(page.locator(".legend")).to_contain_text("3 of 3 lines ended")
     await expect(page.locator(".legend")).to_contain_text("2 committed")
     await expect(page.locator("[data-key=l2] .badge")).to_have_text("Rolled back")
@@ -226,7 +241,7 @@ async def test_the_end_of_a_conversation_is_above_the_composer(
 
 
 async def test_a_hostile_text_is_only_text(page: Page, served: Served, script: Callable[..., str]) -> None:
-    hostile = "<script>window.hacked = 1</script><img src=x onerror='window.hacked = 2'>\x1b[31mred\u202e"
+    hostile = "![a](/a.png)<script>window.hacked = 1</script><img src=x onerror='window.hacked = 2'>\x1b[31mred\u202e"
     ticket = await served.say(hostile, model=script(ScriptStep(say=hostile)))
     await page.goto(f"/chat/{ticket.saga_id.partition('/')[0]}")
     await expect(page.locator(".answer")).to_contain_text("<script>window.hacked = 1</script>")

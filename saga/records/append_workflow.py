@@ -7,6 +7,7 @@ from temporalio.common import RetryPolicy
 
 from countermand.saga.audit.chain import Receipt
 from countermand.saga.audit.entries import SagaEntries
+from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.notifications.workflow import Notification, notify, this_hour
 
 APPEND = "append_to_audit_log"
@@ -22,11 +23,11 @@ class AuditSaga:
     """Appends one saga's entries. Retries without limit: a decision that is not in the log can't be proven."""
 
     @workflow.run
-    async def run(self, entries: SagaEntries) -> Receipt:
+    async def run(self, entries: SagaEntries, closed: ClosedSaga | None) -> Receipt:
         """Append the entries."""
         appending = workflow.start_activity(
             APPEND,
-            entries,
+            args=[entries, closed],
             result_type=Receipt,
             start_to_close_timeout=timedelta(seconds=30),
             retry_policy=RetryPolicy(maximum_interval=timedelta(minutes=1)),

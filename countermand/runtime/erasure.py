@@ -1,0 +1,137 @@
+"""Erases a user's conversations, batches and sagas from Temporal, Redis and the database."""
+
+import asyncio
+
+from temporalio.api.common.v1 import WorkflowExecution as RunName
+from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
+from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
+
+from countermand.agents.conversation.state import TurnState
+from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.swarm.state import SwarmState
+from countermand.cache.connection import Connection, RedisUnavailable
+from countermand.cache.context import ContextCache
+from countermand.cache.feed import Feed
+from countermand.saga.audit.salts import Salts
+from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.history.requests import bounded_gather, if_found
+from countermand.saga.history.search_attributes import SAGA_STATE, owner_in, owner_query
+from countermand.saga.history.start_input import read_start_input
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import UNFINISHED, Frozen, Principal
+from countermand.saga.model.workflow_ids import AUDIT, saga_id_of, workflow_ids_of
+from countermand.saga.records.store import records_of
+from countermand.saga.recovery.sagas import read_recorded_saga
+
+_SESSION, _SWARM = "ChatSession", "Swarm"
+
+
+class NotErased(CountermandError):
+    """The user's data is still needed, or can't be reached; the message says which, and what to do."""
+
+
+class Erased(Frozen):
+    """What was erased."""
+
+    conversations: int
+    batches: int
+    sagas: int
+
+
+async def forget(client: Client, redis: Connection, salts: Salts, *, user: str, tenant: str = "default") -> Erased:
+    """Erase what is stored about a user. It can be repeated, and continues where an interrupted call has stopped.
+
+    The audit log keeps its entries and stays verifiable. Without their salts, its digests say nothing about the data.
+    Temporal deletes in the background, usually within a minute.
+
+    Raises:
+        NotErased: A saga or a batch of the user has not ended, or Redis is unavailable.
+    """
+    owner = Principal(user=user, tenant=tenant)
+    runs = [run async for run in client.list_workflows(owner_query(owner))]
+    sessions = {run.id for run in runs if run.workflow_type == _SESSION}
+    swarms = [run for run in runs if run.workflow_type == _SWARM]
+    sagas = {saga_id_of(run.id) for run in runs if run.workflow_type not in {_SESSION, _SWARM}}
+    sagas |= await records_of(client).ids_of(owner)
+    await _ended_runs(client, owner, sagas | await _turns(client, sessions), swarms)
+
+    # A turn may have begun since that check. None can once the conversations are closed, so check again.
+    await bounded_gather(lambda name: if_found(client.get_workflow_handle(name).signal(ChatSession.close)), sessions)
+    sagas |= await _turns(client, sessions)
+    newest = await _ended_runs(client, owner, sagas, swarms)
+
+    try:
+        for session in sessions:
+            await ContextCache(redis, tenant=tenant).erase(session)
+            await Feed(redis, tenant=tenant).erase(session)
+    except RedisUnavailable as error:
+        raise NotErased("Redis is unavailable: run the command again when it is back") from error
+    for saga in sagas:
+        await asyncio.to_thread(salts.forget, saga)
+    await records_of(client).erase(owner)
+    # The listed runs are last: a repeated call finds everything else through them.
+    listed = {(run.id, run.run_id) for run in runs}
+    await _delete(client, ({(run.id, run.run_id) for run in newest} | await _pages(client, swarms)) - listed)
+    await _delete(client, listed)
+    return Erased(conversations=len(sessions), batches=len({run.id for run in swarms}), sagas=len(sagas))
+
+
+async def _turns(client: Client, sessions: set[str]) -> set[str]:
+    """The sagas of conversations, also those that Temporal does not list yet, or any more."""
+    sagas: set[str] = set()
+    for session in sessions:
+        handle = client.get_workflow_handle(session)
+        status = await if_found(handle.query(ChatSession.status))
+        if status and status.turns:
+            last = status.turns[-1]
+            if last.state is not TurnState.ENDED and (await handle.describe()).close_time is None:
+                raise _still_open(last.saga_id)
+            sagas |= {f"{session}/t{turn}" for turn in range(1, last.turn + 1)}
+    return sagas
+
+
+async def _ended_runs(
+    client: Client, owner: Principal, sagas: set[str], swarms: list[WorkflowExecution]
+) -> list[WorkflowExecution]:
+    """The newest runs of the sagas' and the batches' workflows. Raises ``NotErased`` unless all have ended."""
+    names = [prefix + name for saga in sagas for name in workflow_ids_of(saga) for prefix in ("", AUDIT)]
+    described = await bounded_gather(
+        lambda name: describe_workflow(client, name), {*names, *(run.id for run in swarms)}
+    )
+    runs: list[WorkflowExecution] = [run for run in described if run]
+    for run in runs:
+        if run.status is WorkflowExecutionStatus.RUNNING:
+            raise _still_open(run.id)
+        if run.typed_search_attributes.get(SAGA_STATE) in UNFINISHED:
+            # Its history is all that its recovery has.
+            saga = await read_recorded_saga(client, saga_id_of(run.id))
+            if saga and saga.steps and saga.state in UNFINISHED:
+                raise _still_open(saga.id)
+    # Another user may have used an id again.
+    return [run for run in runs if owner_in(run.typed_search_attributes) in {owner, None}]
+
+
+def _still_open(name: str) -> NotErased:
+    return NotErased(f"{name} has not ended, so nothing was erased: wait for it, stop it, or decide its residuals")
+
+
+async def _pages(client: Client, swarms: list[WorkflowExecution]) -> set[tuple[str, str]]:
+    """The workflows that store the lines of batches. Equal lines are stored once, so running batches keep theirs."""
+
+    async def pages_of(runs: list[WorkflowExecution]) -> set[tuple[str, str]]:
+        states = [await if_found(read_start_input(client, run.id, SwarmState, run_id=run.run_id)) for run in runs]
+        return {(page.workflow_id, "") for state in states if state for page in state.batch.pages}
+
+    own = {run.id for run in swarms}
+    running = client.list_workflows(f"WorkflowType = '{_SWARM}' AND ExecutionStatus = 'Running'")
+    return await pages_of(swarms) - await pages_of([run async for run in running if own and run.id not in own])
+
+
+async def _delete(client: Client, runs: set[tuple[str, str]]) -> None:
+    requests = [
+        DeleteWorkflowExecutionRequest(
+            namespace=client.namespace, workflow_execution=RunName(workflow_id=name, run_id=run)
+        )
+        for name, run in runs
+    ]
+    await bounded_gather(lambda request: if_found(client.workflow_service.delete_workflow_execution(request)), requests)

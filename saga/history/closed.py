@@ -1,0 +1,64 @@
+"""A closed saga as its record has it, for when Temporal has deleted its history."""
+
+from abc import ABC, abstractmethod
+from datetime import datetime
+
+from pydantic import Field
+from temporalio.client import Client, Interceptor
+
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.types import Cause, Frozen, Principal, Residual, SagaOptions, SagaState
+
+
+class ClosedSaga(Frozen):
+    """How a workflow left a saga, with everything that its undos need. Reads are not kept."""
+
+    id: str
+    state: SagaState
+    cause: Cause | None = None
+    failed_tool: str | None = Field(default=None, description="The tool whose call caused the rollback.")
+    residuals: tuple[Residual, ...] = ()
+    steps: tuple[RecordedStep, ...] = Field(min_length=1)
+    started: datetime
+    decided: datetime = Field(description="When it entered its state; of two closings, the later one is true.")
+    task_queue: str
+    options: SagaOptions = SagaOptions()
+
+    @property
+    def principal(self) -> Principal:
+        """On whose behalf it ran."""
+        return self.steps[0].call.principal
+
+
+class ClosedSagas(Interceptor, ABC):
+    """Attaches the record to a client, as ``ToolsetInterceptor`` does tools. It intercepts no call."""
+
+    @abstractmethod
+    async def find(self, client: Client, saga_id: str) -> ClosedSaga | None:
+        """The newest execution of a saga; the client decrypts it."""
+
+    @abstractmethod
+    async def why_gone(self, saga_id: str) -> str | None:
+        """Why a saga that the audit log knows has no record; None if the log does not know it."""
+
+    @abstractmethod
+    async def delete_expired(self) -> None:
+        """Delete some of the records whose retention has ended."""
+
+
+def closed_sagas_of(client: Client) -> ClosedSagas | None:
+    """The record that a client was connected with; None without an audit log."""
+    interceptors = client.config(active_config=True)["interceptors"]
+    return next((carrier for carrier in interceptors if isinstance(carrier, ClosedSagas)), None)
+
+
+async def read_closed(client: Client, saga_id: str) -> ClosedSaga | None:
+    """A saga's record, if there is one. Raises ``AuditError`` if the database is unavailable."""
+    records = closed_sagas_of(client)
+    return await records.find(client, saga_id) if records else None
+
+
+async def why_gone(client: Client, saga_id: str) -> str | None:
+    """For a saga without history and record: why it is no longer known; None if it never was."""
+    records = closed_sagas_of(client)
+    return await records.why_gone(saga_id) if records else None

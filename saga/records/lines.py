@@ -1,0 +1,139 @@
+"""A saga as a line of a list: who, what, how much and why; and how lines are searched."""
+
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import datetime
+
+from pydantic import AwareDatetime, Field, JsonValue, ValidationError
+
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.id_fields import kind_of
+from countermand.saga.model.masking import masked
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.types import Cause, Compensation, Frozen, Money, Outcome, SagaState, in_major_units
+
+_FIELD = re.compile(r"\{(\w+)\}")
+_LONGEST_SUMMARY, _LONGEST_VALUE, _MAX_TERMS = 200, 60, 1_000
+
+
+class Contents(Frozen):
+    """What a saga is about: in words, the money that it moved or held, and the ``term`` of each tool and id."""
+
+    summary: str
+    money: tuple[str, ...]
+    terms: frozenset[str]
+
+
+class SagaLine(Contents):
+    """A saga in a list."""
+
+    id: str
+    user: str | None
+    state: SagaState
+    cause: Cause | None
+    started: datetime
+
+
+class Search(Frozen):
+    """Which sagas to list, the newest first. A page continues after the line with ``after`` and ``after_id``."""
+
+    user: str | None = Field(default=None, max_length=256)
+    tool: str | None = Field(default=None, max_length=256)
+    state: SagaState | None = None
+    id: str | None = Field(default=None, max_length=2048, description="Of the saga, or of something at a provider.")
+    since: AwareDatetime | None = None
+    until: AwareDatetime | None = None
+    after: AwareDatetime | None = None
+    after_id: str = Field(default="", max_length=256, pattern=r"^[^\x00]*$")
+    limit: int = Field(default=25, ge=1, le=100)
+
+    @property
+    def terms(self) -> list[str]:
+        """What a saga must have, the rarest first."""
+        return [term(kind, value) for kind, value in (("id", self.id), ("tool", self.tool)) if value]
+
+    def covers(self, started: datetime, saga_id: str) -> bool:
+        """Whether a saga is within the dates, and after the earlier pages."""
+        return (
+            (self.since is None or self.since <= started)
+            and (self.until is None or started < self.until)
+            and (self.after is None or (started, saga_id) < (self.after, self.after_id))
+        )
+
+
+def term(kind: str, value: str) -> str:
+    """A digest by which sagas are found, so that the index does not list the providers' ids."""
+    return hashlib.sha256(f"{kind} {value}".encode(errors="backslashreplace")).hexdigest()[:32]
+
+
+def contents_of(saga_id: str, state: SagaState, steps: Sequence[RecordedStep], tools: Toolset) -> Contents:
+    """What the steps with effects say about their saga."""
+    named = [("id", saga_id), *(("tool", step.tool) for step in steps)]
+    for step in steps:
+        tool = tools.find(step.tool)
+        declared = {**tool.argument_ids, **tool.result_ids} if tool else {}
+        named += [("id", id_) for id_ in _ids([step.args, step.result], {name for name in declared if declared[name]})]
+    terms = frozenset(term(*pair) for pair in [*dict.fromkeys(named)][:_MAX_TERMS])
+    if state in {SagaState.OPEN, SagaState.COMMITTED}:
+        # Not what an agent tried and undid on the way.
+        steps = [
+            step for step in steps if step.outcome is not Outcome.REFUSED and step.compensation is Compensation.NONE
+        ]
+    return Contents(summary=masked(_summary(steps, tools))[:_LONGEST_SUMMARY], money=_money(steps, tools), terms=terms)
+
+
+def amount_of(step: RecordedStep, tools: Toolset) -> Money | None:
+    """What a step held, captured or refunded, if its tool declares that."""
+    if (tool := tools.find(step.tool)) and tool.money and step.result:
+        with suppress(ValidationError):
+            return Money.model_validate(step.result.get(tool.money_fields[0]))
+    return None
+
+
+def _money(steps: Sequence[RecordedStep], tools: Toolset) -> tuple[str, ...]:
+    """What was captured, or else held, less what was refunded; whether it was undone is in the saga's state."""
+    moved = {move: Counter[str]() for move in ("capture", "hold", "refund")}
+    for step in steps:
+        if (amount := amount_of(step, tools)) and (move := tools.named(step.tool).money):
+            moved[move][amount.currency] += amount.amount
+    total = moved["capture"] or moved["hold"]
+    total.subtract(moved["refund"])
+    return tuple(in_major_units(amount, currency) for currency, amount in sorted(total.items()))
+
+
+def _summary(steps: Sequence[RecordedStep], tools: Toolset) -> str:
+    declared: list[str] = []
+    for step in steps:
+        if (tool := tools.find(step.tool)) and tool.summary:
+            fields = {**step.args, **(step.result or {})}
+            # A call that failed has no result.
+            if fields.keys() >= set(_FIELD.findall(tool.summary)):
+                declared.append(_FIELD.sub(lambda name, fields=fields: str(fields[name[1]]), tool.summary))
+    return " · ".join(dict.fromkeys(declared or map(_in_words, steps)))
+
+
+def _in_words(step: RecordedStep) -> str:
+    values = [
+        str(value)
+        for name, value in step.args.items()
+        if type(value) in {str, int, float} and not _is_id(name) and len(str(value)) <= _LONGEST_VALUE
+    ]
+    return step.tool.replace("_", " ").capitalize() + (f": {', '.join(values[:3])}" if values else "")
+
+
+def _is_id(name: str) -> bool:
+    return name == "id" or name.endswith("_arn") or kind_of(name) is not None
+
+
+def _ids(value: JsonValue, declared: set[str], field: str = "") -> Iterator[str]:
+    if isinstance(value, dict):
+        for name, item in value.items():
+            yield from _ids(item, declared, name)
+    elif isinstance(value, list):
+        for item in value:
+            yield from _ids(item, declared, field)
+    elif value is not None and (field in declared or _is_id(field)):
+        yield str(value)

@@ -1,0 +1,125 @@
+"""The SQL of the record. Writers run one at a time, and a list reads little more than the rows that it returns."""
+
+from collections.abc import Collection
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple
+
+from sqlalchemy import ColumnElement, Connection, Select, delete, exists, func, insert, or_, select, update
+from sqlalchemy.orm import aliased
+
+from countermand.saga.history.closed import ClosedSaga
+from countermand.saga.model.types import Principal, SagaState
+from countermand.saga.records.lines import Search
+from countermand.saga.records.tables import ClosingRow, CountRow, RecordRow, TermRow
+
+EPOCH = datetime.fromtimestamp(0, UTC)
+HOUR = 3_600_000_000
+
+_COUNTED = (RecordRow.tenant, RecordRow.started, RecordRow.state, RecordRow.failed_tool)
+
+
+class Closing(NamedTuple):
+    """A closed saga, ready to be written: its search terms, and its encrypted line and body."""
+
+    saga: ClosedSaga
+    terms: frozenset[str]
+    line: bytes
+    body: bytes
+
+
+def microseconds(time: datetime) -> int:
+    """A time as the tables have it."""
+    return (time - EPOCH) // timedelta(microseconds=1)
+
+
+def write(closing: Closing, connection: Connection) -> None:
+    """Add a closing to its saga's record. Closings may arrive in any order: an append can be retried for hours."""
+    saga, owner = closing.saga, closing.saga.principal
+    key = {"saga": saga.id, "execution": saga.steps[0].call.execution}
+    failed_tool = saga.failed_tool or ""
+    started, decided = microseconds(saga.started), microseconds(saga.decided)
+    known = connection.execute(select(RecordRow.id, RecordRow.decided, *_COUNTED).filter_by(**key)).first()
+    if known is None:
+        row = insert(RecordRow).values(
+            **key,
+            tenant=owner.tenant,
+            account=owner.user,
+            state=saga.state,
+            failed_tool=failed_tool,
+            started=started,
+            decided=decided,
+        )
+        record, tenant, terms = connection.scalars(row.returning(RecordRow.id)).one(), owner.tenant, closing.terms
+        _count(connection, (tenant, started, saga.state, failed_tool), +1)
+    else:
+        record, tenant, started = known.id, known.tenant, known.started
+        terms = closing.terms.difference(connection.scalars(select(TermRow.term).filter_by(record=record)))
+        if decided >= known.decided:
+            failed_tool = failed_tool or known.failed_tool
+            latest = update(RecordRow).values(state=saga.state, failed_tool=failed_tool, decided=decided)
+            connection.execute(latest.filter_by(id=record))
+            _count(connection, (tenant, started, known.state, known.failed_tool), -1)
+            _count(connection, (tenant, started, saga.state, failed_tool), +1)
+    connection.execute(
+        insert(ClosingRow), {"record": record, "decided": decided, "line": closing.line, "body": closing.body}
+    )
+    if terms:
+        rows = [{"record": record, "term": term, "tenant": tenant, "started": started} for term in terms]
+        connection.execute(insert(TermRow), rows)
+
+
+def remove(records: Collection[int], connection: Connection) -> None:
+    """Delete records with everything that refers to them."""
+    for tenant, started, state, tool in connection.execute(select(*_COUNTED).where(RecordRow.id.in_(records))).all():
+        _count(connection, (tenant, started, state, tool), -1)
+    connection.execute(delete(TermRow).where(TermRow.record.in_(records)))
+    connection.execute(delete(ClosingRow).where(ClosingRow.record.in_(records)))
+    connection.execute(delete(RecordRow).where(RecordRow.id.in_(records)))
+
+
+def _count(connection: Connection, counted: tuple[str, int, str, str], change: int) -> None:
+    tenant, started, state, failed_tool = counted
+    key = {"tenant": tenant, "hour": started // HOUR, "state": state, "failed_tool": failed_tool}
+    if not connection.execute(update(CountRow).filter_by(**key).values(sagas=CountRow.sagas + change)).rowcount:
+        connection.execute(insert(CountRow).values(**key, sagas=change))
+    elif change < 0:
+        connection.execute(delete(CountRow).filter_by(**key, sagas=0))
+
+
+def owned_by(scope: Principal) -> list[ColumnElement[bool]]:
+    """The records of a user; without one, of the tenant."""
+    return [RecordRow.tenant == scope.tenant, *([RecordRow.account == scope.user] if scope.user else [])]
+
+
+def matching(scope: Principal, search: Search, without: Collection[str]) -> Select[int]:
+    """The records of one page. The rarest condition chooses the index, which is already in the page's order."""
+    query = select(RecordRow.id).where(*owned_by(scope), RecordRow.saga.not_in(without))
+    terms, started = search.terms, RecordRow.started
+    if search.id or (terms and not (scope.user or search.user) and search.state in {None, SagaState.COMMITTED}):
+        query = query.join(TermRow, TermRow.record == RecordRow.id).filter_by(term=terms.pop(0), tenant=scope.tenant)
+        started = TermRow.started
+    for term in terms:
+        other = aliased(TermRow)
+        query = query.where(exists().where(other.record == RecordRow.id, other.term == term))
+    if search.user:
+        query = query.where(RecordRow.account == search.user)
+    if search.state:
+        query = query.where(RecordRow.state == search.state)
+    if search.since:
+        query = query.where(started >= microseconds(search.since))
+    if search.until:
+        query = query.where(started < microseconds(search.until))
+    if search.after:
+        after = microseconds(search.after)
+        query = query.where(started <= after, or_(started < after, RecordRow.saga < search.after_id))
+    return query.order_by(started.desc(), RecordRow.saga.desc()).limit(search.limit)
+
+
+def counted(scope: Principal) -> Select[int, str, str, int]:
+    """The number of records by hour, state and failed tool."""
+    if scope.user is None:
+        return select(CountRow.hour, CountRow.state, CountRow.failed_tool, CountRow.sagas).filter_by(
+            tenant=scope.tenant
+        )
+    groups = ((RecordRow.started // HOUR).label("hour"), RecordRow.state, RecordRow.failed_tool)
+    return select(*groups, func.count()).where(*owned_by(scope)).group_by("hour", *groups[1:])

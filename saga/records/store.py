@@ -1,0 +1,181 @@
+"""Reads, searches and deletes the records of closed sagas."""
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import NamedTuple, TypeVar, TypeVarTuple
+
+from pydantic import BaseModel
+from sqlalchemy import Engine, Row, Select, select
+from temporalio.api.common.v1 import Payloads
+from temporalio.client import Client
+from typing_extensions import override
+
+from countermand.saga.audit.chain import Receipt
+from countermand.saga.audit.database import ReceiptRow, reading, truncate_journal, writing
+from countermand.saga.history.closed import ClosedSaga, ClosedSagas, closed_sagas_of
+from countermand.saga.model.serving import tools_of
+from countermand.saga.model.types import Principal, SagaState
+from countermand.saga.records import statements
+from countermand.saga.records.lines import SagaLine, Search, contents_of
+from countermand.saga.records.statements import EPOCH, Closing, microseconds, owned_by
+from countermand.saga.records.tables import ClosingRow, RecordRow
+
+ModelT = TypeVar("ModelT", bound=BaseModel)
+ColumnsT = TypeVarTuple("ColumnsT")
+
+_DELETED_AT_ONCE = 200
+"""Appends wait for a deletion, and sagas wait for appends."""
+
+
+class Count(NamedTuple):
+    """How many sagas that started in one hour are in a state because of a tool."""
+
+    hour: datetime
+    state: SagaState
+    failed_tool: str
+    sagas: int
+
+
+class Records(ClosedSagas):
+    """The record in an audit log's database. Its methods raise ``AuditError`` if that is unavailable.
+
+    Args:
+        database: Returns the database, or None while there is none; called in a thread.
+        retention: How long a saga is kept after its state last changed.
+    """
+
+    def __init__(self, database: Callable[[], Engine | None], retention: timedelta) -> None:
+        self._database = database
+        self._retention = retention
+
+    @override
+    async def find(self, client: Client, saga_id: str) -> ClosedSaga | None:
+        kept = select(RecordRow.id).where(RecordRow.saga == saga_id, RecordRow.decided >= self._horizon())
+        newest = kept.order_by(RecordRow.started.desc()).limit(1).scalar_subquery()
+        rows = await self._rows(
+            select(ClosingRow.body).where(ClosingRow.record == newest).order_by(ClosingRow.decided, ClosingRow.id)
+        )
+        closings = [await _unsealed(client, body, ClosedSaga) for (body,) in rows]
+        if not closings:
+            return None
+        # A later workflow may have taken over only some of the steps.
+        steps = {(step.no, step.tool): step for closing in closings for step in closing.steps}
+        own = {name: getattr(closings[0], name) for name in ("started", "task_queue", "options")}
+        return closings[-1].model_copy(update={**own, "steps": tuple(steps[name] for name in sorted(steps))})
+
+    @override
+    async def why_gone(self, saga_id: str) -> str | None:
+        rows = await self._rows(select(ReceiptRow.body).filter_by(saga=saga_id).order_by(ReceiptRow.n.desc()).limit(1))
+        if not rows:
+            return None
+        closed = Receipt.model_validate_json(rows[0].body).time
+        if microseconds(closed) >= self._horizon():
+            return f"saga {saga_id!r} closed on {closed:%Y-%m-%d}, and has no record: it had no effect, or was erased"
+        return (
+            f"saga {saga_id!r} closed on {closed:%Y-%m-%d}, and records are kept for "
+            f"{self._retention / timedelta(days=1):g} days (COUNTERMAND_RECORD_DAYS): look it up at its providers"
+        )
+
+    @override
+    async def delete_expired(self) -> None:
+        await self._delete(select(RecordRow.id).where(RecordRow.decided < self._horizon()).limit(25 * _DELETED_AT_ONCE))
+
+    async def search(
+        self, client: Client, scope: Principal, search: Search, without: Collection[str] = ()
+    ) -> list[SagaLine]:
+        """A page of a user's or a tenant's sagas, ``without`` those of some ids."""
+        return await self._lines(client, statements.matching(scope, search, without))
+
+    async def lines_of(self, client: Client, scope: Principal, saga_ids: Collection[str]) -> list[SagaLine]:
+        """The sagas of these ids, the newest first."""
+        # Not in the query, where the owner's index would be chosen instead of the ids'.
+        named = select(RecordRow.id, RecordRow.tenant, RecordRow.account).where(RecordRow.saga.in_(saga_ids))
+        rows = await self._rows(named) if saga_ids else ()
+        owned = [id_ for id_, tenant, user in rows if tenant == scope.tenant and scope.user in {None, user}]
+        return await self._lines(client, owned) if owned else []
+
+    async def counts(self, scope: Principal) -> list[Count]:
+        """How a user's or a tenant's sagas have ended."""
+        rows = await self._rows(statements.counted(scope))
+        return [
+            Count(EPOCH + timedelta(hours=hour), SagaState(state), tool, sagas) for hour, state, tool, sagas in rows
+        ]
+
+    async def ids_of(self, owner: Principal) -> set[str]:
+        """The sagas of a user."""
+        return {saga for (saga,) in await self._rows(select(RecordRow.saga).where(*owned_by(owner)))}
+
+    async def erase(self, owner: Principal) -> None:
+        """Delete the records of a user."""
+        await self._delete(select(RecordRow.id).where(*owned_by(owner)))
+        if engine := await asyncio.to_thread(self._database):
+            await asyncio.to_thread(truncate_journal, engine)
+
+    async def _lines(self, client: Client, records: Select[int] | list[int]) -> list[SagaLine]:
+        rows = await self._rows(
+            select(RecordRow.id, RecordRow.started, ClosingRow.line)
+            .join(ClosingRow, ClosingRow.record == RecordRow.id)
+            .where(RecordRow.id.in_(records))
+            .order_by(RecordRow.started.desc(), RecordRow.saga.desc(), ClosingRow.decided, ClosingRow.id)
+        )
+        lines: dict[int, SagaLine] = {}
+        for record, started, sealed in rows:
+            line = await _unsealed(client, sealed, SagaLine)
+            latest = {"state": line.state, "cause": line.cause, "started": EPOCH + timedelta(microseconds=started)}
+            lines[record] = lines.get(record, line).model_copy(update=latest)
+        return [*lines.values()]
+
+    async def _rows(self, query: Select[*ColumnsT]) -> Sequence[Row[*ColumnsT]]:
+        def read() -> Sequence[Row[*ColumnsT]]:
+            if (engine := self._database()) is None:
+                return ()
+            with reading(engine) as connection:
+                return connection.execute(query).all()
+
+        return await asyncio.to_thread(read)
+
+    async def _delete(self, query: Select[int]) -> None:
+        def delete(records: list[int]) -> None:
+            if engine := self._database():
+                with writing(engine) as connection:
+                    statements.remove(records, connection)
+
+        records = [record for (record,) in await self._rows(query)]
+        for first in range(0, len(records), _DELETED_AT_ONCE):
+            await asyncio.to_thread(delete, records[first : first + _DELETED_AT_ONCE])
+
+    def _horizon(self) -> int:
+        return microseconds(datetime.now(UTC) - self._retention)
+
+
+def records_of(client: Client) -> Records:
+    """The record that a client was connected with; an empty one without an audit log."""
+    records = closed_sagas_of(client)
+    return records if isinstance(records, Records) else Records(lambda: None, timedelta())
+
+
+async def prepare(client: Client, saga: ClosedSaga) -> Closing:
+    """Describe a closed saga by the client's tools, and encrypt it with the client's payload codec."""
+    contents = contents_of(saga.id, saga.state, saga.steps, tools_of(client))
+    line = SagaLine(
+        **contents.model_dump(),
+        id=saga.id,
+        user=saga.principal.user,
+        state=saga.state,
+        cause=saga.cause,
+        started=saga.started,
+    )
+    return Closing(saga, contents.terms, await _sealed(client, line), await _sealed(client, saga))
+
+
+async def _sealed(client: Client, value: BaseModel) -> bytes:
+    # Not by the whole converter, which would move a large record to a folder that is cleaned up with the histories.
+    converter = client.data_converter
+    payloads = converter.payload_converter.to_payloads([value])
+    encoded = await converter.payload_codec.encode(payloads) if converter.payload_codec else payloads
+    return Payloads(payloads=encoded).SerializeToString()
+
+
+async def _unsealed(client: Client, sealed: bytes, model: type[ModelT]) -> ModelT:
+    return (await client.data_converter.decode(Payloads.FromString(sealed).payloads, [model]))[0]

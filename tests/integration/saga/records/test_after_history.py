@@ -1,0 +1,80 @@
+"""An order whose history was deleted is shown, reconciled and revoked, once."""
+
+from collections.abc import AsyncGenerator
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
+from temporalio.client import Client
+
+from countermand import SagaState
+from countermand.demo.testing import DemoEnv, WorldUnderTest
+from countermand.runtime.audit_log import open_records
+from countermand.saga.audit.keys import create_development_key
+from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.model.serving import ToolsetInterceptor, tools_of
+from countermand.saga.recovery.namespace import register_search_attributes
+from countermand.saga.recovery.reconcile import reconcile
+from countermand.saga.recovery.revoke import NotRevocable, revoke
+from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.servers.web.sagas import read_view
+from countermand.settings import Settings
+from countermand.testing.waiting import until
+from tests.support.audited_sagas import audited_sagas, in_the_log
+from tests.support.namespaces import new_namespace
+from tests.support.planned_orders import ORDER_PLAN, active_kinds
+
+
+@pytest.fixture
+async def env(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -> AsyncGenerator[DemoEnv]:
+    """In a namespace of its own, all of which ``reconcile`` reads."""
+    client = await new_namespace(temporal_local, retention=timedelta(days=1))
+    await register_search_attributes(client)
+    create_development_key(tmp_path)
+    async with audited_sagas(client, world, tmp_path) as env:
+        yield env
+
+
+async def delete_history(client: Client, workflow_id: str) -> None:
+    async def deleted() -> bool:
+        return await describe_workflow(client, workflow_id) is None
+
+    run = WorkflowExecution(workflow_id=workflow_id)
+    request = DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=run)
+    await client.workflow_service.delete_workflow_execution(request)
+    await until(deleted)
+
+
+async def test_an_order_outlives_its_history(env: DemoEnv, tmp_path: Path) -> None:
+    client, order = env.client, (await env.run_plan(*ORDER_PLAN)).id
+    await in_the_log(tmp_path, order)
+    await delete_history(client, order)
+
+    shown, compared = await read_saga(client, order), await reconcile(client)
+    assert (shown.state, len(shown.steps)) == (SagaState.COMMITTED, 8)
+    assert (await read_view(client, order)).summary == "1 x medium environment · eu-west · ada.example.dev"
+    assert (compared.sagas, compared.expired, compared.findings) == (1, 0, ())
+
+    # As a client sees it for which the record's retention has ended too.
+    expired = open_records(Settings(state_folder=tmp_path, record_days=1e-9))
+    later = Client(
+        client.service_client, namespace=client.namespace, interceptors=[ToolsetInterceptor(tools_of(client)), expired]
+    )
+    with pytest.raises(SagaNotFound, match="records are kept for"):
+        await read_saga(later, order)
+    with pytest.raises(NotRevocable, match="COUNTERMAND_RECORD_DAYS"):
+        await revoke(later, order, by="late", actor="user", reason="too late")
+    compared_later = await reconcile(later)
+    assert (compared_later.expired, compared_later.findings) == (compared.effects, ())
+
+    first, second = [await revoke(client, order, by=by, actor="user", reason="not needed") for by in ("a", "b")]
+    assert (first.state, second) == (SagaState.COMPENSATED, first)
+    await in_the_log(tmp_path, order, SagaState.COMPENSATED)
+    await delete_history(client, f"revoke/{order}")
+    with pytest.raises(NotRevocable, match="is compensated"):
+        await revoke(client, order, by="c", actor="user", reason="again")
+    assert await active_kinds(env) == ["message"]
+    assert (await env.world.operations()).count("payments.refund") == 1
+    assert (await reconcile(client)).findings == ()

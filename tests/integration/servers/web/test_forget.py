@@ -1,0 +1,66 @@
+"""A customer is erased from Temporal, Redis and the database; others and the audit log are not."""
+
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from countermand import Principal, SagaState
+from countermand.agents.conversation.state import TurnState
+from countermand.agents.conversation.workflow import ChatSession
+from countermand.cache.connection import Connection
+from countermand.runtime.erasure import Erased, NotErased, forget
+from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
+from countermand.saga.audit.log import LOG_FILE, SALTS_FILE
+from countermand.saga.audit.reader import read_log
+from countermand.saga.audit.salts import Salts
+from countermand.saga.audit.verify import verify
+from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.policy.approvals import pending_approvals
+from countermand.testing.waiting import until
+from tests.support.audited_sagas import in_the_log
+from tests.support.redis_servers import PATIENT, RedisServer
+from tests.support.web_shop import Shop
+
+
+def database_files(folder: Path) -> bytes:
+    return b"".join(file.read_bytes() for file in folder.glob("audit.db*"))
+
+
+async def test_a_user_is_erased_once_their_sagas_have_ended(
+    shop: Shop, page_valkey: RedisServer, tmp_path: Path
+) -> None:
+    client = shop.served.client
+    bobs = await shop.say("order", "hello", "customer-other")
+    quote = await shop.say("order", shop.served.order())
+    order = await shop.say("order", "yes", wait=False)
+    session = order.partition("/")[0]
+    await until(lambda: pending_approvals(client, owner=Principal(tenant=shop.tenant)))
+
+    async def ended() -> bool:
+        return (await client.get_workflow_handle(session).query(ChatSession.status)).turns[-1].state is TurnState.ENDED
+
+    async def deleted() -> bool:
+        return not [name for name in (session, quote, order) if await describe_workflow(client, name)]
+
+    async with Connection(page_valkey.url, PATIENT) as redis:
+        with closing(Salts(tmp_path / SALTS_FILE)) as salts:
+            with pytest.raises(NotErased, match="has not ended, so nothing was erased"):
+                await forget(client, redis, salts, user="ada", tenant=shop.tenant)
+            await shop.post("/api/stop", {"saga": order})
+            await until(ended)
+            await in_the_log(tmp_path, order, SagaState.COMPENSATED)
+            assert await redis.redis.keys(f"*{session}*")
+            assert b"small environment" in database_files(tmp_path)
+
+            erased = await forget(client, redis, salts, user="ada", tenant=shop.tenant)
+
+            assert erased == Erased(conversations=1, batches=0, sagas=2)
+            assert [saga for saga in (quote, order, bobs) if salts.find(saga)] == [bobs]
+        assert await redis.redis.keys(f"*{session}*") == []
+    assert b"small environment" not in database_files(tmp_path)
+    await until(deleted)
+    assert await describe_workflow(client, bobs)
+    with read_log(tmp_path / LOG_FILE) as log:
+        assert log.leaves_of(order)
+        assert verify(log, read_keyring(tmp_path / KEYRING_FILE)).findings == ()

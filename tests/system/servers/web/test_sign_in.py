@@ -1,0 +1,91 @@
+"""Customers and an approver, signed in by an OpenID Connect provider that is not ours."""
+
+import asyncio
+import uuid
+from collections.abc import Generator
+from contextlib import AsyncExitStack
+
+import httpx2
+import pytest
+from oidc_provider_mock import User, run_server_in_thread
+from playwright.async_api import Browser, Page, expect
+
+from countermand import Policy
+from countermand.servers.access.door import Door
+from countermand.servers.access.oidc import IdentityProvider
+from countermand.servers.access.quotas import Quotas
+from countermand.settings import Settings
+from tests.support.web_servers import DEADLINE, ORDER, Served, with_policy
+
+expect.set_options(timeout=DEADLINE)
+
+
+@pytest.fixture
+def door() -> Generator[Door]:
+    tenant, roles = f"acme-{uuid.uuid4().hex[:8]}", {"ada": "customer", "bob": "customer", "grace": "approver"}
+    users = [User(sub=name, claims={"role": role, "tenant": tenant}) for name, role in roles.items()]
+    with run_server_in_thread(user_claims=users, require_nonce=True) as provider:
+        # Another site than the page's 127.0.0.1, so that the browser treats the cookies as in production.
+        settings = Settings(oidc_issuer=f"http://localhost:{provider.server_port}")
+        yield Door({}, Quotas(settings.requests_per_minute), IdentityProvider(settings, "a secret"))
+
+
+async def test_two_customers_order_at_once_and_see_only_their_own(browser: Browser, served: Served, door: Door) -> None:
+    async def signed_in(name: str) -> Page:
+        context = await stack.enter_async_context(await browser.new_context(base_url=shop.url, reduced_motion="reduce"))
+        context.set_default_timeout(DEADLINE)
+        await context.route("https://**", lambda route: route.abort())  # the provider's style sheet
+        page = await context.new_page()
+        await page.goto("/")
+        await page.get_by_role("button", name="Sign in with your account").click()
+        await page.get_by_role("button", name=name).first.click()
+        await expect(page.locator(".user")).to_contain_text(name)
+        return page
+
+    async def order(page: Page, name: str) -> None:
+        await page.get_by_label("Your message").fill(ORDER.format(name))
+        await page.keyboard.press("Enter")
+        await page.get_by_role("button", name="Yes, place it").click()
+        await expect(page.locator(".approval")).to_be_visible()
+        await expect(page.get_by_role("button", name="Approve")).to_have_count(0)
+        await expect(page.locator("#header li")).to_have_text(["Chat", "Orders"])
+
+    async with (
+        with_policy(served, Policy(approvals={"capture_payment": "always"}), door) as shop,
+        AsyncExitStack() as stack,
+    ):
+        ada, bob, grace = [await signed_in(name) for name in ("ada", "bob", "grace")]
+        await asyncio.gather(order(ada, "ada"), order(bob, "bob"))
+
+        await expect(grace.locator(".approval")).to_have_count(2)
+        await expect(grace.locator("#header b")).to_have_text("2 waiting")
+        assert "payments.capture" not in await served.world.operations()
+        await grace.locator(".approval", has_text="ada.example.dev").get_by_role("button", name="Approve").click()
+        await expect(grace.locator(".approval")).to_have_count(1)
+        await grace.locator(".approval", has_text="bob.example.dev").get_by_role("button", name="Refuse").click()
+        await expect(ada.locator(".saga .badge")).to_have_text("Committed")
+        await expect(bob.locator(".saga .badge")).to_have_text("Rolled back")
+        assert (await served.world.operations()).count("payments.capture") == 1
+
+        await bob.goto(await ada.get_by_role("link", name="Details").get_attribute("href") or "")
+        await expect(bob.locator("main")).to_contain_text("not found")
+        for page, names in ((ada, {"ada"}), (bob, {"bob"}), (grace, {"ada", "bob"})):
+            await page.get_by_role("link", name="Orders").click()
+            await expect(page.locator(".orders tbody tr")).to_have_count(len(names))
+            for name in names:
+                await expect(page.locator(".orders")).to_contain_text(f"{name}.example.dev")
+        await expect(grace.locator(".tile strong")).to_have_text(["0", "1", "0", "1", "0"])
+
+        await ada.get_by_role("button", name="Sign out").click()
+        await expect(ada.locator(".login")).to_be_visible()
+
+
+async def test_a_sign_in_works_once_and_only_in_the_browser_that_began_it(served: Served, door: Door) -> None:
+    async with with_policy(served, Policy(), door) as shop, httpx2.AsyncClient() as bob, httpx2.AsyncClient() as victim:
+        await victim.get(f"{shop.url}/auth/login")
+        form = (await bob.get(f"{shop.url}/auth/login")).headers["location"]
+        callback = (await bob.post(form, data={"sub": "bob"})).headers["location"]
+
+        assert "code_challenge_method=S256" in form
+        assert [(await browser.get(callback)).status_code for browser in (victim, bob, bob)] == [401, 303, 401]
+        assert [(await browser.get(f"{shop.url}/api/me")).status_code for browser in (victim, bob)] == [401, 200]
