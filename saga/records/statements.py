@@ -96,7 +96,8 @@ def matching(scope: Principal, search: Search, without: Collection[str]) -> Sele
     query = select(RecordRow.id).where(*owned_by(scope), RecordRow.saga.not_in(without))
     terms, started = search.terms, RecordRow.started
     if search.id or (terms and not (scope.user or search.user) and search.state in {None, SagaState.COMMITTED}):
-        query = query.join(TermRow, TermRow.record == RecordRow.id).filter_by(term=terms.pop(0), tenant=scope.tenant)
+        query = query.join(TermRow, TermRow.record == RecordRow.id)
+        query = query.where(TermRow.term == terms.pop(0), TermRow.tenant == scope.tenant)
         started = TermRow.started
     for term in terms:
         other = aliased(TermRow)

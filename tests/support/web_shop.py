@@ -53,8 +53,11 @@ class Shop:
             if answer.status_code in {403, 404} or not text:
                 return answer.is_success
             async for line in answer.aiter_lines():
-                if line.startswith("data: ") and (event := json.loads(line[6:]))["key"] == topic.partition(":")[0]:
-                    return text in json.dumps(event["value"])
+                if line.startswith("data: "):
+                    event = json.loads(line.removeprefix("data: "))
+                    assert not (event["key"] == "problem" and event["value"]), event
+                    if event["key"] == topic.partition(":")[0]:
+                        return text in json.dumps(event["value"])
         raise AssertionError(f"{topic} has no events")
 
 

@@ -68,12 +68,12 @@ async def test_damaged_requests(shop: Shop, full: bool) -> None:
 
     headers, before = {**bearer("operator-own"), "content-type": "application/json"}, await turns()
     failed: list[object] = []
-    for method, address, body in requests if full else requests[::7]:
+    for method, address, body in requests if full else requests[::11]:
         async with shop.http.stream(method, address, content=body, headers=headers) as answer:
             after = await turns() if session.encode() in body else before
             if answer.is_server_error or (answer.is_client_error and after != before):
                 failed.append((answer.status_code, address[:80], body[:200]))
             before = after
 
-    assert failed == []
+    assert not failed, "\n".join(map(str, failed))
     assert await shop.served.world.ledger() == []
