@@ -155,6 +155,12 @@ EVERYWHERE = {
             rows.session.execute(delete(Parent).where(Parent.number == 2)),
         ),
     ),
+    "orm with many rows": Case(
+        T, lambda rows: rows.session.execute(update(Parent), [{"id": no, "number": 9} for no in (1, 2)])
+    ),
+    "orm returning": Case(
+        T, lambda rows: rows.session.scalars(update(Parent).values(number=0).returning(Parent)).all()
+    ),
     "orm with a typed key": Case(
         "CREATE TABLE tokens (id uuid PRIMARY KEY)", lambda rows: rows.session.add(Token(id=UUID("f" * 32)))
     ),
@@ -173,6 +179,7 @@ EVERYWHERE = {
     ),
     "refusal in a session": Case(T, lambda rows: (rows.session.get(Parent, 1), rows.get("t", 9)), refused="not exist"),
     "swallowed refusal": Case(T, swallow_refusal, refused="primary key"),
+    "own write to a harmless column": replace(UPDATE, harmless=("*",)),
     "no key": Case(T, lambda rows: rows.insert("log", n=1), refused="log has no primary key"),
     "other column": replace(
         UPDATE, meanwhile="UPDATE t SET version = 9", expected="SELECT n + version = 10 FROM t WHERE id = 1"

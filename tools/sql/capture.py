@@ -133,8 +133,6 @@ class Capture:
 
     def _changed(self, statement: Update | Delete, result: CursorResult[Any]) -> None:
         definition = self._table_of(statement)
-        if result.rowcount > len(self._targets):
-            raise ToolRefused(f"other rows of {definition.name} matched while the statement ran: try again")
         self.plain &= len(self._targets) <= 1
         counters: Sequence[str] = statement.get_execution_options().get(COUNTS, ())
         for target in self._targets:
@@ -144,10 +142,17 @@ class Capture:
             if isinstance(statement, Update) and after is None:
                 raise _new_key(definition)
             change = self._change(definition, target.before, after, result.context.compiled_parameters[0])
-            # A counter that a trigger derives other columns from does not commute.
-            counted = bool(counters) and set(change.written) <= set(counters)
             cascaded = self._followed(target, change)
-            self.changes.append(change.model_copy(update={"counted": counted and not cascaded, "cascaded": cascaded}))
+            # A counter that other columns or rows are derived from does not commute.
+            derived = self._tables.significant(change.table, dict.fromkeys(change.written)).keys() - counters
+            if counters and not derived and not cascaded:
+                change = change.model_copy(update={"counted": True, "written": counters})
+            self.changes.append(change.model_copy(update={"cascaded": cascaded}))
+        # SQLite counts the rows of a RETURNING only while they are fetched.
+        if result.rowcount != len(self._targets) and (result.rowcount or not result.returns_rows):
+            raise ToolRefused(
+                f"the statement changed {result.rowcount} rows of {definition.name}, not {len(self._targets)}"
+            )
 
     def _followed(self, target: _Target, parent: Change) -> tuple[Change, ...]:
         """Record what ``ON UPDATE SET`` did to referrers, and return what ``ON UPDATE CASCADE`` did."""
@@ -159,6 +164,8 @@ class Capture:
             if any(set(further.referred) & set(foreign_key.columns) for further in child.children):
                 raise ToolRefused(f"the change would cascade through {child.name} to further tables")
             for before in referrers:
+                if (child.name, part(before, child.key)) == (parent.table, parent.key):
+                    raise ToolRefused(f"the change to {parent.name} cascades in a cycle")
                 after = self._tables.image(child, part(before, child.key))
                 if after is None:
                     raise _new_key(child)
@@ -176,7 +183,7 @@ class Capture:
         if None in key.values() or len(key) < len(definition.key):
             raise ToolRefused(f"the primary key of {definition.name} is null or computed: an undo could not find it")
         if before and after:
-            row = self._tables.significant(definition.name, part(after, [*differing(before, after), *assigned]))
+            row = part(after, [*differing(before, after), *assigned])
         return Change(table=definition.name, key=key, before=before, after=after, written=tuple(row))
 
     def _detach(self, definition: Definition, key: Image) -> None:
@@ -233,7 +240,7 @@ def _following(definition: Definition) -> list[ForeignKey]:
 
 
 def _on_delete(foreign_key: ForeignKey, child: Definition) -> Update | Delete:
-    values: dict[str, object] = dict.fromkeys(foreign_key.columns)
+    values: dict[str, Any] = dict.fromkeys(foreign_key.columns)
     match foreign_key.on_delete:
         case "CASCADE":
             return child.table.delete()

@@ -2,6 +2,8 @@
 
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, NotSupportedError, ProgrammingError
 
+from countermand.tools.sql.bookkeeping import BOOKKEEPING
+
 
 def is_conflict(error: DBAPIError) -> bool:
     """Whether a transaction lost against a concurrent one, and can be repeated at once."""
@@ -10,6 +12,9 @@ def is_conflict(error: DBAPIError) -> bool:
 
 def is_rejection(error: DBAPIError) -> bool:
     """Whether the database would reject the statement again: for a constraint, a trigger, a privilege or a mistake."""
+    if any(table in (error.statement or "") for table in BOOKKEEPING.tables):
+        # No other choice of arguments would help.
+        return False
     rejected = isinstance(error, IntegrityError | DataError | ProgrammingError | NotSupportedError)
     return rejected or bool(_codes(error) & {"25P02", 3819, 4025, "SQLITE_ERROR"})
 

@@ -69,7 +69,9 @@ def place_marks(tables: Tables, call: StepContext, changes: Sequence[Change]) ->
         {
             "resource": mark.resource,
             "shared": mark.shared,
-            "written": mark.change.written if mark.change else (),
+            "written": [*tables.significant(mark.change.table, dict.fromkeys(mark.change.written))]
+            if mark.change
+            else [],
             "amounts": mark.change.amounts if mark.change else {},
             "saga_id": call.saga_id,
             "step_key": call.step_key,

@@ -76,8 +76,9 @@ def _undo_delete(tables: Tables, definition: Definition, change: Change, row: Im
 def _undo_update(tables: Tables, definition: Definition, change: Change, values: Image) -> None:
     _check_columns(definition, values)
     current = _compare(tables, change, tables.image(definition, change.key))
-    for name in differing(part(change.after or {}, change.amounts), current):
-        values[name] = plus(current[name], change.amounts[name].copy_negate())
+    # What others have changed since is a counter, or harmless.
+    for name in differing(part(change.after or {}, values), current):
+        values[name] = plus(current[name], change.amounts[name].copy_negate()) if change.counted else current[name]
     if not (changed := differing(values, current)):
         return
     for cascaded in change.cascaded:

@@ -22,7 +22,7 @@ from countermand.settings import Settings
 _DEADLINE = 180.0
 """Seconds until a worker must serve its tools. It may first start Temporal and the foreign servers."""
 
-_HANDSHAKE = 20.0
+_HANDSHAKE = 15.0
 """Seconds that the very first client waits for instructions. Clients commonly give up after 30."""
 
 _RETRY_AFTER = 0.05

@@ -81,7 +81,7 @@ class Dialect(ABC):
     @classmethod
     def engine(cls, url: URL, **options: object) -> Engine:
         """An engine whose JSON columns accept pydantic models."""
-        return create_engine(url, pool_pre_ping=True, json_serializer=lambda value: to_json(value).decode(), **options)
+        return create_engine(url, pool_pre_ping=True, json_serializer=_to_json, **options)
 
     @abstractmethod
     def begin(self, *, writes: bool) -> None:
@@ -117,3 +117,7 @@ class Dialect(ABC):
     def quoted(self, name: str) -> str:
         """``table`` or ``schema.table`` for a statement."""
         return ".".join(map(self.connection.dialect.identifier_preparer.quote, name.split(".")))
+
+
+def _to_json(value: object) -> str:
+    return to_json(value).decode()

@@ -29,7 +29,7 @@ class _Files(Restorer, ABC):
             if answer.text.removeprefix("Error: ").startswith("ENOENT:"):
                 return _ABSENT
             raise ToolRefused(answer.text)
-        info = dict(line.partition(": ")[::2] for line in answer.text.splitlines())
+        info = {name: value for name, _, value in (line.partition(": ") for line in answer.text.splitlines())}
         if info.get("isFile") != "true":
             return _DIRECTORY if info.get("isDirectory") == "true" else {"kind": "not a regular file"}
         if int(info["size"]) > LARGEST_MAX_BYTES:

@@ -1,7 +1,8 @@
 """After an undo, a database equals one in which the call never ran; or the call was refused, or the undo reported why.
 
 The reference is a second run of the other writes alone. Those that failed in the first run are left out: a saga is not
-isolated, so a write may fail because it sees the call's changes.
+isolated, so a write may fail because it sees the call's changes. For the same reason a rare write could succeed only
+in the first run, so the seeds are fixed.
 """
 
 # ruff: noqa: S608 - generated SQL
@@ -129,11 +130,7 @@ async def outcome_of(seed: str, other: OtherProgram) -> str:
 
 
 @pytest.mark.timeout(3600)
-async def test_an_undo_leaves_what_the_other_writes_alone_would(
-    other: OtherProgram, full: bool, pytestconfig: pytest.Config
-) -> None:
-    seed = pytestconfig.getoption("--hypothesis-seed")
+async def test_an_undo_leaves_what_the_other_writes_alone_would(other: OtherProgram, full: bool) -> None:
+    outcomes = Counter([await outcome_of(str(seed), other) for seed in range(1_000 if full else 40)])
 
-    outcomes = Counter([await outcome_of(f"{seed}/{no}", other) for no in range(1_000 if full else 40)])
-
-    assert outcomes["restored"], outcomes
+    assert outcomes.keys() == {"restored", "refused", "conflict"}
