@@ -35,14 +35,17 @@ class StepLocks:
         self._held: set[Step] = set()
         self._released: set[Step] = set()
         self._answers: dict[str, Answer] = {}
-        self._requests = 0
+        self._step_nos: dict[str, int] = {}
         self._releasing: list[asyncio.Task[None]] = []
 
     @property
     def waits(self) -> tuple[LockWait, ...]:
         """The locks that it waits for now."""
         waiting = (answer for answer in self._answers.values() if answer.state == "waiting" and answer.lock)
-        return tuple(LockWait(lock=answer.lock, holder=saga_id_of(answer.behind)) for answer in waiting)
+        return tuple(
+            LockWait(step_no=self._step_nos[answer.request], lock=answer.lock, holder=saga_id_of(answer.behind))
+            for answer in waiting
+        )
 
     async def acquire(self, steps: Iterable[Step], within: timedelta) -> None:
         """Take the locks of some steps of one execution, all at once.
@@ -53,19 +56,19 @@ class StepLocks:
         wanted = [step for step in steps if step.call.locks and step not in self._held]
         if not wanted:
             return
-        self._requests += 1
         call, workflow_id = wanted[0].call, workflow.info().workflow_id
         request = Request(
-            id=f"{workflow_id}:{call.execution}:{self._requests}",
+            id=f"{workflow_id}:{call.execution}:{len(self._step_nos)}",
             owner=f"{call.saga_id}:{call.execution}",
             workflow_id=workflow_id,
             steps={step.call.step_key: step.call.locks for step in wanted},
             until=workflow.now() + within,
         )
+        self._step_nos[request.id] = call.step_no
         workflow.set_signal_handler(ANSWER, self._receive)
         self._answers[request.id] = Answer(request=request.id, state="waiting")
         try:
-            answer = await self._wait(request, call.step_no, within)
+            answer = await self._wait(request, within)
         finally:
             del self._answers[request.id]
         if answer.state == "deadlocked":
@@ -88,14 +91,14 @@ class StepLocks:
         while self._releasing:
             await uninterrupted(self._releasing.pop())
 
-    async def _wait(self, request: Request, step_no: int, within: timedelta) -> Answer:
+    async def _wait(self, request: Request, within: timedelta) -> Answer:
         def is_decided() -> bool:
             return self._answers[request.id].state != "waiting"
 
         # Counted and not read from the clock, which a replay may advance differently around a local activity.
         waited = timedelta()
         while not is_decided():
-            self._receive(await _ask(request, step_no))
+            self._receive(await _ask(request, self._step_nos[request.id]))
             if is_decided() or waited >= within:
                 break
             pause = min(max(_ASK_AGAIN, waited / 4), within - waited)

@@ -15,7 +15,9 @@ async def holds_locks(client: Client, workflow_id: str) -> bool:
     """Whether a workflow, or one that continues it, may still undo a step. Undecided residuals count."""
     first = await describe_workflow(client, workflow_id)
     if first and _state(first) in _SETTLED:
-        return False
+        # An earlier saga with the same id may have left residuals.
+        residuals = await describe_workflow(client, f"{RESIDUALS}{saga_id_of(workflow_id)}")
+        return residuals is not None and residuals.status is WorkflowExecutionStatus.RUNNING
     if first and first.status is WorkflowExecutionStatus.RUNNING:
         return True
     # A workflow that completes has started its successor before, so none is missed in this order.

@@ -344,13 +344,14 @@ class ApprovalRequest(Frozen):
 
 
 class LockWait(Frozen):
-    """A lock that a saga waits for, and the saga that holds it or gets it first."""
+    """A lock that a step waits for, and the saga that holds it or gets it first."""
 
+    step_no: int
     lock: str
     holder: str
 
     def __str__(self) -> str:
-        return f"waits for the lock {self.lock}, held by {self.holder}"
+        return f"step {self.step_no} waits for the lock {self.lock}, held by {self.holder}"
 
 
 class SagaReport(Frozen):

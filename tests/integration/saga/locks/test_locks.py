@@ -80,7 +80,9 @@ async def waiting(env: SagaEnv, step: PlannedStep, holder: Handle) -> Handle:
     saga = await env.start_plan(step)
 
     async def names_holder() -> bool:
-        return (await read_saga(env.client, saga.id)).lock_waits == (LockWait(lock="page:a", holder=holder.id),)
+        return (await read_saga(env.client, saga.id)).lock_waits == (
+            LockWait(step_no=1, lock="page:a", holder=holder.id),
+        )
 
     await until(names_holder)
     return saga

@@ -1,0 +1,45 @@
+"""Locks and SQL tools in the user's own graph."""
+
+import asyncio
+from datetime import timedelta
+
+import pytest
+from langgraph.graph import MessagesState
+
+from countermand import Countermand, Execution, SagaRolledBack, ToolRefused, tool_for
+from tests.integration.tools.sql.conftest import other, url
+from tests.support.own_graphs import GO, Desk, chain
+from tests.support.sql_bank import SCHEMA, set_balance_now
+from tests.support.sql_calls import OtherProgram
+
+__all__ = ["other", "url"]
+
+
+async def test_a_second_run_finds_the_key_and_the_row_busy(sagas: Countermand, other: OtherProgram) -> None:
+    other.run(f"{SCHEMA}INSERT INTO accounts VALUES (1, 100)")
+    desk = Desk(locks="thing:{what}", execution=Execution(lock_timeout=timedelta()))
+    calls = [(desk.book, {"what": "map"}), (tool_for("langchain", set_balance_now), {"account": 1, "amount": 5})]
+    holding, tried = asyncio.Event(), asyncio.Event()
+
+    async def hold(_state: MessagesState) -> None:
+        for tool, args in calls:
+            await tool.ainvoke(args)
+        holding.set()
+        await tried.wait()
+        raise LookupError
+
+    async def first() -> None:
+        async with sagas.transaction():
+            await chain(hold).ainvoke(GO)
+
+    running = asyncio.create_task(first())
+    await holding.wait()
+    async with sagas.transaction(on_refusal="continue"):
+        for tool, args in calls:
+            with pytest.raises(ToolRefused, match="busy"):
+                await tool.ainvoke(args)
+    tried.set()
+
+    with pytest.raises(SagaRolledBack):
+        await running
+    assert (desk.made, desk.booked, other.column("SELECT balance FROM accounts")) == (["map"], [], [100])
