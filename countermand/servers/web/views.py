@@ -21,6 +21,7 @@ from countermand.saga.model.types import (
     Effect,
     Frozen,
     JsonObject,
+    LockWait,
     Outcome,
     ProbeAnswer,
     Residual,
@@ -68,6 +69,7 @@ class StepView(Frozen):
     ended: datetime | None
     undo: UndoView
     approval: ApprovalRequest | None = None
+    lock_wait: LockWait | None = None
     subjects: tuple[Subject, ...] = ()
 
 
@@ -99,10 +101,12 @@ def step_views(
     by_no = {step.no: step for step in recorded}
     reported = {step.no: step for step in report.steps} if report else {}
     waiting = {request.id: request for request in report.approvals} if report else {}
-    return tuple(
+    lock_waits = {wait.step_no: wait for wait in report.lock_waits} if report else {}
+    views = (
         _step_view(tools, no, by_no.get(no), reported.get(no), waiting, attempts=attempts.get(no, 1))
         for no in sorted(by_no.keys() | reported.keys())
     )
+    return tuple(view.model_copy(update={"lock_wait": lock_waits.get(view.no)}) for view in views)
 
 
 def _step_view(

@@ -16,7 +16,8 @@ __all__ = ["other", "url"]
 
 
 async def test_a_second_run_finds_the_key_and_the_row_busy(sagas: Countermand, other: OtherProgram) -> None:
-    other.run(f"{SCHEMA}INSERT INTO accounts VALUES (1, 100)")
+    other.run(SCHEMA)
+    other.run("INSERT INTO accounts VALUES (1, 100)")
     desk = Desk(locks="thing:{what}", execution=Execution(lock_timeout=timedelta()))
     calls = [(desk.book, {"what": "map"}), (tool_for("langchain", set_balance_now), {"account": 1, "amount": 5})]
     holding, tried = asyncio.Event(), asyncio.Event()

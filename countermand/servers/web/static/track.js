@@ -86,6 +86,7 @@ function nodes(step) {
 /** A step's outcome in words, and its tone. */
 function doing(step) {
   if (step.approval) return ["Waits for approval", "waiting"];
+  if (step.lock_wait) return [`Waits for ${step.lock_wait.lock}, held by ${step.lock_wait.holder}`, "waiting"];
   if (step.outcome === "done") return ["Done", "finished"];
   if (step.outcome === "refused") return ["Refused", "failed"];
   if (step.outcome === "unknown") return ["Outcome unknown", "failed"];

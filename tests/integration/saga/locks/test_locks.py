@@ -26,6 +26,7 @@ from countermand.saga.locks.workflow import LOCKS, LocksWorkflow
 from countermand.saga.model.types import Effect, LockWait
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
+from countermand.servers.web.sagas import read_view
 from countermand.testing import SagaEnv, until
 from tests.support import pauses
 from tests.support.pauses import REFUSED, Handle, paused_after
@@ -80,8 +81,11 @@ async def waiting(env: SagaEnv, step: PlannedStep, holder: Handle) -> Handle:
     saga = await env.start_plan(step)
 
     async def names_holder() -> bool:
-        return (await read_saga(env.client, saga.id)).lock_waits == (
-            LockWait(step_no=1, lock="page:a", holder=holder.id),
+        on_page = tuple(shown.lock_wait for shown in (await read_view(env.client, saga.id)).steps)
+        return (
+            on_page
+            == (await read_saga(env.client, saga.id)).lock_waits
+            == (LockWait(step_no=1, lock="page:a", holder=holder.id),)
         )
 
     await until(names_holder)

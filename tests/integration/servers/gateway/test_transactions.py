@@ -6,6 +6,11 @@ from collections.abc import AsyncGenerator, Generator
 import pytest
 from temporalio.client import Client
 
+from countermand import SagaReport
+from countermand.saga.model.serving import ToolsetInterceptor
+from countermand.saga.recovery.revoke import revoke
+from countermand.servers.gateway.recorded import gateway_tools
+from countermand.servers.web.sagas import read_view
 from countermand.testing.waiting import until
 from tests.support.gateways import Gateway, Mcp, call, open_gateway, open_store, text_of
 from tests.support.mcp_store import Store
@@ -248,3 +253,17 @@ async def test_a_client_learns_why_it_waits(gateway: Gateway, client: Mcp, one: 
         await waiting
     await call(client, "abort")
     assert one.effects() == ["reserve sofa", "release sofa"]
+
+
+async def test_the_page_finds_the_gateways_tools_and_can_revoke(gateway: Gateway, client: Mcp, one: Store) -> None:
+    await call(client, "begin")
+    await call(client, "one_reserve", item="chair")
+    saga_id = SagaReport.model_validate((await call(client, "commit")).structured_content).id
+    temporal, tools = gateway.temporal, ToolsetInterceptor(gateway_tools(gateway.settings.state_folder))
+    page = Client(temporal.service_client, data_converter=temporal.data_converter, interceptors=[tools])
+    await page.get_workflow_handle(saga_id).result()
+
+    (step,) = (await read_view(page, saga_id)).steps
+    await revoke(page, saga_id, by="page", actor="operator:ada", reason="test")
+
+    assert (step.effect, step.undo.how, one.items()) == ("compensable", "Call release.", [])

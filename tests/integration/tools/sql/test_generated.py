@@ -80,10 +80,12 @@ class Schema:
                 else f"CREATE OR REPLACE {function};\nCREATE {when} FOR EACH ROW EXECUTE FUNCTION f()"
             )
 
-    def write(self) -> Write:
+    def write(self, near: Write | None = None) -> Write:
         random = self._random
         kind, table = random.choice(["insert", "update", "update", "add", "delete"]), random.choice([*self._keys])
         row = random.choice([3, 4, 4, 5] if kind == "insert" else [1, 1, 2, 2, 3, 3, 4])
+        if near and random.random() < 0.5:
+            table, row = near.table, near.key["id"]
         values: dict[str, dict[str, int]] = {
             "insert": {"code": row, "up": random.randint(1, 4), "a": next(FRESH)},
             "update": {random.choice(["a", "b", "code"]): next(FRESH)},
@@ -102,15 +104,15 @@ async def outcome_of(seed: str, other: OtherProgram) -> str:
     random = Random(seed)  # noqa: S311 - test data
     schema = Schema(random, other.dialect)
     other.run(schema.sql)
-    start = other.dump()
+    start, own = other.dump(), [schema.write() for _ in range(random.randint(1, 3))]
     try:
-        undo = await call(partial(write_all, [schema.write() for _ in range(random.randint(1, 3))]))
+        undo = await call(partial(write_all, own))
     except ToolRefused:
         assert other.dump() == start, seed
         return "refused"
     foreign: list[Write] = []
     current = other.dump()
-    for write in [schema.write() for _ in range(random.randint(0, 4))]:
+    for write in [schema.write(random.choice(own)) for _ in range(random.randint(0, 4))]:
         with suppress(IntegrityError, ToolRefused):
             _ = write.by_program(other) if random.random() < 0.6 else await call(write.by_tool)
         if current != (current := other.dump()):
