@@ -171,11 +171,11 @@ class Chat:
         seen: SagaReport | None = None
         try:
             while not answer.done():
-                await asyncio.wait({answer}, timeout=POLL_INTERVAL.total_seconds())
+                await asyncio.wait({answer}, timeout=1 if seen and seen.pending else POLL_INTERVAL.total_seconds())
                 while not words.empty():
                     yield words.get_nowait()
                 running = not answer.done()
-                report = await read_report(self.client, ticket.saga_id, within=_QUERY_TIMEOUT) if running else None
+                report = await self._report(ticket) if running else None
                 if report is not None and report != seen:
                     seen = report
                     yield report
@@ -184,6 +184,14 @@ class Chat:
         finally:
             answer.cancel()
             following.cancel()
+
+    async def _report(self, ticket: TurnTicket) -> SagaReport | None:
+        saga_id = ticket.saga_id
+        if self.team.spans_messages:
+            with suppress(RPCError):
+                relay = (await read_start_input(self.client, saga_id, TurnInput)).relay
+                saga_id = relay.saga if relay else saga_id
+        return await read_report(self.client, saga_id, within=_QUERY_TIMEOUT)
 
     async def _read_words(self, ticket: TurnTicket, words: asyncio.Queue[str]) -> None:
         """Put the words of the model's answer into a queue as they arrive in the feed."""

@@ -65,6 +65,7 @@ class SessionInput(Frozen):
     version: int = 0
     turn_ids: tuple[str, ...] = ()
     turns_with_effects: tuple[int, ...] = ()
+    open_since: int | None = Field(default=None, description="The first turn of the saga that waits for a message.")
     queued: tuple[Say, ...] = ()
     closed: bool = False
     facts: tuple[Fact, ...] = ()

@@ -20,15 +20,15 @@ from countermand.agents.context.history import (
 from countermand.agents.context.ledger_note import TRANSACTIONS
 from countermand.agents.context.messages import Notice, as_json, as_notice
 from countermand.agents.conversation.state import Say, SessionInput, SessionStatus, TurnState, TurnTicket
-from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.request import Relay, TurnInput
 from countermand.agents.turn.think import TOOL_MISSING
-from countermand.agents.turn.workflow import AgentSaga, TurnResult, describe_settlement, result_of_turn
+from countermand.agents.turn.workflow import TurnResult, describe_settlement, result_of_turn
 from countermand.cache.values import Context, ContextRef, Fact, FactConflict, Facts, PutFact
 from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
 from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.history.search_attributes import initial_state
+from countermand.saga.history.search_attributes import initial_state, owned_by
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ijson import violation
 from countermand.saga.model.serving import served_tools
@@ -63,6 +63,7 @@ class ChatSession:
         self._version = start.version
         self._turns = {turn_id: turn for turn, turn_id in enumerate(start.turn_ids, start=1)}
         self._turns_with_effects = [*start.turns_with_effects]
+        self._open_since = start.open_since
         self._queue = deque(start.queued)
         self._ended_turns = len(start.turn_ids) - len(start.queued)
         self._team = with_instruction_digests(start.team)
@@ -90,6 +91,7 @@ class ChatSession:
         await uninterrupted(asyncio.create_task(workflow.wait_condition(workflow.all_handlers_finished)))
         if not self._cancelled and (self._queue or not self._closed):
             workflow.continue_as_new(self._next_input())
+        await self._abandon_open_saga("the conversation was closed")
         return self.status()
 
     @workflow.update(name="countermand.say")
@@ -133,6 +135,8 @@ class ChatSession:
             self._conversation += [
                 as_notice(AIMessage(describe_settlement(report)), Notice.SETTLEMENT) for report in self._settled
             ]
+            if self._open_since and any(report.id == self._saga_id(self._open_since) for report in self._settled):
+                self._open_since = None
             self._settled.clear()
             self._version += 1
             self._ref = self._context().ref
@@ -200,9 +204,13 @@ class ChatSession:
             state = TurnState.ENDED
         elif turn == self._ended_turns + 1 and not self._cancelled:
             state = TurnState.RUNNING
-        return TurnTicket(turn=turn, saga_id=self._saga_id(turn), turn_id=turn_id, state=state)
+        return TurnTicket(turn=turn, saga_id=self._turn_id(turn), turn_id=turn_id, state=state)
 
     def _saga_id(self, turn: int) -> str:
+        """The id of the saga that a turn begins."""
+        return f"{workflow.info().workflow_id}/s{turn}" if self._team.spans_messages else self._turn_id(turn)
+
+    def _turn_id(self, turn: int) -> str:
         return f"{workflow.info().workflow_id}/t{turn}"
 
     def _can_proceed(self) -> bool:
@@ -210,7 +218,10 @@ class ChatSession:
 
     async def _run_turn(self, message: Say) -> None:
         turn = self._turns[message.turn_id]
-        saga_id = self._saga_id(turn)
+        saga_id, relay = self._turn_id(turn), None
+        if self._team.spans_messages:
+            self._open_since = self._open_since or turn
+            relay = Relay(turn=saga_id, saga=self._saga_id(self._open_since), continues=self._open_since < turn)
         request = TurnInput(
             text=message.text,
             attachments=message.attachments,
@@ -223,6 +234,7 @@ class ChatSession:
             session_state=self._session_state,
             budget_used=self._budget_used,
             confirmed=message.confirmed,
+            relay=relay,
             options=self._start.options,
         )
         self._in_turn = True
@@ -249,12 +261,13 @@ class ChatSession:
         self._child_started = False
         try:
             handle = await workflow.start_child_workflow(
-                AgentSaga.run,
+                "RelayedTurn" if request.relay else "AgentSaga",
                 request,
                 id=saga_id,
+                result_type=TurnResult,
                 id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
                 parent_close_policy=workflow.ParentClosePolicy.ABANDON,
-                search_attributes=initial_state(options, request.principal),
+                search_attributes=(owned_by if request.relay else initial_state)(options, request.principal),
             )
             self._child_started = True
             result: TurnResult | None = await handle
@@ -272,10 +285,19 @@ class ChatSession:
             # It was terminated: recovery undoes it, and the conversation continues without it.
             workflow.logger.warning("turn %s ended without an answer: %s", saga_id, error)
             result = None
-        if result is None or (result.saga.steps and not result.no_effect):
+        begins_saga = self._open_since in {None, request.turn}
+        if begins_saga and (result is None or (result.saga.steps and not result.no_effect)):
             self._turns_with_effects.append(request.turn)
-        if result is not None:
+        if result is None:
+            await self._abandon_open_saga("its turn was terminated")
+        else:
+            self._open_since = self._open_since if result.open_until else None
             self._continue_from(request, result)
+
+    async def _abandon_open_saga(self, reason: str) -> None:
+        if self._open_since is not None:
+            await uninterrupted(asyncio.create_task(cancel_workflow(self._saga_id(self._open_since), reason)))
+            self._open_since = None
 
     def _continue_from(self, request: TurnInput, result: TurnResult) -> None:
         self._session_state = result.session_state
@@ -302,6 +324,7 @@ class ChatSession:
                 "version": self._version,
                 "turn_ids": tuple(self._turns),
                 "turns_with_effects": tuple(self._turns_with_effects),
+                "open_since": self._open_since,
                 "queued": tuple(self._queue),
                 "closed": self._closed,
                 "facts": tuple(self._facts.values()),

@@ -20,7 +20,6 @@ from countermand.agents.swarm.status import (
     FILE_MEMO,
     POLL_INTERVAL,
     QUERY_TIMEOUT,
-    SWARM,
     NoSuchSwarm,
     SwarmUnresponsive,
     handle_of,
@@ -34,7 +33,7 @@ from countermand.agents.swarm.workflow import Swarm
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.workflow_ids import AUDIT, RECOVER, RESIDUALS, REVOKE
+from countermand.saga.model.workflow_ids import AUDIT, RECOVER, RESIDUALS, REVOKE, SWARM
 
 _RESERVED = {prefix.rstrip("/") for prefix in (SWARM, RECOVER, REVOKE, RESIDUALS, AUDIT)} | {"page"}
 

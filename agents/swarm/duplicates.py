@@ -13,8 +13,9 @@ from countermand.agents.swarm.amendments import find_places
 from countermand.agents.swarm.batch_store import load_lines
 from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.state import SwarmState
-from countermand.agents.swarm.status import FILE_MEMO, SWARM, read_start_state, read_swarm_with_retries
+from countermand.agents.swarm.status import FILE_MEMO, read_start_state, read_swarm_with_retries
 from countermand.saga.history.requests import if_found
+from countermand.saga.model.workflow_ids import SWARM
 
 MAX_BATCHES = 20
 """How many batches with the same file name are compared, newest first."""

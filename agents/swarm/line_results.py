@@ -75,6 +75,8 @@ def money_moved(result: TurnResult, tools: Toolset) -> tuple[Amounts, Amounts]:
 
 def _amounts(result: TurnResult, tool: AnyTool) -> list[Money]:
     """The amounts in a tool's results, in the order of its calls."""
+    if tool.outbox:
+        return []
     (field,) = tool.money_fields
     results = [message for message in result.messages if isinstance(message, ToolMessage) and message.name == tool.name]
     return [Money.model_validate(json.loads(result.text)[field]) for result in results if result.status == "success"]

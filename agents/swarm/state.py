@@ -13,6 +13,7 @@ from countermand.agents.swarm.batch_pages import BatchRef
 from countermand.agents.swarm.ended_attempts import EndedAttempts, EndedField
 from countermand.agents.swarm.line_results import Amounts
 from countermand.agents.team.definition import Team
+from countermand.agents.turn.batch_waits import LineWait
 from countermand.agents.turn.ending import Ending
 from countermand.saga.model.types import Frozen, Principal, SagaOptions
 
@@ -21,6 +22,9 @@ LINES_PER_RUN = 500
 
 MAX_CONCURRENCY = 500
 """Sagas at once; the server allows a workflow 2,000 pending children."""
+
+MAX_PENDING = 1_000
+"""Lines that wait for a provider without counting against the concurrency."""
 
 MAX_ATTEMPTS = 300_000
 """The most attempts at a batch's lines, over all retries; their states have to fit into a payload of 2 MB."""
@@ -57,6 +61,7 @@ class SwarmState(Frozen):
     cancelled: bool = False
     next: int = Field(default=0, description="The place of the first line that was never started.")
     again: tuple[int, ...] = Field(default=(), description="Earlier places to start again, or to wait for.")
+    pending: dict[str, LineWait] = Field(default={}, description="By saga, the lines that wait for a provider.")
     ended: EndedField = Field(default_factory=EndedAttempts)
     failed: int = Field(default=0, description="Lines that failed since the start or the last resume.")
     taken: Amounts = Field(default={})
@@ -85,6 +90,7 @@ class SwarmState(Frozen):
                 "stopped": False,
                 "cancelled": False,
                 "failed": 0,
+                "pending": {},
                 # A line may already be waiting for the retry that the swarm was cancelled before.
                 "again": tuple(dict.fromkeys((*self.again, *failures))),
             }
@@ -96,6 +102,7 @@ class SwarmStatus(Frozen):
 
     batch: BatchRef
     running: int
+    pending: dict[str, LineWait] = Field(default={}, description="By saga, the running lines that wait for a provider.")
     states: dict[Ending, int]
     attempts: int = Field(description="How many attempts have ended.")
     paused: str
@@ -124,6 +131,7 @@ def status_of(state: SwarmState, *, running: int = 0) -> SwarmStatus:
     return SwarmStatus(
         batch=state.batch,
         running=running,
+        pending=state.pending if running else {},
         states=dict(+states),
         attempts=len(state.ended),
         paused=state.paused,

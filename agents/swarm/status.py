@@ -12,9 +12,7 @@ from countermand.agents.swarm.workflow import Swarm
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError
-
-SWARM = "swarm/"
-"""``swarm/<batch>`` runs a batch."""
+from countermand.saga.model.workflow_ids import SWARM
 
 FILE_MEMO = "file"
 """The memo of a swarm's workflow that holds the name of the batch's file."""

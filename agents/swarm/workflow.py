@@ -4,7 +4,9 @@ import asyncio
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.common import WorkflowIDReusePolicy
@@ -15,7 +17,8 @@ from countermand.agents.swarm.batch_pages import Page, fetch_page
 from countermand.agents.swarm.ended_attempts import EndedAttempt
 from countermand.agents.swarm.line import Line, saga_id
 from countermand.agents.swarm.line_results import TERMINATED, LineEnd, end_of, wait_for_end
-from countermand.agents.swarm.state import SwarmState, SwarmStatus, status_of
+from countermand.agents.swarm.state import MAX_PENDING, SwarmState, SwarmStatus, status_of
+from countermand.agents.turn.batch_waits import LINE_WAITS, LineWait
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
@@ -64,6 +67,7 @@ class Swarm:
         self._next = start.next
         self._again = deque(self._next_attempts(start.again))
         self._running: dict[int, Attempt] = {}
+        self._pending = dict(start.pending)
         self._failed = start.failed
         self._taken, self._returned = Counter(start.taken), Counter(start.returned)
         self._pages: dict[int, Page] = {}
@@ -85,7 +89,8 @@ class Swarm:
             await uninterrupted(work)
             await uninterrupted(asyncio.create_task(workflow.wait_condition(lambda: not self._running)))
         if self._is_unfinished() and not self._cancelled:
-            workflow.continue_as_new(self._state(wait_for=tuple(self._running)))
+            places = sorted(self._running, key=lambda place: self._running[place].saga_id not in self._pending)
+            workflow.continue_as_new(self._state(wait_for=tuple(places)))
         return self._state()
 
     @workflow.signal(name="countermand.pause")
@@ -104,6 +109,14 @@ class Swarm:
         due = {waiting.place for waiting in self._again} | self._running.keys()
         self._again.extend(self._next_attempts(place for place in self._state().failures() if place not in due))
         self.resume()
+
+    @workflow.signal(name=LINE_WAITS)
+    def line_waits(self, saga: str, wait: LineWait | None) -> None:
+        """A line begins or ends to wait for a provider."""
+        if wait is None:
+            self._pending.pop(saga, None)
+        elif len(self._pending) < MAX_PENDING:
+            self._pending[saga] = wait
 
     @workflow.query(name="countermand.status")
     def status(self) -> SwarmStatus:
@@ -130,11 +143,11 @@ class Swarm:
 
     def _is_run_full(self) -> bool:
         # A run first waits for the lines of the one before, and then has to start some of its own.
-        lines = max(self._start.lines_per_run, 2 * self._start.concurrency)
+        lines = max(self._start.lines_per_run, 2 * self._start.concurrency) + len(self._start.pending)
         return self._started_in_run >= lines or workflow.info().is_continue_as_new_suggested()
 
     def _may_start(self) -> bool:
-        free = len(self._running) < self._start.concurrency
+        free = sum(attempt.saga_id not in self._pending for attempt in self._running.values()) < self._start.concurrency
         return self._has_waiting() and free and not (self._paused or self._cancelled or self._is_run_full())
 
     def _is_over(self) -> bool:
@@ -174,6 +187,7 @@ class Swarm:
         self._taken.update(end.taken)
         self._returned.update(end.returned)
         del self._running[attempt.place]
+        self._pending.pop(attempt.saga_id, None)
         if end.state is not Ending.COMMITTED:
             self._failed += 1
             stop = self._start.stop_after
@@ -182,6 +196,15 @@ class Swarm:
 
     async def _run_saga(self, attempt: Attempt, line: Line) -> LineEnd:
         """Start the attempt's saga, unless an earlier run has started it, and wait for its end."""
+        if wait := self._pending.get(attempt.saga_id):
+            attempt.started = True
+            # A line that was terminated sends no signal.
+            with suppress(TimeoutError):
+                left = max(wait.deadline - workflow.now(), timedelta(seconds=1))
+                await workflow.wait_condition(
+                    lambda: self._cancelled or attempt.saga_id not in self._pending, timeout=left
+                )
+            return await wait_for_end(attempt.saga_id)
         limits = {} if line.max_attempts is None else {"max_attempts": line.max_attempts}
         request = TurnInput(
             text=line.text,
@@ -225,6 +248,7 @@ class Swarm:
                 "next": self._next,
                 "again": (*wait_for, *(attempt.place for attempt in self._again)),
                 "ended": self._ended,
+                "pending": dict(self._pending),
                 "failed": self._failed,
                 "taken": dict(self._taken),
                 "returned": dict(self._returned),

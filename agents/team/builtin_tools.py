@@ -28,6 +28,10 @@ class UndoTo(Frozen):
     step_no: int = Field(ge=0, description="The last step to keep; 0 keeps none.")
 
 
+class KeepOpen(Frozen):
+    """Keep this transaction open until the user's next message, then answer. If none comes in time, it is undone."""
+
+
 class Transfer(Frozen):
     """Hand the conversation over; it continues in the same transaction."""
 
@@ -44,6 +48,11 @@ BUILTINS: Mapping[str, type[BaseModel]] = {"commit": Commit, "abort": Abort, "un
 """The tools of every agent."""
 
 
+def builtins_of(agent: Agent) -> Mapping[str, type[BaseModel]]:
+    """The tools with which an agent acts on its saga."""
+    return {**BUILTINS, "keep_open": KeepOpen} if agent.keep_open else BUILTINS
+
+
 def transfers(agent: Agent, team: Team) -> dict[str, str]:
     """The tools with which this agent hands over, with their descriptions."""
     return {f"{TRANSFER}{name}": _describe_handoff(team.agent(name)) for name in agent.handoffs}
@@ -51,14 +60,16 @@ def transfers(agent: Agent, team: Team) -> dict[str, str]:
 
 def as_caller(agent: Agent) -> Caller:
     """An agent as the guard sees it."""
-    return Caller(agent.name, (*agent.tools, *BUILTINS, *(TRANSFER + name for name in agent.handoffs)), agent.limits)
+    return Caller(
+        agent.name, (*agent.tools, *builtins_of(agent), *(TRANSFER + name for name in agent.handoffs)), agent.limits
+    )
 
 
 def builtin_args(name: str, agent: Agent) -> type[BaseModel] | None:
     """The arguments of a built-in tool of this agent; None if it has no such tool."""
     if name.removeprefix(TRANSFER) in agent.handoffs and name.startswith(TRANSFER):
         return Transfer
-    return BUILTINS.get(name)
+    return builtins_of(agent).get(name)
 
 
 def _describe_handoff(colleague: Agent) -> str:

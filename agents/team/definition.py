@@ -1,5 +1,6 @@
 """The team as data: the agents, their tools and their handoffs. It is part of a workflow's start input."""
 
+from datetime import timedelta
 from typing import Annotated, Protocol, Self
 
 from pydantic import (
@@ -45,6 +46,17 @@ _ModelChoice = Annotated[
     str | ChatModel | None, GetPydanticSchema(lambda _, schema_of: schema_of(str | None)), WrapValidator(_name_or_model)
 ]
 
+STAYS_OPEN = (
+    "The transaction stays open after your answer, so the user can add to it. Call commit only when the user has "
+    "everything that they want, and abort if a part of it is impossible: that undoes the earlier messages' steps too."
+)
+"""The line of the instructions in a team with ``keep_open``."""
+
+OpenFor = Annotated[
+    timedelta | None, Field(gt=timedelta(), le=timedelta(days=30), exclude_if=lambda time: time is None)
+]
+"""How long a saga waits for the user's next message before it is rolled back."""
+
 
 class Agent(Frozen):
     """One agent: its instructions, its model, its tools, and the agents that it may hand over to.
@@ -63,6 +75,7 @@ class Agent(Frozen):
     handoffs: tuple[AgentName, ...] = ()
     model: _ModelChoice = Field(default=None, description="The turn's model if None.")
     limits: dict[str, Limit] = Field(default={}, description="By tool; for this agent's calls in one saga.")
+    keep_open: OpenFor = Field(default=None, description="Gives it the tool keep_open, which waits this long.")
 
     @property
     def model_name(self) -> str | None:
@@ -94,6 +107,7 @@ class Team(Frozen):
 
     agents: tuple[Agent, ...] = Field(min_length=1, max_length=20)
     policy: Policy = Field(default_factory=Policy)
+    keep_open: OpenFor = Field(default=None, description="How long uncommitted effects wait for the next message.")
     model_budgets: ModelBudgets = Field(default=ModelBudgets(), exclude_if=lambda budgets: budgets == ModelBudgets())
     max_model_calls: int = Field(default=40, ge=1, le=1_000, description="A turn that needs more is rolled back.")
 
@@ -110,6 +124,11 @@ class Team(Frozen):
         if missing := self.policy.ruled_tools - self.tools:
             raise ValueError(f"the policy has a rule for {min(missing)}, which no agent has as a tool")
         return self
+
+    @property
+    def spans_messages(self) -> bool:
+        """Whether a saga may stay open for the next message."""
+        return any(member.keep_open for member in (self, *self.agents))
 
     @property
     def entry(self) -> Agent:

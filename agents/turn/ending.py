@@ -6,18 +6,22 @@ from countermand.saga.model.types import SagaState
 
 
 class Ending(StrEnum):
-    """How a turn, or a line of a batch, ended. ``NO_EFFECT``: it committed, but no effect remains."""
+    """How a turn, or a line of a batch, ended. ``NO_EFFECT``: it committed, but no effect remains.
+
+    ``OPEN``: its saga waits for the next message.
+    """
 
     COMMITTED = "committed"
     NO_EFFECT = "no_effect"
     COMPENSATING = "compensating"
     COMPENSATED = "compensated"
     NEEDS_ATTENTION = "needs_attention"
+    OPEN = "open"
 
     @property
     def placed(self) -> bool:
         """Whether effects of the turn may remain, so that it must not run again."""
-        return self in {Ending.COMMITTED, Ending.COMPENSATING, Ending.NEEDS_ATTENTION}
+        return self not in {Ending.NO_EFFECT, Ending.COMPENSATED}
 
 
 def ending_of(state: SagaState, *, no_effect: bool) -> Ending:

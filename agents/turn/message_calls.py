@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 from langchain_core.messages import ToolCall as ModelCall
@@ -11,7 +11,16 @@ from pydantic import BaseModel
 
 from countermand.agents.context.messages import refusal_message, result_message
 from countermand.agents.models.normalize import InvalidCall
-from countermand.agents.team.builtin_tools import TRANSFER, Abort, HandedOver, Transfer, UndoTo, as_caller, builtin_args
+from countermand.agents.team.builtin_tools import (
+    TRANSFER,
+    Abort,
+    HandedOver,
+    KeepOpen,
+    Transfer,
+    UndoTo,
+    as_caller,
+    builtin_args,
+)
 from countermand.agents.team.definition import Agent
 from countermand.agents.turn.dry_run import DryRun
 from countermand.agents.turn.script import ScriptRunner
@@ -42,6 +51,7 @@ class MessageCalls:
     Attributes:
         invalid: Why calls can't be run, by their ids.
         dry_run: Receives the calls with effects if the turn is a dry run; otherwise None.
+        keep_open: Keeps the saga open for an agent, or raises ``ToolRefused``.
     """
 
     guard: Guard
@@ -49,6 +59,7 @@ class MessageCalls:
     calls: Sequence[ModelCall]
     invalid: Mapping[str, InvalidCall]
     dry_run: DryRun | None
+    keep_open: Callable[[Agent], None]
 
     def __post_init__(self) -> None:
         self._next_agent = self.agent.name
@@ -133,6 +144,8 @@ class MessageCalls:
                     return result_message(call, HandedOver(agent=self._next_agent))
                 case Abort(reason=reason):
                     raise SagaFailed(Cause(kind=CauseKind.ABORTED, message=reason))
+                case KeepOpen():
+                    self.keep_open(self.agent)
                 case UndoTo(step_no=step_no):
                     await self.guard.saga.undo_to(step_no)
                 case _:

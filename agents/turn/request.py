@@ -19,6 +19,14 @@ BudgetUsed = Annotated[Used, Field(exclude_if=lambda used: used == Used())]
 """Not serialised without a budget."""
 
 
+class Relay(Frozen):
+    """The ids of a turn's own workflow and of its saga, where that may outlive the turn, or ``continues`` already."""
+
+    turn: str
+    saga: str
+    continues: bool
+
+
 class TurnInput(Frozen):
     """A user's message, the settings of the turn, and the state of the session that it continues.
 
@@ -39,6 +47,7 @@ class TurnInput(Frozen):
     session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
     options: SagaOptions = SagaOptions()
+    relay: Relay | None = Field(default=None, exclude_if=lambda relay: relay is None)
 
 
 _MAX_KEPT = 64
@@ -48,15 +57,18 @@ class TurnInputs:
     """The start inputs of a worker's latest turns, by run id: a turn calls its model many times."""
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[str | None, TurnInput] = OrderedDict()
+        self._kept: OrderedDict[tuple[str | None, str | None], TurnInput] = OrderedDict()
 
-    async def read(self) -> TurnInput:
+    async def read(self, relayed_by: str | None = None) -> TurnInput:
         """The start input of the turn that the current activity belongs to."""
         info = activity.info()
-        run = info.workflow_run_id
+        run = (info.workflow_run_id, relayed_by)
         turn = self._kept.get(run)
         if turn is None:
-            turn = await read_start_input(activity.client(), info.workflow_id or "", TurnInput, run_id=run)
+            run_id = None if relayed_by else info.workflow_run_id
+            turn = await read_start_input(
+                activity.client(), relayed_by or info.workflow_id or "", TurnInput, run_id=run_id
+            )
             self._kept[run] = turn
             if len(self._kept) > _MAX_KEPT:
                 self._kept.popitem(last=False)

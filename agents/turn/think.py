@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 
+from pydantic import Field
 from temporalio import workflow
 from temporalio.common import RetryPolicy
 
@@ -31,6 +32,7 @@ class ThinkRequest(Frozen):
     model: str
     delta: list[Message]
     compaction: Compacted = Compaction()
+    relayed_by: str | None = Field(default=None, exclude_if=lambda turn: turn is None)
 
 
 async def think(request: ThinkRequest) -> Thought:

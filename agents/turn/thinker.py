@@ -26,8 +26,8 @@ from countermand.agents.models.normalize import Thought
 from countermand.agents.models.prices import Prices
 from countermand.agents.models.requests import ModelRequests
 from countermand.agents.models.resolve import resolve_model
-from countermand.agents.team.builtin_tools import BUILTINS, Transfer, transfers
-from countermand.agents.team.definition import CONFIRMED, Agent
+from countermand.agents.team.builtin_tools import Transfer, builtins_of, transfers
+from countermand.agents.team.definition import CONFIRMED, STAYS_OPEN, Agent
 from countermand.agents.team.packs import Pack
 from countermand.agents.turn.compactor import Compactor
 from countermand.agents.turn.request import TurnInput, TurnInputs
@@ -66,7 +66,7 @@ class Thinker:
     async def think(self, request: ThinkRequest) -> Thought:
         """Get the model's next answer; Temporal retries."""
         async with heartbeats():
-            turn = await self._inputs.read()
+            turn = await self._inputs.read(request.relayed_by)
             # Only before the turn's first effect: a turn that has started continues without the tool.
             if not request.delta and (missing := turn.team.tools.difference(self._served)):
                 raise ApplicationError(str(ToolMissing(*missing)), type=TOOL_MISSING, non_retryable=True)
@@ -84,6 +84,7 @@ class Thinker:
         """Ask the model, with a shorter prompt whenever it does not fit."""
         agent, tenant, model = turn.team.agent(request.agent), turn.principal.tenant, await self._model_for(request)
         instructions = find_instructions(agent, context) + (f"\n{CONFIRMED}\n" if turn.confirmed else "")
+        instructions += f"\n{STAYS_OPEN}\n" if turn.relay and turn.team.keep_open else ""
         tools = tool_schemas(agent, transfers(agent, turn.team), self._served)
         earlier = [message for message in context if not isinstance(message, SystemMessage)]
         current: list[AnyMessage] = [user_message(turn.text, turn.attachments), *request.delta]
@@ -118,7 +119,7 @@ class Thinker:
         info = activity.info()
         # A retry would repeat the words that the user has seen.
         if self._feed is not None and turn.context is not None and info.attempt == 1:
-            event: JsonObject = {"saga": info.workflow_id, "text": well_formed(text)}
+            event: JsonObject = {"saga": turn.relay.turn if turn.relay else info.workflow_id, "text": well_formed(text)}
             await self._feed.for_tenant(turn.principal.tenant).append(turn.context.session, TEXT, event)
 
 
@@ -139,7 +140,7 @@ def _schema(args: type[BaseModel]) -> str:
 def tool_schemas(agent: Agent, transfers: dict[str, str], served: Toolset) -> list[JsonObject]:
     """The schemas of an agent's tools, in the form that all of langchain's providers accept."""
     tools = {name: (tool.description, tool.args) for name, tool in served.items() if name in agent.tools}
-    tools |= {name: (args.__doc__ or name, args) for name, args in BUILTINS.items()}
+    tools |= {name: (args.__doc__ or name, args) for name, args in builtins_of(agent).items()}
     tools |= {name: (description, Transfer) for name, description in transfers.items()}
     return [
         {

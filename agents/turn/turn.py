@@ -1,6 +1,7 @@
 """One turn: the guard checks the agents' calls, the saga runs them as steps, and the agents receive the results."""
 
 from dataclasses import dataclass, field
+from datetime import timedelta
 
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage
 from temporalio import workflow
@@ -11,13 +12,13 @@ from countermand.agents.context.messages import Messages, Notice, as_notice
 from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish
 from countermand.agents.models.normalize import InvalidCall
 from countermand.agents.models.usage import Usage
-from countermand.agents.team.definition import REMINDER
+from countermand.agents.team.definition import REMINDER, Agent
 from countermand.agents.turn.dry_run import DryRun
 from countermand.agents.turn.message_calls import MessageCalls
 from countermand.agents.turn.model_budgets import BudgetKeeper
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import TOOL_MISSING, ThinkRequest, think
-from countermand.saga.model.errors import SagaFailed
+from countermand.saga.model.errors import SagaFailed, ToolRefused
 from countermand.saga.model.sizes import HISTORY_BYTES
 from countermand.saga.model.types import Cause, CauseKind, SagaState
 from countermand.saga.policy.guard import Guard
@@ -50,12 +51,27 @@ class Turn:
 
     def __post_init__(self) -> None:
         self.saga = self.guard.saga
+        self._open_for = self.request.team.keep_open
         self.budgets = BudgetKeeper(self.request.team.model_budgets, self.guard, self.request.budget_used)
 
     @property
     def left_effects(self) -> bool:
         """Whether an effect of the turn may remain."""
         return any(step.may_be_in_effect for step in self.saga.steps)
+
+    @property
+    def open_for(self) -> timedelta | None:
+        """How long the saga waits for the next message if the turn ends now; None if it ends with the turn."""
+        can_wait = self.request.relay and self.left_effects and not (self.saga.stopping or self.saga.pivoted)
+        return self._open_for if can_wait and self.finish is Finish.COMPLETE else None
+
+    def keep_open(self, agent: Agent) -> None:
+        """The tool ``keep_open``. Raises ``ToolRefused``."""
+        if self.request.relay is None:
+            raise ToolRefused("no further message will come: call commit or abort")
+        if self.saga.pivoted:
+            raise ToolRefused("a step that can't be undone has run: complete the task, and call commit")
+        self._open_for = agent.keep_open
 
     async def think(self, name: str, delta: list[AnyMessage]) -> AIMessage:
         """Let an agent decide what to do next, given the turn's messages after the user's.
@@ -74,7 +90,8 @@ class Turn:
         agent = self.request.team.agent(name)
         await self.budgets.admit_call(agent)
         model = agent.model_name or self.request.model
-        request = ThinkRequest(agent=name, model=model, delta=delta, compaction=self.compaction)
+        relayed_by = self.request.relay.turn if self.request.relay else None
+        request = ThinkRequest(relayed_by=relayed_by, agent=name, model=model, delta=delta, compaction=self.compaction)
         try:
             thought = await think(request)
         except ActivityError as error:
@@ -99,7 +116,7 @@ class Turn:
         Raises:
             SagaFailed: The model was reminded before, or gave no usable answer.
         """
-        if self.saga.state is not SagaState.OPEN or not self.left_effects:
+        if self.saga.state is not SagaState.OPEN or not self.left_effects or self.open_for:
             return None
         if self.finish.final or (self.reminded and self.finish is not Finish.COMPLETE):
             raise _failure(CauseKind.MODEL, f"{FINISH_DESCRIPTIONS[self.finish]} before the task was complete")
@@ -123,7 +140,7 @@ class Turn:
         }
         dry_run = self.dry_run if self.request.dry_run else None
         results, name = await MessageCalls(
-            self.guard, agent, message.tool_calls, self.invalid | malformed, dry_run
+            self.guard, agent, message.tool_calls, self.invalid | malformed, dry_run, self.keep_open
         ).run()
         # Counted once per message: the model sees all refusals of a message, and can correct them together.
         self.refusals += any(result.status == "error" for result in results)

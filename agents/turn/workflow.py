@@ -1,28 +1,39 @@
-"""``AgentSaga``: one turn of a conversation, or one line of a batch, as one saga."""
+"""``AgentSaga``: one or several turns of a conversation, or one line of a batch, as one saga."""
+
+import asyncio
+from contextlib import suppress
+from datetime import datetime, timedelta
 
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage
 from pydantic import Field
 from temporalio import activity, workflow
 from temporalio.client import WorkflowFailureError
+from temporalio.exceptions import FailureError
 
 from countermand.agents.context.history import Compacted, Compaction
 from countermand.agents.context.messages import Message, Notice, as_notice, open_calls, refuse_open_calls
 from countermand.agents.models.usage import Usage
+from countermand.agents.turn.batch_waits import report_waits
 from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.request import BudgetUsed, TurnInput
 from countermand.agents.turn.turn import COMMITTED_BEFORE, Turn
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
-from countermand.saga.model.errors import SagaRolledBack
+from countermand.saga.execution.residuals import SETTLED
+from countermand.saga.execution.uninterrupted import uninterrupted
+from countermand.saga.model.errors import SagaFailed, SagaRolledBack
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import Frozen, SagaReport, SagaState
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.types import Cause, CauseKind, Frozen, SagaReport, SagaState
+from countermand.saga.model.wording import as_one_line, as_time
 from countermand.saga.policy.calls import Verdict
 from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.model_budgets import Used
 from countermand.saga.policy.session import SessionState
 from countermand.saga.transaction import commit_or_roll_back
+
+ANSWERED = "countermand.answered"
+"""The signal to a relayed turn: its result, or None if that is the result of its saga's workflow."""
 
 
 class TurnResult(Frozen):
@@ -46,22 +57,30 @@ class TurnResult(Frozen):
         exclude_if=lambda no_effect: not no_effect,
         description="Committed, without any effect that remains.",
     )
+    open_until: datetime | None = Field(
+        default=None,
+        exclude_if=lambda time: time is None,
+        description="Until when the saga waits for the next message.",
+    )
     messages: list[Message] = Field(min_length=1)
 
     @property
     def ending(self) -> Ending:
         """How the turn ended."""
-        return ending_of(self.saga.state, no_effect=self.no_effect)
+        return Ending.OPEN if self.open_until else ending_of(self.saga.state, no_effect=self.no_effect)
 
     @property
     def text(self) -> str:
         """The answer to the user."""
-        return self.messages[-1].text or "The model gave no answer."
+        answer = self.messages[-1].text or "The model gave no answer."
+        if self.open_until is None:
+            return answer
+        return f"{answer}\n\nNothing is final yet. Without your reply by {as_time(self.open_until)}, it is undone."
 
     @property
     def conversation(self) -> list[AnyMessage]:
         """``messages``, in which the report of a rollback is marked: it is not an answer of the model."""
-        if self.saga.state is SagaState.COMMITTED:
+        if self.saga.state in {SagaState.COMMITTED, SagaState.OPEN}:
             return self.messages
         return [*self.messages[:-1], as_notice(self.messages[-1], Notice.ROLLBACK)]
 
@@ -70,55 +89,115 @@ class TurnResult(Frozen):
 class AgentSaga:
     """Agents choose the steps; the saga undoes them unless they commit. Always returns a result, even if cancelled."""
 
+    @workflow.init
+    def __init__(self, request: TurnInput) -> None:
+        self._saga = Executor(request.options, principal=request.principal, session=request.session)
+        self._guard = Guard(self._saga, request.team.policy, served_tools(), request.session_state)
+        self._latest = request
+        self._begin_turn()
+
     @workflow.run
     async def run(self, request: TurnInput) -> TurnResult:
-        """Run the turn until it is committed or rolled back."""
+        """Run turns until the saga is committed or rolled back."""
+        report_waits(self._saga)
+        try:
+            async with commit_or_roll_back(self._guard):
+                await self._run_agents()
+                while open_for := self._turn.open_for:
+                    await self._await_message(open_for)
+                    await self._run_agents()
+            self._explain_commit()
+        except SagaRolledBack as error:
+            self._messages = refuse_open_calls(self._messages, "the transaction was rolled back")
+            self._messages.append(AIMessage(describe_rollback(error.report)))
+        if self._answered:
+            await _signal(request.session, SETTLED, self._saga.report())
+        await self._answer(None)
+        return self._result()
+
+    @workflow.signal(name="countermand.next_message")
+    def next_message(self, request: TurnInput | None) -> None:
+        """Take the next turn. None only lets its sender find out whether this workflow still runs."""
+        if request is not None and request.turn > self._latest.turn:
+            self._latest = request
+
+    def _begin_turn(self) -> None:
+        request = self._latest
+        self._turn = Turn(request, self._guard.for_dry_run() if request.dry_run else self._guard)
+        self._messages: list[AnyMessage] = [HumanMessage(request.text)]
+        self._earlier_verdicts, self._answered = len(self._guard.verdicts), False
+
+    async def _run_agents(self) -> None:
         # Loaded by the worker's plugin. Clients, which import this class too, start much faster without it.
         from countermand.agents.turn.graph import GRAPH  # noqa: PLC0415
 
-        messages: list[AnyMessage] = [HumanMessage(request.text)]
-        saga = Executor(request.options, principal=request.principal, session=request.session)
-        guard = Guard(saga, request.team.policy, served_tools(), request.session_state)
-        turn = Turn(request, guard.for_dry_run() if request.dry_run else guard)
+        request = self._turn.request
+        if request.principal.user is not None:
+            self._saga.journal.record_message(request.text, by=request.principal.user)
+        steps = GRAPH.astream(
+            {"messages": self._messages, "active": request.team.entry.name},
+            context=self._turn,
+            stream_mode="values",
+            config={"recursion_limit": 4 * request.team.max_model_calls},
+        )
+        async for state in steps:
+            self._messages = state["messages"]
+
+    async def _await_message(self, within: timedelta) -> None:
+        """Answer this turn, and begin the next. Raises ``SagaFailed`` if none comes."""
+        deadline, self._answered = workflow.now() + within, True
+        await self._answer(self._result(deadline))
+        self._saga.check_open()
         try:
-            async with commit_or_roll_back(guard):
-                if request.principal.user is not None:
-                    saga.journal.record_message(request.text, by=request.principal.user)
-                steps = GRAPH.astream(
-                    {"messages": messages, "active": request.team.entry.name},
-                    context=turn,
-                    stream_mode="values",
-                    config={"recursion_limit": 4 * request.team.max_model_calls},
-                )
-                async for state in steps:
-                    messages = state["messages"]
-            report = saga.report()
-        except SagaRolledBack as error:
-            report = error.report
-            messages = refuse_open_calls(messages, "the transaction was rolled back")
-            messages.append(AIMessage(describe_rollback(report)))
-        if open_calls(messages):
+            await workflow.wait_condition(
+                lambda: self._latest is not self._turn.request, timeout=within, timeout_summary="the next message"
+            )
+        except TimeoutError:
+            raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(deadline)}")) from None
+        self._begin_turn()
+        if self._latest.principal != self._saga.principal:
+            raise SagaFailed(Cause(kind=CauseKind.POLICY, message="another user continued the conversation"))
+
+    async def _answer(self, result: TurnResult | None) -> None:
+        await _signal(self._latest.relay.turn if self._latest.relay else None, ANSWERED, result)
+
+    def _explain_commit(self) -> None:
+        if open_calls(self._messages):
             # The turn was stopped after its point of no return. Providers reject a conversation with open calls.
-            messages = refuse_open_calls(messages, "the transaction was stopped, and is committed")
-            messages.append(
+            self._messages = refuse_open_calls(self._messages, "the transaction was stopped, and is committed")
+            self._messages.append(
                 AIMessage("The transaction could no longer be stopped: everything done so far remains in effect.")
             )
-        elif isinstance(messages[-1], ToolMessage):
+        elif isinstance(self._messages[-1], ToolMessage):
             # The model failed, or the turn was cancelled, after the commit.
-            messages.append(AIMessage(COMMITTED_BEFORE))
+            self._messages.append(AIMessage(COMMITTED_BEFORE))
+
+    def _result(self, open_until: datetime | None = None) -> TurnResult:
+        turn, report = self._turn, self._saga.report()
         return TurnResult(
-            session=request.session,
-            turn=request.turn,
+            session=turn.request.session,
+            turn=turn.request.turn,
             saga=report,
-            verdicts=tuple(guard.verdicts),
+            verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
             usage=turn.usage,
-            session_state=guard.session_state(),
+            # An open saga counts its own spending, which silence would undo.
+            session_state=self._guard.seen if open_until else self._guard.session_state(),
             plan=tuple(turn.dry_run.plan),
             budget_used=turn.budgets.in_session,
             compaction=turn.compaction,
             no_effect=report.state is SagaState.COMMITTED and not turn.left_effects,
-            messages=messages[1:],
+            open_until=open_until,
+            messages=self._messages[1:],
         )
+
+
+async def _signal(workflow_id: str | None, name: str, value: object) -> None:
+    if workflow_id is not None:
+        # It may have ended.
+        with suppress(FailureError):
+            await uninterrupted(
+                asyncio.create_task(workflow.get_external_workflow_handle(workflow_id).signal(name, value))
+            )
 
 
 @activity.defn(name="result_of_turn")

@@ -1,6 +1,7 @@
 """``with sagas.transaction():`` around graphs and plain code."""
 
 from collections.abc import Callable
+from datetime import datetime
 from typing import Self
 
 from langchain_core.runnables import ensure_config
@@ -51,6 +52,11 @@ class TransactionBlock:
     def paused(self) -> bool:
         """Whether a graph was interrupted, so that the saga stays open until the graph is resumed."""
         return bool(self._transaction.ledger.paused) and not self._transaction.closed
+
+    @property
+    def open_until(self) -> datetime | None:
+        """After a block with ``keep_open``: until when the saga waits for the next message, if it does."""
+        return self._transaction.open_until
 
     def __enter__(self) -> Self:
         return run_sync(self._enter(Mode.SYNC))

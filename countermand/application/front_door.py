@@ -22,6 +22,7 @@ from countermand.application.engine.engine import Engine
 from countermand.application.engine.waiting import Mode
 from countermand.application.graphs.instrumentation import instrument
 from countermand.application.graphs.middleware import SagaMiddleware
+from countermand.application.graphs.open_sagas import OpenSagaMiddleware
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool, Declared
@@ -79,6 +80,7 @@ class Countermand:
         principal: PrincipalSource | None = None,
         policy: Policy | None = None,
         on_refusal: OnRefusal | None = None,
+        keep_open: timedelta | None = None,
     ) -> SagaMiddleware:
         """Make each run of a ``create_agent`` agent a saga, with its subagents. List it first.
 
@@ -90,7 +92,9 @@ class Countermand:
             sagas.middleware(principal=lambda runtime: Principal(user=runtime.context.user_id))
         """
         instrument()
-        return SagaMiddleware(self._begin, Terms(principal, policy, on_refusal))
+        return (OpenSagaMiddleware if keep_open else SagaMiddleware)(
+            self._begin, Terms(principal, policy, on_refusal, keep_open)
+        )
 
     def transaction(
         self,
@@ -98,6 +102,7 @@ class Countermand:
         principal: PrincipalSource | None = None,
         policy: Policy | None = None,
         on_refusal: OnRefusal | None = None,
+        keep_open: timedelta | None = None,
     ) -> TransactionBlock:
         """Make a ``with`` or ``async with`` block a saga: any graphs, and plain calls of declared tools.
 
@@ -107,6 +112,8 @@ class Countermand:
             principal: On whose behalf it runs, or a function that reads this from LangGraph's ``Runtime``.
             policy: Its limits and approvals; by default those that the tools declare.
             on_refusal: If a refused effect was not tried again with success: ``rollback`` (default) or ``continue``.
+            keep_open: Instead of committing, wait this long for the next message of the graph's thread, then roll back.
+                A block without it commits; so does the tool ``commit_transaction``, which the middleware adds.
 
         Raises:
             SagaRolledBack: It did not commit; ``report`` says what was undone, ``__cause__`` what the block raised. A
@@ -119,7 +126,7 @@ class Countermand:
                 graph.invoke({"messages": ["A flight and a hotel in Oslo"]})
         """
         instrument()
-        return TransactionBlock(self._begin, Terms(principal, policy, on_refusal))
+        return TransactionBlock(self._begin, Terms(principal, policy, on_refusal, keep_open))
 
     async def client(self) -> Client:
         """Its Temporal client, for ``countermand.operations``. Raises ``TemporalUnreachable``."""

@@ -39,6 +39,7 @@ from countermand.cli.console import (
     COMMITTED,
     ERROR,
     NO_EFFECT,
+    OPEN,
     USAGE,
     CommandError,
     exit_code_of,
@@ -62,10 +63,11 @@ from countermand.runtime.approver import load_approver, options_of
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import Verdict
 from countermand.saga.recovery.residuals import latest_report
+from countermand.saga.recovery.sagas import read_report
 from countermand.settings import Settings
 
 _KEYS = "Ctrl-C stops and undoes the current turn; Ctrl-D exits."
@@ -88,7 +90,7 @@ def chat(
     ] = (),
     yes: Annotated[bool, Parameter(name="--yes", help="Confirm the request in advance.")] = False,
     json_output: Annotated[
-        bool, Parameter(name="--json", help="Print one JSON object per turn, and one per call that waits for approval.")
+        bool, Parameter(name="--json", help="Print one JSON object per turn, and one per call that waits.")
     ] = False,
     session: Annotated[str | None, Parameter(help="Continue this session, or start one with this name.")] = None,
     model: Annotated[
@@ -184,6 +186,7 @@ class Terminal:
         self._can_ask = sys.stdin.isatty() and not as_json
         self._stopped = False
         self._rolling_back: list[SagaReport] = []
+        self._open: str | None = None
         self._announced: set[str] = set()
         self._attachments: tuple[Attachment, ...] = ()
 
@@ -238,6 +241,10 @@ class Terminal:
 
     def _show_settlements(self) -> None:
         """Say how the rollbacks of earlier turns have ended."""
+        kept = run_in(self._runner, read_report(self._talk.client, self._open)) if self._open else None
+        if kept is not None and kept.state is not SagaState.OPEN and not self._as_json:
+            stdout().print(describe_settlement(kept), soft_wrap=True)
+            self._show_residuals(kept)
         for earlier in [*self._rolling_back]:
             saga = run_in(self._runner, latest_report(self._talk.client, earlier))
             if saga.state is not SagaState.COMPENSATING:
@@ -283,7 +290,8 @@ class Terminal:
             answer = stdout()
             answer.print(result.text, soft_wrap=not answer.is_terminal)
             self._show_residuals(result.saga)
-        return exit_code_of(result.saga.state if self._dry_run else result.ending)
+        self._open = result.saga.id if result.open_until else None
+        return OPEN if self._open else exit_code_of(result.saga.state if self._dry_run else result.ending)
 
     def _run_turn(self, say: Say) -> TurnResult:
         result = run_in(self._runner, self._answer(say))
@@ -351,6 +359,8 @@ class Terminal:
                     live.say(update)
                     continue
                 live.show(update)
+                for pending in update.pending:
+                    self._announce_pending(pending)
                 for request in update.approvals:
                     if request.id not in self._announced:
                         self._announced.add(request.id)
@@ -358,6 +368,14 @@ class Terminal:
                             return request
                         self._announce(request)
         return await self._talk.result(ticket)
+
+    def _announce_pending(self, pending: PendingStep) -> None:
+        if (shown := f"{pending.key} {pending}") not in self._announced:
+            self._announced.add(shown)
+            if self._as_json:
+                print_json({"pending": pending.model_dump(mode="json")})
+            else:
+                self._console.print(one_line(str(pending)), style="yellow", soft_wrap=True, markup=False)
 
     def _announce(self, request: ApprovalRequest) -> None:
         """Report a waiting call without a prompt. The turn continues after a decision from elsewhere."""
@@ -383,6 +401,8 @@ class Terminal:
 
 def _worst_turn(codes: list[int]) -> int:
     """The exit code of the worst turn. Turns without effect count only if no turn had one."""
+    # A later turn has ended a saga that was open; if that turn had no effect, the saga was undone.
+    codes = [code for code in codes[:-1] if code != OPEN] + codes[-1:]
     return worst([code for code in codes if code != NO_EFFECT] or codes)
 
 

@@ -33,11 +33,12 @@ COMPENSATED = 3
 NEEDS_ATTENTION = 4
 NO_EFFECT = 5
 COMPENSATING = 6
+OPEN = 7
 BROKEN_PIPE = 141
 
 EXIT_CODES = (
     "Exit codes: 0 committed or done, 1 error, 2 usage, 3 compensated, 4 needs attention, 5 no effect, 6 still "
-    "rolling back. If stopped by a "
+    "rolling back, 7 open for the next message. If stopped by a "
     "signal, 128 plus its number: 130 Ctrl-C, 143 SIGTERM, 129 terminal closed, 141 output closed. Servers (up, "
     "worker, serve) exit with 0 when stopped."
 )
@@ -65,10 +66,10 @@ def exit_code_of(state: SagaState | Ending) -> int:
 
 
 def worst(codes: list[int]) -> int:
-    """The worst of several exit codes. From worst to best: 1, 4, 6, 3, 2, 5, 0."""
+    """The worst of several exit codes. From worst to best: 1, 4, 6, 3, 2, 7, 5, 0."""
     return max(
         codes,
-        key=(COMMITTED, NO_EFFECT, USAGE, COMPENSATED, COMPENSATING, NEEDS_ATTENTION, ERROR).index,
+        key=(COMMITTED, NO_EFFECT, OPEN, USAGE, COMPENSATED, COMPENSATING, NEEDS_ATTENTION, ERROR).index,
         default=COMMITTED,
     )
 

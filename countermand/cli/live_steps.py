@@ -71,6 +71,8 @@ def _table(report: SagaReport) -> Table:
     table = Table.grid(padding=(0, 2))
     for step in report.steps:
         outcome, colour = _OUTCOMES[step.outcome]
+        if step.outcome is None and (step.queued or any(wait.step_no == step.no for wait in report.pending)):
+            outcome = "queued" if step.queued else "waiting …"
         undo, undo_colour = _UNDOS[step.compensation]
         order = f" ({step.undo_no})" if step.undo_no and undo else ""
         gone = step.compensation in {Compensation.DONE, Compensation.NOOP}

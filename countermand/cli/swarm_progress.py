@@ -12,6 +12,7 @@ from rich.text import Text
 from countermand.agents.swarm.line_results import Amounts
 from countermand.agents.swarm.state import SwarmStatus
 from countermand.agents.turn.ending import Ending
+from countermand.cli.escaping import one_line
 from countermand.saga.model.types import in_major_units
 
 BAR_WIDTH = 24
@@ -58,16 +59,17 @@ class SwarmProgress:
     def show(self, now: SwarmStatus) -> None:
         """Update the progress."""
         pauses = now.paused and now.paused != (self._last.paused if self._last else "")
+        waits = now.pending and not (self._last and self._last.pending)
         self._last = now
         if self._live.is_started:
             self._live.update(Group(self._bar(now), _counts(now)), refresh=True)
-        elif pauses and not self._quiet:
+        elif (pauses or waits) and not self._quiet:
             self._console.print(status_line(now), soft_wrap=True)
 
     def _bar(self, now: SwarmStatus) -> Table:
         bar = ProgressBar(total=now.lines, completed=now.ended, width=BAR_WIDTH)
         row = Table.grid(padding=(0, 2))
-        row.add_row(bar, f"{now.ended:,} of {now.lines:,}", f"{now.running} running", self._pace(now))
+        row.add_row(bar, f"{now.ended:,} of {now.lines:,}", Text(_running(now)), self._pace(now))
         return row
 
     def _pace(self, now: SwarmStatus) -> str:
@@ -86,6 +88,14 @@ class SwarmProgress:
         return f"{rate:.1f} per second, {f'{hours}:{minutes:02}' if hours else minutes}:{left % 60:02} left"
 
 
+def _running(now: SwarmStatus) -> str:
+    if not now.pending:
+        return f"{now.running} running"
+    saga, wait = next(iter(now.pending.items()))
+    active = max(0, now.running - len(now.pending))
+    return f"{active} running, {len(now.pending)} waiting ({saga}: {one_line(wait.message)})"
+
+
 def _shown_states(now: SwarmStatus) -> list[tuple[Ending, str, str]]:
     return [row for row in _STATES if row[0] is not Ending.COMPENSATING or now.states.get(row[0])]
 
@@ -102,7 +112,7 @@ def status_line(now: SwarmStatus) -> str:
     """A swarm's status in one line."""
     parts = [
         f"{now.ended:,} of {now.lines:,} ended",
-        f"{now.running} running",
+        _running(now),
         *(f"{now.states.get(state, 0):,} {name}" for state, name, _ in _shown_states(now)),
         f"{money(now.taken)} charged",
         f"{money(now.returned)} refunded",

@@ -21,6 +21,7 @@ from countermand.agents.swarm.batch_pages import BatchPage, read_page
 from countermand.agents.swarm.line_results import read_end
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.team.packs import Pack
+from countermand.agents.turn.relay import RelayedTurn
 from countermand.agents.turn.thinker import Thinker
 from countermand.agents.turn.workflow import AgentSaga, result_of_turn
 from countermand.cache.context import ContextCache
@@ -110,6 +111,7 @@ class CountermandPlugin(SimplePlugin):
                 DrivenSaga,
                 ApplicationSaga,
                 AgentSaga,
+                RelayedTurn,
                 ChatSession,
                 Swarm,
                 BatchPage,

@@ -53,7 +53,7 @@ class _Turn(WorkflowInboundInterceptor):
     @override
     async def execute_workflow(self, input: ExecuteWorkflowInput) -> Any:
         turn, info = input.args[0] if input.args else None, workflow.info()
-        if not isinstance(turn, TurnInput):
+        if not isinstance(turn, TurnInput) or (turn.relay and turn.relay.turn == info.workflow_id):
             return await super().execute_workflow(input)
         # The run is the same in a replay. Posting only queues it for a thread of LangSmith's client, like a log line.
         with workflow.unsafe.sandbox_unrestricted(), workflow.unsafe.imports_passed_through():

@@ -12,8 +12,18 @@ from countermand.saga.driven.described import AnyObject, DescribedTool
 from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
 from countermand.saga.driven.workflow import DrivenSaga, result_of
 from countermand.saga.execution.step import Step
-from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import Frozen, JsonObject, Outcome, PendingStep, Principal, StepContext
+from countermand.saga.model.errors import SagaFailed, ToolRefused
+from countermand.saga.model.types import (
+    Cause,
+    CauseKind,
+    Frozen,
+    JsonObject,
+    Outcome,
+    PendingStep,
+    Principal,
+    StepContext,
+)
+from countermand.saga.model.wording import as_time
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Admitted, Call, Consent
 from countermand.saga.policy.session import SessionState
@@ -39,11 +49,15 @@ class CallDetails(Frozen):
 
 
 class Pause(Frozen):
-    """Changes to the client's notes. With a ``deadline``, the transaction waits that long to be resumed."""
+    """Changes to the client's notes. With a ``deadline``, the transaction waits that long to be resumed.
+
+    ``for_message``: its run has ended, and the next one may continue it.
+    """
 
     notes: JsonObject
     seen: SessionState
     deadline: timedelta | None = None
+    for_message: bool = False
 
 
 class Progress(Frozen):
@@ -53,6 +67,7 @@ class Progress(Frozen):
     done: tuple[str, ...] = ()
     principal: Principal = Principal()
     ended: Ended | None = None
+    awaits_message: bool = False
 
 
 @dataclass
@@ -81,6 +96,7 @@ class ApplicationSaga(DrivenSaga):
         self._in_flight: set[str] = set()
         self._questions: dict[str, tuple[str, Call, asyncio.Task[ClosedApproval]]] = {}
         self._asked = 0
+        self._awaits_message = False
         self._unanswered: dict[str, _Unanswered] = {}
 
     @workflow.run
@@ -103,6 +119,7 @@ class ApplicationSaga(DrivenSaga):
         self._notes |= pause.notes
         self._guard.seen = self._guard.seen.merged(pause.seen)
         self._lease = pause.deadline or self._lease
+        self._awaits_message = pause.for_message
         self.renew()
 
     @workflow.update(name="countermand.resume")
@@ -113,19 +130,32 @@ class ApplicationSaga(DrivenSaga):
         await workflow.wait_condition(lambda: not self._requests_running or bool(self._saga.pending))
         if self._is_over():
             await asyncio.shield(self._ended)
-        return self.progress()
+        progress, self._awaits_message = self.progress(), False
+        return progress
 
     @workflow.query(name="countermand.progress")
     def progress(self) -> Progress:
         """What ``resume`` returns, also after the end."""
         done = tuple(identity for identity, step in self._identities.items() if result_of(step) is not None)
         ended = self._ended.result() if self._ended.done() else None
-        return Progress(notes=self._notes, done=done, principal=self._start.principal, ended=ended)
+        return Progress(
+            notes=self._notes,
+            done=done,
+            principal=self._start.principal,
+            ended=ended,
+            awaits_message=self._awaits_message and not self._is_over(),
+        )
 
     @workflow.query(name="countermand.result")
     def result(self, identity: str) -> Reply:
         """The result of a call that is done."""
         return Reply(result=result_of(self._identities[identity]))
+
+    @override
+    async def _wait_for_end(self) -> None:
+        await super()._wait_for_end()
+        if self._gone and self._awaits_message:
+            raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(workflow.now())}"))
 
     async def _reply_unless_pending(self, request: CallRequest, identity: str) -> Reply:
         earlier = self._unanswered.get(identity)

@@ -21,6 +21,9 @@ AUDIT = "audit/"
 NOTIFY = "notify/"
 """``notify/<kind>/<subject>`` delivers a notification."""
 
+SWARM = "swarm/"
+"""``swarm/<batch>`` runs a batch."""
+
 DRILL = "drill/"
 """``drill/<tool>/<unique id>`` proves that a tool's undo works."""
 

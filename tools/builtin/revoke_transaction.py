@@ -12,7 +12,7 @@ from countermand.saga.recovery.revoke import NotRevocable, revocable, revocation
 from countermand.tools.decorator import irreversible
 from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 
-_TURN = re.compile(r"^(?P<session>[^/]+)/t(?P<turn>\d+)$")
+_TURN = re.compile(r"^(?P<prefix>[^/]+/[ts])(?P<turn>\d+)$")
 
 
 class RevokeTransaction(Frozen):
@@ -71,7 +71,7 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
     turn = _TURN.match(call.saga_id)
     if turn is None:
         return None
-    earlier = [f"{turn['session']}/t{number}" for number in range(int(turn["turn"]) - 1, 0, -1)]
+    earlier = [f"{turn['prefix']}{number}" for number in range(int(turn["turn"]) - 1, 0, -1)]
     if args.saga_id is not None:
         # A conversation may cancel only its own transactions.
         return args.saga_id if args.saga_id in earlier else None

@@ -4,7 +4,7 @@ import logging
 import uuid
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, fields, replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 
 from langgraph.runtime import Runtime, get_runtime
@@ -20,7 +20,7 @@ from countermand.saga.model.errors import CountermandError, NoTransaction, SagaR
 from countermand.saga.model.masking import masked
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import ANONYMOUS, Cause, CauseKind, Principal, SagaReport, SagaState
+from countermand.saga.model.types import ANONYMOUS, Cause, CauseKind, Effect, Principal, SagaReport, SagaState
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.session import SessionState
 from countermand.tools.langchain import catalog
@@ -39,9 +39,12 @@ class Terms:
     principal: PrincipalSource | None
     policy: Policy | None
     on_refusal: OnRefusal | None
+    keep_open: timedelta | None = None
 
     def __post_init__(self) -> None:
         """Reject what would otherwise be noticed after an effect."""
+        if self.keep_open is not None and not (type(self.keep_open) is timedelta and self.keep_open > timedelta()):
+            raise ValueError(f"keep_open is {self.keep_open!r}: pass a positive timedelta")
         if self.on_refusal not in {None, "rollback", "continue"}:
             raise ValueError(f"on_refusal is {self.on_refusal!r}: pass 'rollback' or 'continue'")
         if not (self.principal is None or isinstance(self.principal, Principal) or callable(self.principal)):
@@ -58,6 +61,9 @@ class Transaction:
         failure: Why it can't commit. It is kept here, since a graph may swallow the error that a call raised.
         running: The graph runs that have neither ended nor been interrupted.
         on_rollback: By thread, what tells it about a rollback.
+        keep_open: How long it waits for its thread's next message; None if it ends with its run or block.
+        open_until: The end of that wait, once it has begun.
+        aborted: Why its model has given it up.
     """
 
     def __init__(self, engine: Engine, terms: Terms, *, lease: timedelta, resume_within: timedelta) -> None:
@@ -65,12 +71,25 @@ class Transaction:
         self._lease, self._resume_within = lease, resume_within
         self.remote = self.saga(f"run-{uuid.uuid4().hex}")
         self.earlier = SessionState()
+        self.keep_open, self.aborted = terms.keep_open, ""
+        self.open_until: datetime | None = None
         self.started, self.closed = False, False
         self.ended: Ended | None = None
         self.failure: BaseException | None = None
         self.running: set[object] = set()
         self.on_rollback: dict[object, Callable[[SagaReport, Mode], Awaitable[object]]] = {}
         self._tools: dict[str, AnyTool] = {}
+
+    def next_deadline(self) -> datetime | None:
+        """Until when the saga would wait for the next message if its run ended now; None if it would end too."""
+        effects = {
+            entry.tool for entry in self.ledger.entries if entry.done and not (entry.superseded or entry.committed_in)
+        }
+        final = (tool.name for tool in self._tools.values() if tool.effect is Effect.IRREVERSIBLE and not tool.outbox)
+        # After its pivot, neither silence nor a later failure could undo it.
+        if self.keep_open is None or self.aborted or not effects or effects.intersection(final):
+            return None
+        return datetime.now(UTC) + self.keep_open
 
     def saga(self, saga_id: str) -> RemoteSaga:
         """A handle to a saga of the same application."""
@@ -99,6 +118,10 @@ class Transaction:
             raise NoTransaction(tool.name)
         if self._tools.setdefault(tool.name, tool) is not tool and catalog.tools().get(tool.name) is not tool:
             raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
+        if self.keep_open and not self.on_rollback:
+            raise CountermandError(
+                "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
+            )
         if unknown := policy.ruled_tools - catalog.names():
             raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
         principal = self.apply_terms()
@@ -145,6 +168,8 @@ class Transaction:
             return None
         self.closed = True
         cause = self._why_not_commit(error or self.failure)
+        if cause is None and self.ended is None and await self._stays_open(mode):
+            return None
         if self.started and self.ended is None:
             try:
                 self.ended = await mode.wait(self.engine.submit(self.remote.end(cause)))
@@ -164,6 +189,15 @@ class Transaction:
                 logger.info("the thread of saga %s learns of the rollback in its next run: %r", report.id, problem)
         return report
 
+    async def _stays_open(self, mode: Mode) -> bool:
+        if (deadline := self.next_deadline()) and await mode.wait(self.engine.submit(self.remote.is_open())):
+            pause = Pause(
+                notes=self.ledger.changes(), deadline=self.keep_open, seen=self.reads.state(), for_message=True
+            )
+            await mode.wait(self.engine.submit(self.remote.pause(pause)))
+            self.open_until = deadline
+        return self.open_until is not None
+
     def _without_saga(self, cause: Cause | None) -> SagaReport | None:
         """The end of a run that raised nothing, and of whose calls none has reached Temporal."""
         if self.failure is not None:
@@ -179,6 +213,8 @@ class Transaction:
             return Cause(kind=CauseKind.ABORTED, message=masked(f"{type(error).__name__}: {as_one_line(error)}"))
         if error is not None or self.running or any(entry.running for entry in self.ledger.entries):
             return Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
+        if self.aborted:
+            return Cause(kind=CauseKind.ABORTED, message=masked(self.aborted))
         if forgotten := self.ledger.forgotten():
             message = f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
             return Cause(kind=CauseKind.NOT_COMMITTED, message=message)

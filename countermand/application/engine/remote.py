@@ -89,6 +89,10 @@ class RemoteSaga:
         finally:
             self._waiting -= 1
 
+    async def is_open(self) -> bool:
+        """Whether the saga still takes steps."""
+        return (await self._request(DrivenTransaction.status)).state is SagaState.OPEN
+
     async def pause(self, pause: Pause) -> None:
         """Send notes; with a deadline, leave the saga to whoever resumes it."""
         if pause.deadline is not None:

@@ -134,7 +134,10 @@ class RootRun(GraphRun):
             )
         # The ids that the thread owns are in its messages.
         stamp = Stamp(
-            saga=transaction.remote.id, run=self.name, earlier=transaction.earlier.model_copy(update={"owned": ()})
+            saga=transaction.remote.id,
+            run=self.name,
+            may_stay_open=transaction.keep_open is not None,
+            earlier=transaction.earlier.model_copy(update={"owned": ()}),
         )
         return config | {
             "metadata": {**(config.get("metadata") or {}), STAMP: stamp.model_dump_json(exclude_defaults=True)}

@@ -9,6 +9,7 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 
 from countermand.application.calls.ledger import Ledger
 from countermand.application.calls.transaction import Transaction
+from countermand.application.engine.remote import RemoteSaga
 from countermand.application.engine.waiting import Mode
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.application import Progress
@@ -27,6 +28,7 @@ class Stamp(Frozen):
     saga: str
     run: str
     earlier: SessionState = SessionState()
+    may_stay_open: bool = False
 
 
 @dataclass(frozen=True)
@@ -53,9 +55,16 @@ async def find_origin(saver: BaseCheckpointSaver[Any], config: RunnableConfig, m
 
 
 async def settle(transaction: Transaction, stamp: Stamp, mode: Mode) -> SagaReport | None:
-    """Before new input: roll back the thread's saga if it is still open. Returns its report unless it committed."""
+    """Before new input: continue the thread's saga if it waits for that, or else end it. Returns any rollback."""
+    remote = transaction.saga(stamp.saga)
+    if stamp.may_stay_open and not transaction.started:
+        progress = await mode.wait(transaction.engine.submit(remote.resume()))
+        if progress is not None and progress.awaits_message:
+            transaction.earlier = transaction.earlier.merged(stamp.earlier)
+            _adopt(transaction, remote, progress)
+            return None
     cause = Cause(kind=CauseKind.NOT_COMMITTED, message="the thread got new input before the run had ended")
-    ended = await mode.wait(transaction.engine.submit(transaction.saga(stamp.saga).end(cause)))
+    ended = await mode.wait(transaction.engine.submit(remote.end(cause)))
     transaction.earlier = transaction.earlier.merged(ended.session if ended else stamp.earlier)
     return ended.report if ended and ended.report.state is not SagaState.COMMITTED else None
 
@@ -81,15 +90,19 @@ async def resume(transaction: Transaction, origin: Origin, mode: Mode) -> None:
             )
         transaction.remote = transaction.saga(remote.id)
     elif progress.ended is None:
-        remote.start = remote.start.model_copy(update={"principal": progress.principal})
-        transaction.remote, transaction.started = remote, True
-        transaction.ledger.load(progress)
-        engine.submit(remote.hold())
+        _adopt(transaction, remote, progress)
     elif progress.ended.report.state is SagaState.COMMITTED:
         transaction.earlier = transaction.earlier.merged(progress.ended.session)
         transaction.ledger.load(progress, committed_in=remote.id)
     elif not _precedes_calls(origin, progress):
         transaction.remote, transaction.ended = remote, progress.ended
+
+
+def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progress) -> None:
+    remote.start = remote.start.model_copy(update={"principal": progress.principal})
+    transaction.remote, transaction.started = remote, True
+    transaction.ledger.load(progress)
+    transaction.engine.submit(remote.hold())
 
 
 def _precedes_calls(origin: Origin, progress: Progress) -> bool:

@@ -2,12 +2,11 @@
 
 from temporalio.client import Client
 
-from countermand.agents.swarm.status import SWARM
 from countermand.saga.history.closed import read_closed
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.search_attributes import owner_in
 from countermand.saga.model.types import Principal
-from countermand.saga.model.workflow_ids import saga_id_of
+from countermand.saga.model.workflow_ids import SWARM, saga_id_of
 
 SESSION_TYPE, SWARM_TYPE = "ChatSession", "Swarm"
 

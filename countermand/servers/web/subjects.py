@@ -43,9 +43,9 @@ def _ids(fields: JsonObject) -> set[tuple[str, str]]:
 async def _steps_backwards(client: Client, saga_id: str) -> AsyncGenerator[RecordedStep]:
     """The steps of a saga, and of the earlier turns of its conversation."""
     sagas = [saga_id]
-    turn = re.fullmatch(r"(.+)/t(\d+)", saga_id)
+    turn = re.fullmatch(r"(.+)/([ts])(\d+)", saga_id)
     if turn and await owner_of_session(client, turn[1]):
-        sagas += [f"{turn[1]}/t{number}" for number in range(int(turn[2]) - 1, 0, -1)[:_EARLIER_TURNS]]
+        sagas += [f"{turn[1]}/{turn[2]}{number}" for number in range(int(turn[3]) - 1, 0, -1)[:_EARLIER_TURNS]]
     for saga in sagas:
         if history := await if_found(client.get_workflow_handle(saga).fetch_history()):
             for step in reversed(await recorded_steps(history.events, client.data_converter, tools_of(client))):

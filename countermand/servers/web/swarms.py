@@ -13,10 +13,11 @@ from countermand.agents.swarm.batch_store import load_lines
 from countermand.agents.swarm.line import saga_id
 from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import SwarmStatus
-from countermand.agents.swarm.status import SWARM, NoSuchSwarm, SwarmUnresponsive
+from countermand.agents.swarm.status import NoSuchSwarm, SwarmUnresponsive
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.search_attributes import owner_query
 from countermand.saga.model.types import JsonObject, Principal, in_major_units
+from countermand.saga.model.workflow_ids import SWARM
 from countermand.servers.web.live import Table
 from countermand.servers.web.views import as_json
 

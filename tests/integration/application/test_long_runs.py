@@ -1,13 +1,15 @@
 """A user's own agent with pending calls, an outbox, and a saga over several messages."""
 
-from datetime import timedelta
+import asyncio
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 
-from countermand import Countermand, Failed, Pending, SagaRolledBack, compensable, irreversible
+from countermand import Countermand, Failed, Limit, Limits, Pending, Policy, SagaRolledBack, compensable, irreversible
+from countermand.testing.waiting import until
 from tests.support.own_graphs import GO, THREAD, Desk
 
 
@@ -83,3 +85,51 @@ async def test_a_mail_that_comes_first_waits_for_the_commit(sagas: Countermand, 
 
     assert '"queued"' in state["messages"][2].text
     assert (desk.booked, bank.log) == (["room"], ["mail b"])
+
+
+class Trip:
+    """Each message is answered by a new agent, as another process would."""
+
+    def __init__(self, sagas: Countermand, desk: Desk, **terms: Any) -> None:
+        self.desk, middleware = desk, sagas.middleware(**{"keep_open": timedelta(hours=1), **terms})
+        self.options: dict[str, Any] = {"middleware": [middleware], "checkpointer": InMemorySaver()}
+
+    async def say(self, *script: str) -> dict[str, Any]:
+        return await self.desk.agent(*script, **self.options).ainvoke(GO, THREAD)
+
+
+@pytest.mark.parametrize(("third", "why"), [("car", "no cars left"), ("boat", "may be called 2 times")])
+async def test_a_later_refusal_undoes_the_earlier_messages(
+    sagas: Countermand, desk: Desk, third: str, why: str
+) -> None:
+    trip = Trip(sagas, desk, policy=Policy(limits=Limits(tools={"book": Limit(count=2 + (third == "car"))})))
+    for message in ("book:flight", "", "book:hotel"):
+        assert (await trip.say(message))["open_until"] > datetime.now(UTC)
+    assert desk.booked == ["flight", "hotel"]
+
+    with pytest.raises(SagaRolledBack, match=why):
+        await trip.say(f"book:{third}")
+    assert desk.cancelled == [1, 0]
+
+
+async def test_the_model_or_the_application_commits(sagas: Countermand, desk: Desk) -> None:
+    trip = Trip(sagas, desk)
+    await trip.say("book:flight")
+    assert (await trip.say("commit_transaction:"))["open_until"] is None
+    await trip.say("book:hotel")
+    async with sagas.transaction():
+        await desk.agent(**trip.options).ainvoke(None, THREAD)
+
+    with pytest.raises(SagaRolledBack):
+        await trip.say("book:car")
+    assert desk.booked == ["flight", "hotel"]
+
+
+async def test_silence_rolls_back_and_the_thread_learns_it(sagas: Countermand, desk: Desk) -> None:
+    trip = Trip(sagas, desk, keep_open=timedelta(seconds=0.2))
+    await trip.say("book:flight")
+    await until(lambda: asyncio.to_thread(lambda: desk.cancelled))
+
+    state = await trip.say()
+    assert "no reply came by" in state["messages"][-3].text
+    assert state["open_until"] is None

@@ -20,7 +20,6 @@ from countermand.agents.swarm.client import NoSuchSwarm, SwarmConflict, SwarmUnr
 from countermand.agents.swarm.ended_attempts import EndedAttempt, EndedAttempts
 from countermand.agents.swarm.line import Line, saga_id
 from countermand.agents.swarm.state import MAX_ATTEMPTS, StopAfter, SwarmState, SwarmStatus
-from countermand.agents.swarm.status import SWARM
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
@@ -28,6 +27,7 @@ from countermand.demo.client import providers_at
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
+from countermand.saga.model.workflow_ids import SWARM
 from countermand.testing.waiting import until
 
 

@@ -1,0 +1,91 @@
+"""``RelayedTurn``: a turn whose saga may outlive it. Clients and the session treat it like any other turn."""
+
+import asyncio
+from contextlib import suppress
+from datetime import timedelta
+
+from langchain_core.messages import AIMessage
+from temporalio import workflow
+from temporalio.common import WorkflowIDReusePolicy
+from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlreadyStartedError
+
+from countermand.agents.turn.request import Relay, TurnInput
+from countermand.agents.turn.workflow import ANSWERED, AgentSaga, TurnResult, describe_rollback, result_of_turn
+from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
+from countermand.saga.execution.cancel_workflow import cancel_workflow
+from countermand.saga.execution.uninterrupted import uninterrupted
+from countermand.saga.history.search_attributes import initial_state
+
+_FIRST_CHECK = timedelta(seconds=5)
+"""Until it checks that the saga was not terminated; the pauses double."""
+
+
+@workflow.defn(name="RelayedTurn")
+class RelayedTurn:
+    """Hands a message to its saga, and returns the answer. Cancelling it cancels the saga."""
+
+    def __init__(self) -> None:
+        self._answers: list[TurnResult | None] = []
+
+    @workflow.run
+    async def run(self, request: TurnInput) -> TurnResult:
+        """Raises ``ApplicationError`` if the saga was terminated."""
+        if request.relay is None:
+            raise ApplicationError("this turn names no saga", non_retryable=True)
+        await uninterrupted(asyncio.create_task(self._relay(request, request.relay)))
+        if (result := self._answers[-1]) is None:
+            raise ApplicationError(f"with its saga {request.relay.saga}", non_retryable=True)
+        if result.turn == request.turn:
+            return result
+        # Acting on "yes, book it" in a new saga would confirm what no longer exists.
+        notice = AIMessage(f"{describe_rollback(result.saga)} Your last message came too late, and was not acted on.")
+        kept = result.model_dump(include={"session", "saga", "session_state", "budget_used"})
+        return TurnResult(**kept, turn=request.turn, messages=[notice])
+
+    @workflow.signal(name=ANSWERED)
+    def answered(self, result: TurnResult | None) -> None:
+        """Take the saga's answer."""
+        self._answers.append(result)
+
+    async def _relay(self, request: TurnInput, relay: Relay) -> None:
+        # A signal fails once the saga's workflow has closed.
+        with suppress(FailureError):
+            await _hand_over(request, relay)
+            await self._await_answer(relay.saga)
+        if not self._answers or self._answers[-1] is None:
+            ended = await workflow.execute_activity(
+                result_of_turn,
+                relay.saga,
+                start_to_close_timeout=timedelta(hours=1),
+                heartbeat_timeout=HEARTBEAT_TIMEOUT,
+            )
+            self._answers.append(ended)
+
+    async def _await_answer(self, saga_id: str) -> None:
+        pause = _FIRST_CHECK
+        while not self._answers and workflow.cancellation_reason() is None:
+            try:
+                await workflow.wait_condition(
+                    lambda: bool(self._answers) or workflow.cancellation_reason() is not None, timeout=pause
+                )
+            except TimeoutError:
+                await workflow.get_external_workflow_handle(saga_id).signal(AgentSaga.next_message, None)
+                pause *= 2
+        if (reason := workflow.cancellation_reason()) is not None:
+            await cancel_workflow(saga_id, reason)
+            self._answers.append(None)
+
+
+async def _hand_over(request: TurnInput, relay: Relay) -> None:
+    if relay.continues:
+        await workflow.get_external_workflow_handle(relay.saga).signal(AgentSaga.next_message, request)
+        return
+    with suppress(WorkflowAlreadyStartedError):
+        await workflow.start_child_workflow(
+            AgentSaga.run,
+            request,
+            id=relay.saga,
+            id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+            parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+            search_attributes=initial_state(request.options, request.principal),
+        )

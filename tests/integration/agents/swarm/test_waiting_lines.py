@@ -1,0 +1,35 @@
+"""A line that waits for its provider does not block its batch, also after the swarm has continued as new."""
+
+from countermand import Ending
+from countermand.agents.swarm import client as swarms
+from countermand.agents.swarm.batch_store import split_into_pages
+from countermand.agents.swarm.line import Line
+from countermand.agents.swarm.state import SwarmState, status_of
+from countermand.operations import Completion, complete
+from countermand.testing.env import SagaEnv
+from countermand.testing.waiting import until
+from tests.support.slow_bank import awaited
+from tests.support.travel import PACK, TRAVEL
+
+SERVED = PACK
+
+
+async def test_later_lines_overtake_a_waiting_one(saga_env: SagaEnv) -> None:
+    client, batch = saga_env.client, saga_env.task_queue
+    calls = ["blind_transfer", *["book_item:room"] * 3]
+    lines = [Line(number=no, id=f"l{no}", text=f"{call} commit") for no, call in enumerate(calls, start=1)]
+    state = SwarmState(
+        batch=split_into_pages(batch, lines)[0], model="stub", team=TRAVEL, concurrency=1, lines_per_run=2
+    )
+    await swarms.start(client, batch, lines, state, task_queue=saga_env.task_queue)
+
+    async def only_it_is_left() -> bool:
+        status = await swarms.status(client, batch)
+        return (status.ended, [*status.pending]) == (3, [f"{batch}/l1"])
+
+    await until(only_it_is_left)
+    await complete(
+        client, Completion(key=(await awaited(client, f"{batch}/l1")).key, status="done", result={"receipt": 7})
+    )
+
+    assert status_of(await swarms.handle_of(client, batch).result()).states == {Ending.COMMITTED: 4}
