@@ -126,6 +126,16 @@ class Chat:
                 raise TeamNotServed(f"the team can't run: {refused.message}") from error
             raise SessionClosed(f"session {self.session!r} is closed: choose another --session") from error
 
+    async def check_unchanged(self, name: str) -> None:
+        """A session keeps what it began with, so naming an old one would escape a stricter policy.
+
+        Raises:
+            SessionClosed: It began with another tenant, model or team, apart from its instructions.
+        """
+        began = await read_session(self.client, self.session)
+        if began is not None and _authority(began) != _authority(self):
+            raise SessionClosed(f"conversation {name!r} began with other tools, rules or models: start a new one")
+
     async def attach(self, name: str, content: bytes) -> Attachment:
         """Store an image or another file for ``Say(attachments=...)``; the extension of ``name`` gives its type.
 
@@ -141,6 +151,8 @@ class Chat:
 
     async def plan(self, text: str, *, by: str | None = None, attachments: Attachments = ()) -> TurnResult:
         """Plan a confirmed request ``by`` a user, without effects. The turn is not part of the session."""
+        if self.team.graph is not None:
+            raise TeamNotServed("a graph has no dry run, because its code may have effects that are not declared")
         turn = TurnInput(
             text=text,
             attachments=attachments,
@@ -240,3 +252,8 @@ class Chat:
         """Wait until the turn has ended in any way."""
         with suppress(CountermandError, RPCError):
             await self.result(ticket)
+
+
+def _authority(session: SessionInput | Chat) -> object:
+    team = session.team.model_dump(mode="json", exclude={"agents": {"__all__": {"instructions"}}, "graph": {"lease"}})
+    return session.tenant, session.model, team

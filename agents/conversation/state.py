@@ -11,7 +11,7 @@ from pydantic import Field
 from countermand.agents.context.attachments import Attachments
 from countermand.agents.context.messages import Message
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.request import BudgetUsed
+from countermand.agents.turn.request import BudgetUsed, GraphState
 from countermand.cache.values import Fact
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Sender
@@ -71,6 +71,7 @@ class SessionInput(Frozen):
     facts: tuple[Fact, ...] = ()
     session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
+    graph_state: GraphState = Field(default={})
 
 
 class SessionStatus(Frozen):

@@ -6,7 +6,6 @@ from datetime import timedelta
 
 from langchain_core.messages import AIMessage
 from temporalio import workflow
-from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, ChildWorkflowError, WorkflowAlreadyStartedError
 
 from countermand.agents.context.attachments import (
@@ -20,6 +19,7 @@ from countermand.agents.context.history import (
 from countermand.agents.context.ledger_note import TRANSACTIONS
 from countermand.agents.context.messages import Notice, as_json, as_notice
 from countermand.agents.conversation.state import Say, SessionInput, SessionStatus, TurnState, TurnTicket
+from countermand.agents.turn.graph_turn import start_turn
 from countermand.agents.turn.request import Relay, TurnInput
 from countermand.agents.turn.think import TOOL_MISSING
 from countermand.agents.turn.workflow import TurnResult, describe_settlement, result_of_turn
@@ -28,7 +28,6 @@ from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
 from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.history.search_attributes import initial_state, owned_by
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ijson import violation
 from countermand.saga.model.serving import served_tools
@@ -74,6 +73,7 @@ class ChatSession:
         self._facts = {fact.name: fact for fact in start.facts}
         self._session_state = start.session_state
         self._budget_used = start.budget_used
+        self._graph_state = start.graph_state
         self._ref: ContextRef = self._context().ref
 
     @workflow.run
@@ -233,6 +233,7 @@ class ChatSession:
             principal=Principal(user=message.by, tenant=self._start.tenant),
             session_state=self._session_state,
             budget_used=self._budget_used,
+            graph_state=self._graph_state,
             confirmed=message.confirmed,
             relay=relay,
             options=self._start.options,
@@ -257,18 +258,9 @@ class ChatSession:
         await cancel_workflow(saga_id, reason)
 
     async def _run_child(self, saga_id: str, request: TurnInput) -> None:
-        options = self._start.options
         self._child_started = False
         try:
-            handle = await workflow.start_child_workflow(
-                "RelayedTurn" if request.relay else "AgentSaga",
-                request,
-                id=saga_id,
-                result_type=TurnResult,
-                id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
-                parent_close_policy=workflow.ParentClosePolicy.ABANDON,
-                search_attributes=(owned_by if request.relay else initial_state)(options, request.principal),
-            )
+            handle = await start_turn(request, saga_id)
             self._child_started = True
             result: TurnResult | None = await handle
         except WorkflowAlreadyStartedError:
@@ -302,6 +294,7 @@ class ChatSession:
     def _continue_from(self, request: TurnInput, result: TurnResult) -> None:
         self._session_state = result.session_state
         self._budget_used = result.budget_used
+        self._graph_state = result.graph_state
         # A file that the provider did not accept would make every later turn fail too.
         said = user_message(request.text, request.attachments if result.usage else ())
         earlier = result.compaction.of_earlier(self._conversation)
@@ -330,5 +323,6 @@ class ChatSession:
                 "facts": tuple(self._facts.values()),
                 "session_state": self._session_state,
                 "budget_used": self._budget_used,
+                "graph_state": self._graph_state,
             }
         )

@@ -2,6 +2,7 @@
 
 import json
 from collections import Counter, deque
+from contextlib import suppress
 from datetime import timedelta
 
 from langchain_core.messages import ToolMessage
@@ -46,8 +47,8 @@ def money_moved(result: TurnResult, tools: Toolset) -> tuple[Amounts, Amounts]:
     A capture without a known result took the held amount if its undo had something to refund. If the refund of a
     capture failed, the undo of its hold may still have returned the money.
     """
-    moves = {step.tool: tool.money for step in result.saga.steps if (tool := tools.get(step.tool)) and tool.money}
-    amounts = {name: deque(_amounts(result, tools[name])) for name in moves}
+    moves = {step.tool: tool.money for step in result.saga.steps if (tool := tools.find(step.tool)) and tool.money}
+    amounts = {name: deque(_amounts(result, tools.named(name))) for name in moves}
     held = next((amounts[name][-1] for name in reversed(moves) if moves[name] == "hold" and amounts[name]), None)
     hold_undone = any(
         moves.get(step.tool) == "hold" and step.compensation is Compensation.DONE for step in result.saga.steps
@@ -79,7 +80,12 @@ def _amounts(result: TurnResult, tool: AnyTool) -> list[Money]:
         return []
     (field,) = tool.money_fields
     results = [message for message in result.messages if isinstance(message, ToolMessage) and message.name == tool.name]
-    return [Money.model_validate(json.loads(result.text)[field]) for result in results if result.status == "success"]
+    amounts: list[Money] = []
+    for message in results:
+        # An application's graph may have rewritten the message.
+        with suppress(ValueError, LookupError, TypeError):
+            amounts += [Money.model_validate(json.loads(message.text)[field])] if message.status == "success" else []
+    return amounts
 
 
 async def end_if_closed(client: Client, saga_id: str) -> LineEnd | None:

@@ -9,9 +9,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from temporalio import workflow
-from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ChildWorkflowError, WorkflowAlreadyStartedError
-from temporalio.workflow import ParentClosePolicy
 
 from countermand.agents.swarm.batch_pages import Page, fetch_page
 from countermand.agents.swarm.ended_attempts import EndedAttempt
@@ -20,11 +18,10 @@ from countermand.agents.swarm.line_results import TERMINATED, LineEnd, end_of, w
 from countermand.agents.swarm.state import MAX_PENDING, SwarmState, SwarmStatus, status_of
 from countermand.agents.turn.batch_waits import LINE_WAITS, LineWait
 from countermand.agents.turn.ending import Ending
+from countermand.agents.turn.graph_turn import start_turn
 from countermand.agents.turn.turn import TurnInput
-from countermand.agents.turn.workflow import AgentSaga
 from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.history.search_attributes import initial_state
 from countermand.saga.model.serving import served_tools
 
 ENDED_PER_QUERY = 5_000
@@ -216,14 +213,7 @@ class Swarm:
             options=self._start.options.model_copy(update=limits),
         )
         try:
-            child = await workflow.start_child_workflow(
-                AgentSaga.run,
-                request,
-                id=attempt.saga_id,
-                parent_close_policy=ParentClosePolicy.ABANDON,
-                id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
-                search_attributes=initial_state(request.options, request.principal),
-            )
+            child = await start_turn(request, attempt.saga_id)
         except WorkflowAlreadyStartedError:
             attempt.started = True
             return await wait_for_end(attempt.saga_id)

@@ -14,7 +14,7 @@ from pydantic import (
 )
 
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import Frozen, Limit
+from countermand.saga.model.types import ID_PATTERN, Frozen, Limit
 from countermand.saga.policy.model_budgets import Budget
 
 CONFIRMED = "The user has confirmed in advance."
@@ -97,6 +97,19 @@ class ModelBudgets(Frozen):
     day: Budget = Field(default=Budget(), description="For all sessions and batches of the tenant in a UTC day.")
 
 
+class ServedGraph(Frozen):
+    """A graph by its name, and the task queue and lease of its application; see ``Countermand.serve``."""
+
+    name: str = Field(pattern=ID_PATTERN)
+    task_queue: str
+    lease: timedelta
+
+    @property
+    def run_queue(self) -> str:
+        """The task queue of those processes of the application that serve this graph."""
+        return f"{self.task_queue}-graph-{self.name}"
+
+
 class Team(Frozen):
     """A group of agents that share one saga. The first agent receives the user's message.
 
@@ -105,7 +118,10 @@ class Team(Frozen):
         Team(agents=(reception, billing))
     """
 
-    agents: tuple[Agent, ...] = Field(min_length=1, max_length=20)
+    agents: tuple[Agent, ...] = Field(max_length=20)
+    graph: ServedGraph | None = Field(
+        default=None, exclude_if=lambda graph: not graph, description="In place of agents."
+    )
     policy: Policy = Field(default_factory=Policy)
     keep_open: OpenFor = Field(default=None, description="How long uncommitted effects wait for the next message.")
     model_budgets: ModelBudgets = Field(default=ModelBudgets(), exclude_if=lambda budgets: budgets == ModelBudgets())
@@ -113,6 +129,8 @@ class Team(Frozen):
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:
+        if bool(self.agents) == bool(self.graph):
+            raise ValueError("a team needs at least 1 agent, or else a graph")
         names = [agent.name for agent in self.agents]
         if duplicates := {name for name in names if names.count(name) > 1}:
             raise ValueError(f"two agents have the name {min(duplicates)}: rename one")
@@ -121,7 +139,7 @@ class Team(Frozen):
                 raise ValueError(f"{agent.name} hands over to {min(unknown)}, which is not in the team")
             if missing := set(agent.limits) - set(agent.tools):
                 raise ValueError(f"{agent.name} has a limit for {min(missing)}, which is not one of its tools")
-        if missing := self.policy.ruled_tools - self.tools:
+        if self.agents and (missing := self.policy.ruled_tools - self.tools):
             raise ValueError(f"the policy has a rule for {min(missing)}, which no agent has as a tool")
         return self
 
@@ -129,6 +147,11 @@ class Team(Frozen):
     def spans_messages(self) -> bool:
         """Whether a saga may stay open for the next message."""
         return any(member.keep_open for member in (self, *self.agents))
+
+    @property
+    def name(self) -> str:
+        """The name of its graph, or of its first agent."""
+        return (self.graph or self.entry).name
 
     @property
     def entry(self) -> Agent:

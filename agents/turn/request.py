@@ -11,12 +11,15 @@ from countermand.agents.team.definition import Team
 from countermand.cache.values import ContextRef
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.masking import Masked
-from countermand.saga.model.types import Frozen, Principal, SagaOptions
+from countermand.saga.model.types import Frozen, JsonObject, Principal, SagaOptions
 from countermand.saga.policy.model_budgets import Used
 from countermand.saga.policy.session import SessionState
 
 BudgetUsed = Annotated[Used, Field(exclude_if=lambda used: used == Used())]
 """Not serialised without a budget."""
+
+GraphState = Annotated[JsonObject, Field(exclude_if=lambda state: not state)]
+"""The state of an application's graph besides its messages, after its last turn that committed."""
 
 
 class Relay(Frozen):
@@ -46,6 +49,7 @@ class TurnInput(Frozen):
     dry_run: bool = Field(default=False, description="Simulate effects, and return them as a plan.")
     session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
+    graph_state: GraphState = Field(default={})
     options: SagaOptions = SagaOptions()
     relay: Relay | None = Field(default=None, exclude_if=lambda relay: relay is None)
 

@@ -16,7 +16,7 @@ from countermand.agents.models.usage import Usage
 from countermand.agents.turn.batch_waits import report_waits
 from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.ending import Ending, ending_of
-from countermand.agents.turn.request import BudgetUsed, TurnInput
+from countermand.agents.turn.request import BudgetUsed, GraphState, TurnInput
 from countermand.agents.turn.turn import COMMITTED_BEFORE, Turn
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
@@ -50,6 +50,7 @@ class TurnResult(Frozen):
     usage: dict[str, Usage] = Field(default={}, description="By model.")
     session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
+    graph_state: GraphState = Field(default={})
     compaction: Compacted = Compaction()
     plan: tuple[PlanLine, ...] = Field(default=(), description="What a dry run would do.")
     no_effect: bool = Field(

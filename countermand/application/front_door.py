@@ -5,6 +5,8 @@ import hashlib
 import inspect
 import re
 import threading
+import uuid
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
@@ -13,22 +15,40 @@ from typing import Self
 from temporalio.client import Client
 from temporalio.worker import Interceptor
 
-from countermand.agents.team.loading import import_named
+from countermand.agents.conversation.client import Chat
+from countermand.agents.models.files import grant_model
+from countermand.agents.models.names import check_model_name, with_absolute_paths
+from countermand.agents.swarm.batch_store import split_into_pages
+from countermand.agents.swarm.client import check_batch_id
+from countermand.agents.swarm.report import LineReport
+from countermand.agents.swarm.state import SwarmState
+from countermand.agents.team.definition import ServedGraph, Team
+from countermand.agents.team.files import load_team
 from countermand.agents.team.packs import Pack
+from countermand.application.batches import read_lines, run_to_end
 from countermand.application.block import TransactionBlock
 from countermand.application.calls.transaction import OnRefusal, PrincipalSource, Terms, Transaction
+from countermand.application.conversation import Conversation
 from countermand.application.engine.activities import ToolActivities
 from countermand.application.engine.engine import Engine
-from countermand.application.engine.waiting import Mode
+from countermand.application.engine.waiting import Mode, blocking
 from countermand.application.graphs.instrumentation import instrument
-from countermand.application.graphs.middleware import SagaMiddleware
+from countermand.application.graphs.middleware import SagaMiddleware, marker_within
 from countermand.application.graphs.open_sagas import OpenSagaMiddleware
-from countermand.saga.model.errors import ToolDeclarationError
+from countermand.application.turns.host import GraphHost
+from countermand.application.turns.state import ChatGraph
+from countermand.runtime.approver import options_of
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.tool import AnyTool, Declared
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import ID_PATTERN
+from countermand.saga.model.types import ANONYMOUS, ID_PATTERN, JsonObject, Principal, SagaReport
+from countermand.saga.planned import execute_plan
+from countermand.saga.recovery.revoke import revoke as revoke_saga
+from countermand.saga.recovery.sagas import read_saga
 from countermand.settings import Settings
+from countermand.tools.builtin.toolset import BUILTIN
 
 
 class Countermand:
@@ -36,6 +56,7 @@ class Countermand:
 
     Creating it starts nothing. Its first transaction connects and starts a worker in a background thread, which stops
     when the process exits. ``with sagas:`` or ``async with sagas:`` does both explicitly, as in a server's lifespan.
+    Methods that wait have an async twin, as in LangChain: ``revoke`` and ``arevoke``.
 
     Args:
         tools: Toolsets and packs to serve. Tools that are declared when a module is imported need not be listed.
@@ -62,13 +83,12 @@ class Countermand:
         resume_within: timedelta = timedelta(days=1),
         settings: Settings | None = None,
     ) -> None:
-        if name is not None and not re.fullmatch(ID_PATTERN, name):
-            raise ValueError(f"name is {name!r}: use up to 64 letters, digits, '.', '_' and '-'")
+        name = _default_name() if name is None else _checked_id("name", name)
         if not all(type(time) is timedelta and time > timedelta() for time in (lease, resume_within)):
             raise ValueError(f"lease is {lease!r} and resume_within is {resume_within!r}: pass positive timedeltas")
         self.settings, self.activities = settings or Settings(), ToolActivities()
         self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
-        self.task_queue = f"{self.settings.task_queue}-app-{name or _default_name()}"
+        self.task_queue = f"{self.settings.task_queue}-app-{name}"
         self._lease, self._resume_within = lease, resume_within
         self.interceptors: list[Interceptor] = []
         self._engine: Engine | None = None
@@ -128,6 +148,156 @@ class Countermand:
         instrument()
         return TransactionBlock(self._begin, Terms(principal, policy, on_refusal, keep_open))
 
+    def serve(self, graph: ChatGraph, *, name: str, policy: Policy | None = None) -> Team:
+        """Let this process answer conversations and batches with a graph until it closes, as ``--graph`` does.
+
+        Args:
+            graph: A compiled graph with ``messages``. It runs on an event loop of its own, without its checkpointer.
+            name: The same in all processes that serve this graph.
+            policy: By default that of its middleware.
+
+        Example::
+
+            sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
+        """
+        instrument()
+        served, marker = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), marker_within(graph)
+        if marker and marker.terms.keep_open:
+            raise CountermandError("each message to a served graph is one saga: remove keep_open from its middleware")
+        host, engine = GraphHost(graph, served.run_queue, self._begin), self._running_engine()
+        engine.submit(host.start(engine, self.settings)).result()
+        return Team(agents=(), graph=served, policy=policy or (marker and marker.terms.policy) or Policy())
+
+    def chat(
+        self,
+        team: Team | str | None = None,
+        *,
+        model: str | None = None,
+        session: str | None = None,
+        principal: Principal = ANONYMOUS,
+    ) -> Conversation:
+        """Begin or continue a conversation, in which each message is a saga.
+
+        Args:
+            team: A team, its name in a pack, or its YAML file; by default the first team of this object's packs.
+            model: As in ``--model``, for the agents that have none; by default that of the settings.
+            session: The conversation's id; by default a new one. Another tenant, team or model can't continue it.
+            principal: Who is speaking.
+
+        Example::
+
+            turn = Countermand(LIBRARY).chat(model="openai:gpt-5").say("Lend me Dune")  # or: await ….asay(…)
+        """
+        agents, chosen = self._team_and_model(team, model)
+        name = _checked_id("session", session or f"chat-{uuid.uuid4().hex}")
+
+        async def connect() -> Chat:
+            chat = Chat(
+                client=await self.client(),
+                task_queue=self.task_queue,
+                session=name,
+                model=chosen,
+                team=agents,
+                options=options_of(self.settings),
+                tenant=principal.tenant,
+            )
+            await chat.check_unchanged(name)
+            return chat
+
+        return Conversation(connect, name, principal.user)
+
+    async def arun_plan(self, plan: Plan, *, saga_id: str | None = None) -> SagaReport:
+        """Run a fixed plan of this object's tools, and return its report, also after a rollback.
+
+        Args:
+            plan: Options that it does not set come from the settings.
+            saga_id: Names the business transaction: a repeated call returns the report of the first.
+
+        Raises:
+            WorkflowAlreadyStartedError: The id was used for other steps, or for another principal.
+
+        Example::
+
+            report = sagas.run_plan(Plan(steps=(PlannedStep(tool="lend_book", args={"book_id": 1}),)), saga_id="loan-7")
+        """
+        client = await self.client()
+        options = options_of(self.settings).model_copy(update=plan.options.model_dump(exclude_unset=True))
+        plan, saga_id = plan.model_copy(update={"options": options}), saga_id or f"plan-{uuid.uuid4().hex}"
+        return await execute_plan(client, plan, saga_id=saga_id, task_queue=self.task_queue)
+
+    async def arun_batch(
+        self,
+        lines: Iterable[str | JsonObject] | Path,
+        *,
+        batch_id: str,
+        team: Team | str | None = None,
+        model: str | None = None,
+        concurrency: int = 32,
+        principal: Principal = ANONYMOUS,
+    ) -> list[LineReport]:
+        """Run one saga for each line, as ``swarm run`` does, and return the batch's results in the order of its lines.
+
+        Args:
+            lines: Requests in plain words, the objects of a JSONL file, or a file.
+            batch_id: Repeating the call resumes the batch: no line takes effect twice.
+            team: As in ``chat``.
+            model: As in ``chat``.
+            concurrency: Sagas at a time.
+            principal: On whose behalf they run.
+
+        Raises:
+            CountermandError: A line is invalid, so that none was run; or the batch was cancelled.
+
+        Example::
+
+            endings = [line.ending for line in sagas.run_batch(["Lend me Dune", "Lend me Emma"], batch_id="monday")]
+        """
+        agents, chosen = self._team_and_model(team, model)
+        checked = read_lines(lines, self.tools)
+        check_batch_id(_checked_id("batch_id", batch_id))
+        client = await self.client()
+        state = SwarmState(
+            batch=split_into_pages(batch_id, checked)[0],
+            model=chosen,
+            team=agents,
+            principal=principal,
+            options=options_of(self.settings),
+            concurrency=concurrency,
+        )
+        return await run_to_end(client, checked, state, self.task_queue)
+
+    async def alookup(self, saga_id: str) -> SagaReport:
+        """A saga as it is now, after any recovery or revocation. Raises ``CountermandError`` if it is unknown.
+
+        Example::
+
+            if sagas.lookup("loan-7").state is SagaState.COMMITTED: ...
+        """
+        return (await read_saga(await self.client(), saga_id)).as_report()
+
+    async def arevoke(self, saga_id: str, *, by: str, reason: str) -> SagaReport:
+        """Undo a committed saga, once. Only the state ``compensated`` means that nothing remains.
+
+        Args:
+            saga_id: The saga. Check first that your user may revoke it.
+            by: Who decided, for the audit log.
+            reason: Why.
+
+        Raises:
+            NotRevocable: It did not commit, or did nothing that can be undone.
+
+        Example::
+
+            report = sagas.revoke("loan-7", by="grace", reason="lent twice")
+        """
+        actor = f"operator:{_checked_id('by', by)}"
+        return await revoke_saga(await self.client(), saga_id, by=by, actor=actor, reason=reason)
+
+    run_plan = blocking(arun_plan)
+    run_batch = blocking(arun_batch)
+    lookup = blocking(alookup)
+    revoke = blocking(arevoke)
+
     async def client(self) -> Client:
         """Its Temporal client, for ``countermand.operations``. Raises ``TemporalUnreachable``."""
         engine = self._running_engine()
@@ -153,6 +323,15 @@ class Countermand:
     async def __aexit__(self, *_error: object) -> None:
         await asyncio.to_thread(self.close)
 
+    def _team_and_model(self, team: Team | str | None, model: str | None) -> tuple[Team, str]:
+        team = team if isinstance(team, Team) else load_team(team, Pack(BUILTIN, self.tools))
+        if all(agent.model for agent in team.agents):
+            return team, ""
+        model = with_absolute_paths(model or self.settings.model)
+        check_model_name(model, self.tools.models)
+        grant_model(model, self.settings.state_folder)
+        return team, model
+
     def _begin(self, terms: Terms) -> Transaction:
         return Transaction(self._running_engine(), terms, lease=self._lease, resume_within=self._resume_within)
 
@@ -167,12 +346,10 @@ class Countermand:
             return self._engine
 
 
-def load_application(name: str) -> Countermand:
-    """The ``Countermand`` that a command names as ``module:attribute``. Raises ``ToolDeclarationError``."""
-    sagas = import_named(name, "the command")
-    if not isinstance(sagas, Countermand):
-        raise ToolDeclarationError(f"{name!r} is not a Countermand: name the module and its variable, as in app:sagas")
-    return sagas
+def _checked_id(argument: str, value: str) -> str:
+    if not re.fullmatch(ID_PATTERN, value):
+        raise ValueError(f"{argument} is {value!r}: use up to 64 letters, digits, '.', '_' and '-'")
+    return value
 
 
 def _default_name() -> str:

@@ -7,6 +7,7 @@ from textwrap import indent
 from rich.console import Console
 
 from countermand.agents.turn.dry_run import PlanLine
+from countermand.agents.turn.graph_turn import INTERRUPT
 from countermand.cli.dry_run import plan_table
 from countermand.cli.escaping import one_line
 from countermand.cli.interruption import exit_requested
@@ -14,17 +15,24 @@ from countermand.saga.model.types import ID_PATTERN, ApprovalRequest
 from countermand.tools.builtin.plan_script import PlanScript, run_plan_script
 
 
-def agrees(console: Console, request: ApprovalRequest) -> bool:
-    """Ask whether a call may run. Every answer except yes means no."""
+def ask(console: Console, request: ApprovalRequest) -> tuple[bool, str]:
+    """Whether a call may run, where everything except yes means no; for a graph's question, also the answer."""
     describe(console, request)
+    if request.tool == request.rule == INTERRUPT:
+        answer = _read("Answer (text or JSON; nothing stops the turn): ")[:1000]
+        return bool(answer), answer
+    return _read("Approve? [y/N] ").lower() in {"y", "yes"}, ""
+
+
+def _read(prompt: str) -> str:
     try:
-        return input("Approve? [y/N] ").strip().lower() in {"y", "yes"}
+        return input(prompt).strip()
     except EOFError:
-        return False
+        return ""
     except KeyboardInterrupt:
         if exit_requested():
             raise
-        return False
+        return ""
 
 
 def describe(console: Console, request: ApprovalRequest) -> None:
@@ -35,6 +43,8 @@ def describe(console: Console, request: ApprovalRequest) -> None:
         console.print(f"{who} wants to run this script:", style="bold")
         console.print(indent(args.script, "    "), markup=False, soft_wrap=True)
         console.print(plan_table(map(PlanLine.model_validate, args.plan)))
+    elif request.tool == request.rule == INTERRUPT:
+        console.print(f"{who} asks: {one_line(str(request.args.get('question')))}", style="bold", markup=False)
     else:
         # A script is approved by its lines.
         texts = {name: value for name, value in request.args.items() if isinstance(value, str) and "\n" in value}

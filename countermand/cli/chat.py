@@ -1,6 +1,7 @@
 """``countermand chat``: a conversation with a team of agents, at a prompt or with ``-m``."""
 
 import asyncio
+import logging
 import re
 import readline  # noqa: F401 # pyright: ignore[reportUnusedImport] - enables line editing in input()
 import sys
@@ -28,13 +29,13 @@ from countermand.agents.conversation.client import (
 from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
 from countermand.agents.team.definition import Team
 from countermand.agents.team.loading import load_tools
-from countermand.agents.team.packs import pack_of
+from countermand.agents.team.packs import Pack, pack_of
 from countermand.agents.team.simulator import Simulator
 from countermand.agents.turn.workflow import TurnResult, describe_settlement
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli import interruption, slash_commands
-from countermand.cli.approval_prompt import agrees, describe, how_to_grant, local_user
+from countermand.cli.approval_prompt import ask, describe, how_to_grant, local_user
 from countermand.cli.console import (
     COMMITTED,
     ERROR,
@@ -51,6 +52,7 @@ from countermand.cli.console import (
 )
 from countermand.cli.dry_run import NOTHING_DONE, show_plan
 from countermand.cli.escaping import one_line
+from countermand.cli.graphs import GraphChoice, choose_responder, default_graph
 from countermand.cli.hints import HINT_AFTER, with_hint
 from countermand.cli.interruption import run_in
 from countermand.cli.live_steps import LiveSteps
@@ -97,26 +99,36 @@ def chat(
         str | None, Parameter(help="stub[:persona], script:PATH, cassette:PATH or provider:model.")
     ] = None,
     team: Annotated[str | None, Parameter(help="The team of a new session: a team of a pack, or a YAML file.")] = None,
+    graph: GraphChoice = None,
     dry_run: Annotated[bool, Parameter(name="--dry-run", help="Show the planned steps without running them.")] = False,
 ) -> int:
     """Run the conversation; returns the exit code of the worst turn."""
-    settings = Settings()
     name = f"chat-{uuid.uuid4().hex[:8]}" if session is None else session
     _check(name, message)
     if len(attach) > MAX_ATTACHMENTS:
         raise CommandError(f"--attach: a message can have at most {MAX_ATTACHMENTS} files", USAGE)
-    # An existing session keeps its model and team: the defaults are only needed for a new one.
-    chosen = choose_model(model, settings) if model or session is None else None
-    agents = check_team(resolve_team(team, settings), settings) if team or session is None else None
+    if graph or default_graph(team, model):
+        settings, tools, _, agents, chosen = choose_responder(graph, team, model)
+        # The turn shows what its worker would log.
+        for library in ("countermand", "temporalio"):
+            logging.getLogger(library).setLevel(logging.ERROR)
+    else:
+        settings = Settings()
+        tools = load_tools(settings.tools)
+        # An existing session keeps its model and team: the defaults are only needed for a new one.
+        chosen = choose_model(model, settings) if model or session is None else None
+        agents = check_team(resolve_team(team, settings), settings) if team or session is None else None
     # The prompt is read between the runner's runs, so that Ctrl-C acts differently there than in a turn.
     with asyncio.Runner() as runner:
         stack = AsyncExitStack()
         try:
-            talk, simulator = run_in(runner, _connect(stack, settings, session=name, model=chosen, team=agents))
-            terminal = Terminal(runner, talk, simulator, yes=yes, as_json=json_output, dry_run=dry_run)
+            talk, simulator = run_in(runner, _connect(stack, settings, tools, session=name, model=chosen, team=agents))
+            terminal = Terminal(
+                runner, talk, simulator, settings=settings, yes=yes, as_json=json_output, dry_run=dry_run
+            )
             for file in attach:
                 terminal.attach(file)
-            return terminal.say_all(message) if message else terminal.converse()
+            return terminal.say_all(message) if message else terminal.converse(f" --graph {graph}" if graph else "")
         finally:
             run_in(runner, stack.aclose())
 
@@ -131,23 +143,28 @@ def _check(session: str, messages: tuple[str, ...]) -> None:
 
 
 async def _connect(
-    stack: AsyncExitStack, settings: Settings, *, session: str, model: str | None, team: Team | None
+    stack: AsyncExitStack, settings: Settings, tools: Pack, *, session: str, model: str | None, team: Team | None
 ) -> tuple[Chat, Simulator | None]:
     """Start or continue a session. An existing one keeps its model and team; others are rejected."""
     cipher = load_cipher(settings.state_folder)
     endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
     redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
-    client = await connect(endpoints, tools=load_tools(settings.tools))
+    client = await connect(endpoints, tools=tools)
     began = await read_session(client, session)
+    graph = team and team.graph
     if began is not None:
+        if (graph or began.team.graph) and team != began.team:
+            raise CommandError(
+                f"--graph: session {session!r} continues only with {began.team.name} and its policy", USAGE
+            )
         _check_same(session, "--model", model, began.model, f"model {began.model}")
         _check_same(session, "--team", team, began.team, "another team")
         model, team = began.model, began.team
     talk = Chat(
         client=client,
-        task_queue=endpoints.task_queue,
+        task_queue=(graph or endpoints).task_queue,
         session=session,
-        model=model or choose_model(None, settings),
+        model=choose_model(None, settings) if model is None else model,
         team=team or check_team(resolve_team(None, settings), settings),
         options=options_of(settings),
         feed=Feed(redis),
@@ -172,11 +189,13 @@ class Terminal:
         talk: Chat,
         simulator: Simulator | None,
         *,
+        settings: Settings,
         yes: bool,
         as_json: bool,
         dry_run: bool,
     ) -> None:
         self._runner = runner
+        self._settings = settings
         self._talk = talk
         self._simulator = simulator
         self._console = stderr()
@@ -203,7 +222,7 @@ class Terminal:
                 return interruption.exit_code()
         return _worst_turn(codes)
 
-    def converse(self) -> int:
+    def converse(self, options: str) -> int:
         """Send each line of input until it ends. Ctrl-C stops a turn, not the conversation."""
         if not sys.stdin.isatty():
             return self.say_all(_input_lines())
@@ -219,7 +238,7 @@ class Terminal:
             if self._simulator and code not in {NO_EFFECT, ERROR}:
                 with suppress(CountermandError):
                     slash_commands.show_held(run_in(self._runner, self._simulator.read()), self._console)
-        self._console.print(f"\nContinue with: countermand chat --session {self._talk.session}", style="dim")
+        self._console.print(f"\nContinue with: countermand chat{options} --session {self._talk.session}", style="dim")
         # The user has seen how each turn ended.
         return COMMITTED
 
@@ -296,7 +315,8 @@ class Terminal:
     def _run_turn(self, say: Say) -> TurnResult:
         result = run_in(self._runner, self._answer(say))
         while isinstance(result, ApprovalRequest):
-            run_in(self._runner, self._decide(result, granted=agrees(self._console, result)))
+            granted, reason = ask(self._console, result)
+            run_in(self._runner, self._decide(result, granted=granted, reason=reason))
             result = run_in(self._runner, self._answer(say))
         return result
 
@@ -385,15 +405,16 @@ class Terminal:
         describe(self._console, request)
         self._console.print(f"  to approve: {how_to_grant(request)}", soft_wrap=True)
 
-    async def _decide(self, request: ApprovalRequest, *, granted: bool) -> None:
+    async def _decide(self, request: ApprovalRequest, *, granted: bool, reason: str) -> None:
         try:
             await decide_approval(
                 self._talk.client,
                 request.id,
                 granted=granted,
+                reason=reason,
                 by=local_user(),
                 digest=request.digest,
-                signer=load_approver(Settings()),
+                signer=load_approver(self._settings),
             )
         except NotApprovable as error:
             self._console.print(str(error), style="yellow")

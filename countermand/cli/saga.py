@@ -40,9 +40,9 @@ SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflo
 
 
 @asynccontextmanager
-async def temporal_client() -> AsyncGenerator[Client]:
+async def temporal_client(settings: Settings | None = None) -> AsyncGenerator[Client]:
     """A client for the configured or embedded servers. All packs are loaded, since histories refer to their tools."""
-    settings = Settings()
+    settings = settings or Settings()
     tools = Pack(load_tools(settings.tools), gateway_tools(settings.state_folder))
     async with use_servers(settings, notify=print_progress) as endpoints:
         yield await connect(endpoints, tools=tools)

@@ -20,7 +20,7 @@ from countermand.agents.swarm.ended_attempts import EndedAttempt
 from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.report import read_line, read_report
 from countermand.agents.swarm.state import MAX_CONCURRENCY, StopAfter, SwarmState, SwarmStatus
-from countermand.agents.team.loading import load_tools
+from countermand.agents.swarm.status import read_start_state
 from countermand.agents.team.packs import Pack
 from countermand.cli.approval_prompt import local_user
 from countermand.cli.console import (
@@ -35,11 +35,12 @@ from countermand.cli.console import (
     worst,
 )
 from countermand.cli.escaping import in_json, one_line
-from countermand.cli.models import check_lines, check_team, choose_model
+from countermand.cli.graphs import GraphChoice, choose_responder
+from countermand.cli.models import check_lines
 from countermand.cli.saga import checked_id, temporal_client
 from countermand.cli.swarm_progress import SwarmProgress, status_line
 from countermand.cli.swarm_report_files import as_csv, as_html
-from countermand.cli.teams import TeamChoice, resolve_team
+from countermand.cli.teams import TeamChoice
 from countermand.runtime.approver import options_of
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.types import Principal
@@ -75,21 +76,22 @@ async def run(
     strict: Annotated[bool, Parameter(negative="", help="Run nothing if any line is invalid.")] = False,
     model: Annotated[str | None, Parameter(help="The model for lines that name none.")] = None,
     team: TeamChoice = None,
+    graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
     """Run a batch file, or resume it. No line takes effect twice.
 
     Example: countermand swarm run orders.jsonl
     """
-    settings = Settings()
     if not 1 <= concurrency <= MAX_CONCURRENCY:
         raise CommandError(f"--concurrency {concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
     stop_after = _stop_after(stop_after_failures)
-    agents = check_team(resolve_team(team, settings), settings)
+    settings, tools, task_queue, agents, chosen = choose_responder(graph, team, model)
     # A large batch takes half a minute to check, and as long to store; in a pipe, rich prints nothing.
     with stderr().status(Text(one_line(f"checking {file}"))):
-        read = _read(file, load_tools(settings.tools))
-    chosen = choose_model(model, settings)
+        read = _read(file, tools)
+    if agents.graph and any(line.model for line in read.lines):
+        raise CommandError(f"{file}: --graph has its own models: remove the field 'model'", USAGE)
     read = read.model_copy(update={"lines": check_lines(read.lines, settings)})
     _report_invalid(file, read.bad, as_json=json_output)
     if read.bad and (strict or not read.lines):
@@ -99,8 +101,8 @@ async def run(
     ref, _ = split_into_pages(name, read.lines)
     # Piped input with an explicit batch id has no file name to compare with other batches.
     file_name = "" if batch and file == STANDARD_INPUT else Path(file).name
-    queue = swarms.queue_of_swarms(settings.task_queue)
-    async with temporal_client() as client:
+    queue = swarms.queue_of_swarms(task_queue)
+    async with temporal_client(settings) as client:
         if file_name and not again:
             _confirm(
                 file, await find_duplicates(client, file_name, name, read.lines), len(read.lines), as_json=json_output
@@ -137,14 +139,16 @@ async def resume(
     retry_failed: Annotated[
         bool, Parameter(negative="", help="Also retry lines that were undone or had no effect.")
     ] = False,
+    graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
     """Resume a batch and watch it.
 
     Example: countermand swarm resume orders-1a2b3c4d --retry-failed
     """
-    queue = swarms.queue_of_swarms(Settings().task_queue)
-    async with temporal_client() as client:
+    served = choose_responder(graph) if graph else None
+    queue = swarms.queue_of_swarms((served or Settings()).task_queue)
+    async with temporal_client(served.settings if served else None) as client:
         await swarms.resume(client, batch, retry=retry_failed, task_queue=queue)
         return await _watch(client, batch, as_json=json_output)
 
@@ -219,6 +223,11 @@ async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
     """Show the swarm until it ends or pauses; returns the worst line's exit code, with unstarted lines as undone."""
     lines: Sequence[Line] = ()
     states: dict[int, int] = {}
+    start = await read_start_state(client, batch)
+    graph = start and start.team.graph
+    where = f"while a command serves its graph {graph.name} (--graph)" if graph else "in the background"
+    if graph and not as_json:
+        stderr().print(f"batch {batch} runs {where}", style="dim", soft_wrap=True)
     try:
         with SwarmProgress(stderr(), batch, quiet=as_json) as progress:
             async with aclosing(swarms.watch(client, batch)) as updates:
@@ -232,9 +241,7 @@ async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
                     if as_json:
                         await _print_lines(client, batch, lines, ended)
     except asyncio.CancelledError:
-        stderr().print(
-            f"batch {batch} continues in the background: see 'countermand swarm status {batch}'", soft_wrap=True
-        )
+        stderr().print(f"batch {batch} continues {where}: see 'countermand swarm status {batch}'", soft_wrap=True)
         raise
     return worst(list(states.values()))
 

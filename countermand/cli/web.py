@@ -13,16 +13,14 @@ from cyclopts import Parameter
 from sse_starlette.sse import AppStatus
 
 from countermand.agents.conversation.client import Chat
-from countermand.agents.team.loading import load_tools
 from countermand.agents.team.packs import Pack, pack_of
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.approval_prompt import local_user
 from countermand.cli.console import USAGE, CommandError, print_json, print_progress, stderr
+from countermand.cli.graphs import GraphChoice, choose_responder
 from countermand.cli.listening import listen_on, serve_http
 from countermand.cli.logs import log_to_stderr
-from countermand.cli.models import check_team, choose_model
-from countermand.cli.teams import resolve_team
 from countermand.cli.users import UsersFile, open_door
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.approver import load_approver, options_of
@@ -36,7 +34,6 @@ from countermand.servers.gateway.recorded import gateway_tools
 from countermand.servers.web import PORT
 from countermand.servers.web.app import create_app
 from countermand.servers.web.site import Site
-from countermand.settings import Settings
 
 _SHORTEST_KEY = 32
 _LOOPBACK = frozenset({"127.0.0.1", "localhost"})
@@ -53,10 +50,11 @@ async def web(
     ] = (),
     model: Annotated[str | None, Parameter(help="The model of new conversations.")] = None,
     team: Annotated[str | None, Parameter(help="The team of new conversations.")] = None,
+    graph: GraphChoice = None,
     json_output: Annotated[bool, Parameter(name="--json", help="Print the page's address and token as JSON.")] = False,
 ) -> int:
     """Serve the page until a signal stops the command."""
-    settings = Settings()
+    settings, tools, task_queue, agents, chosen = choose_responder(graph, team, model)
     has_users = users is not None or bool(settings.oidc_issuer)
     if (url or host not in _LOOPBACK) and not has_users:
         option = f"--url {url}" if url else f"--host {host}"
@@ -71,8 +69,6 @@ async def web(
     # Loopback needs a token too: it is open to every user of the machine.
     token = "" if has_users else hmac.new(secret.encode(), b"countermand web", "sha256").hexdigest()
     door = open_door(settings, users, {token: User(name=local_user(), role=Role.OPERATOR)})
-    agents = check_team(resolve_team(team, settings), settings)
-    chosen = choose_model(model, settings)
     cipher = load_cipher(settings.state_folder)
     async with AsyncExitStack() as stack:
         listener = stack.enter_context(listen_on(host, port))
@@ -80,10 +76,8 @@ async def web(
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
         feed = Feed(redis)
         template = Chat(
-            client=await connect(
-                endpoints, tools=Pack(load_tools(settings.tools), gateway_tools(settings.state_folder))
-            ),
-            task_queue=endpoints.task_queue,
+            client=await connect(endpoints, tools=Pack(tools, gateway_tools(settings.state_folder))),
+            task_queue=task_queue,
             session="",
             model=chosen,
             team=agents,

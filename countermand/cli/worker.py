@@ -10,7 +10,9 @@ from temporalio.client import Client
 
 from countermand.agents.team.loading import load_tools
 from countermand.cli.console import USAGE, CommandError, print_json, stdout
+from countermand.cli.graphs import GraphChoice, choose_responder
 from countermand.cli.logs import log_to_stderr
+from countermand.cli.saga import temporal_client
 from countermand.runtime.embedded.servers import READY_PREFIX
 from countermand.runtime.provider_queues import providers_of
 from countermand.runtime.queues import Queues
@@ -26,6 +28,7 @@ async def worker(
     application: Annotated[str | None, Parameter(help="Serve this Countermand object, such as app:sagas.")] = None,
     /,
     *,
+    graph: GraphChoice = None,
     task_queue: Annotated[str | None, Parameter(help="Serve this task queue instead of the configured one.")] = None,
     queues: Annotated[Queues, Parameter(help="Serve only chats, only swarms, or all.")] = "all",
     build_id: Annotated[
@@ -37,11 +40,19 @@ async def worker(
     json_output: Annotated[bool, Parameter(name="--json", help="Print the ready message as JSON.")] = False,
 ) -> int:
     """Serve until a signal arrives."""
+    if graph is not None:
+        if application or task_queue or build_id or metrics or queues != "all":
+            raise CommandError(
+                "--graph serves all queues of its application: it can be combined only with --json", USAGE
+            )
+        log_to_stderr()
+        served = choose_responder(graph)
+        return await _until_signal(temporal_client(served.settings), served.task_queue, as_json=json_output)
     if application is None:
         settings = Settings()
         tools, queue, activities = load_tools(settings.tools), task_queue or settings.task_queue, []
     else:
-        from countermand.application.front_door import load_application  # noqa: PLC0415 - it loads LangChain's agents
+        from countermand.application.loading import load_application  # noqa: PLC0415 - it loads LangChain's agents
 
         sagas = load_application(application)
         settings, tools, queue = sagas.settings, sagas.tools, task_queue or sagas.task_queue
@@ -65,7 +76,11 @@ async def worker(
         runtime=runtime,
         patience=_CONNECT_TIMEOUT,
     )
-    task = asyncio.create_task(_serve(workers, queue, as_json=json_output))
+    return await _until_signal(workers, queue, as_json=json_output)
+
+
+async def _until_signal(workers: AbstractAsyncContextManager[Client], queue: str, *, as_json: bool) -> int:
+    task = asyncio.create_task(_serve(workers, queue, as_json=as_json))
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
     with suppress(asyncio.CancelledError):

@@ -21,6 +21,7 @@ from countermand.agents.swarm.batch_pages import BatchPage, read_page
 from countermand.agents.swarm.line_results import read_end
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.team.packs import Pack
+from countermand.agents.turn.graph_turn import GraphTurn
 from countermand.agents.turn.relay import RelayedTurn
 from countermand.agents.turn.thinker import Thinker
 from countermand.agents.turn.workflow import AgentSaga, result_of_turn
@@ -112,6 +113,7 @@ class CountermandPlugin(SimplePlugin):
                 ApplicationSaga,
                 AgentSaga,
                 RelayedTurn,
+                GraphTurn,
                 ChatSession,
                 Swarm,
                 BatchPage,

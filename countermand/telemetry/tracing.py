@@ -160,7 +160,7 @@ class _Sagas(WorkflowInboundInterceptor):
         start = input.args[0] if input.args else None
         name, attributes = f"saga {info.workflow_type}", {"countermand.saga.id": saga_id_of(info.workflow_id)}
         if isinstance(start, TurnInput):
-            name = f"invoke_agent {start.team.entry.name}"
+            name = f"invoke_agent {start.team.name}"
             attributes |= {"gen_ai.operation.name": "invoke_agent", "gen_ai.conversation.id": start.session or ""}
         with trace.get_tracer(_TRACER).start_as_current_span(name, attributes=attributes) as span:
             result = await super().execute_workflow(input)

@@ -240,7 +240,12 @@ class ApplicationSaga(DrivenSaga):
         self._asked += 1
         approval_id, policy, principal = f"{self._saga.id}:a{self._asked}", self._start.policy, self._start.principal
         context = StepContext(
-            saga_id=self._saga.id, step_no=len(self._saga.steps) + 1, key=approval_id, principal=principal, rule=rule
+            saga_id=self._saga.id,
+            step_no=len(self._saga.steps) + 1,
+            key=approval_id,
+            principal=principal,
+            agent=call.caller.agent,
+            rule=rule,
         )
         answer = self._guard.approvals.request(
             Step(call.tool, context, call.args),

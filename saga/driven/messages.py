@@ -33,6 +33,7 @@ class OpenTransaction(Frozen):
     lease: timedelta = Field(gt=timedelta())
     hold: timedelta | None = Field(default=None, gt=timedelta())
     agent: str | None = Field(default=None, pattern=ID_PATTERN)
+    session: str | None = None
     single: bool = False
     policy: Policy = Field(default_factory=Policy)
     principal: Principal = Principal()

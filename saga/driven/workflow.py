@@ -32,7 +32,7 @@ class DrivenSaga:
     @workflow.init
     def __init__(self, start: OpenTransaction) -> None:
         self._start = start
-        self._saga = Executor(start.options, principal=start.principal)
+        self._saga = Executor(start.options, principal=start.principal, session=start.session)
         self._guard = Guard(self._saga, start.policy, self._tools(), start.earlier)
         self._caller = Caller(start.agent)
         self._end: EndRequest | None = None

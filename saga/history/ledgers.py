@@ -20,7 +20,7 @@ from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import JsonObject, LeftOut, SagaOptions, StepContext
 from countermand.saga.model.workflow_ids import workflow_ids_of
 
-APPLICATION_WORKFLOWS = {"ApplicationSaga"}
+APPLICATION_WORKFLOWS = {"ApplicationSaga", "GraphTurn"}
 """The workflows that receive their tools as data."""
 
 OWN_WORKFLOWS = {"AgentSaga", *APPLICATION_WORKFLOWS, "DrivenSaga", "GatewaySaga", PLANNED_SAGA}

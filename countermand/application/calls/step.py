@@ -152,7 +152,7 @@ class StepCall:
 
     async def _wait_for(self, approval: ApprovalRequest) -> None:
         logger.warning(
-            "%s waits for a person: run 'countermand approvals approve %s', or declare it with approval='never'",
+            "%s waits for a person: run 'countermand approvals grant %s', or declare it with approval='never'",
             approval.tool,
             approval.id,
         )

@@ -2,8 +2,10 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing
 from enum import Enum
+from functools import wraps
 from typing import ParamSpec, TypeVar
 
 T = TypeVar("T")
@@ -34,3 +36,18 @@ def run_sync(coroutine: Coroutine[object, None, T]) -> T:
     except StopIteration as finished:
         return finished.value
     raise RuntimeError("a synchronous caller awaited something")
+
+
+def blocking(method: Callable[P, Coroutine[object, object, T]]) -> Callable[P, T]:
+    """The sync twin of an async method. It runs on a loop of its own, and so works inside a notebook's."""
+
+    @wraps(method)
+    def twin(*args: P.args, **kwargs: P.kwargs) -> T:
+        with closing(asyncio.new_event_loop()) as loop, ThreadPoolExecutor(1) as thread:
+            task = loop.create_task(method(*args, **kwargs))
+            try:
+                return thread.submit(loop.run_until_complete, task).result()
+            finally:
+                loop.call_soon_threadsafe(task.cancel)  # after Ctrl-C
+
+    return twin

@@ -7,11 +7,7 @@ a new conversation is its name and a digest of its owner: no one can take, or ra
 import hashlib
 from dataclasses import replace
 
-from pydantic import JsonValue
-
-from countermand.agents.conversation.client import SessionClosed, read_session
 from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.team.definition import Team
 from countermand.cache.values import NAME
 from countermand.servers.access.owners import owner_of_session
 from countermand.servers.access.quotas import MESSAGE_COST
@@ -53,15 +49,8 @@ async def say(call: Call, name: str, text: str, *, turn_id: str) -> TurnTicket:
     message = Say(turn_id=turn_id, text=text, by=call.user.name)
     chat = replace(call.site.template, session=await find(call, name, Permission.CHAT), tenant=call.user.tenant)
     call.site.door.quotas.spend(call.user, MESSAGE_COST)
-    # A conversation keeps what it began with, so naming an old one would escape a stricter policy.
-    began = await read_session(chat.client, chat.session)
-    if began is not None and (began.model, _authority(began.team)) != (chat.model, _authority(chat.team)):
-        raise SessionClosed(f"conversation {name!r} began with other tools, rules or models: start a new one")
+    await chat.check_unchanged(name)
     return await chat.say(message)
-
-
-def _authority(team: Team) -> JsonValue:
-    return team.model_dump(mode="json", exclude={"agents": {"__all__": {"instructions"}}})
 
 
 def _suffix(user: User) -> str:

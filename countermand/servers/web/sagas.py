@@ -10,6 +10,7 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.agents.turn.graph_turn import GraphTurn
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga.history.closed import read_closed, why_gone
 from countermand.saga.history.requests import if_found
@@ -24,6 +25,7 @@ from countermand.servers.web.markdown import as_elements
 from countermand.servers.web.subjects import subjects_of
 from countermand.servers.web.views import SagaView, StepView, as_json, is_final, step_views, total
 
+_TURNS = {AgentSaga.__name__, GraphTurn.__name__}
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
 GATHER = 0.1
@@ -126,7 +128,7 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
     """A saga as its own workflow records it."""
     start, last = events[0], events[-1]
     running = last.event_type != EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED
-    is_turn = start.workflow_execution_started_event_attributes.workflow_type.name == AgentSaga.__name__
+    is_turn = start.workflow_execution_started_event_attributes.workflow_type.name in _TURNS
     converter = client.data_converter
     completed = last.workflow_execution_completed_event_attributes
     result = await decode(converter, completed.result, TurnResult) if is_turn and not running else None

@@ -102,9 +102,12 @@ def step_views(
     reported = {step.no: step for step in report.steps} if report else {}
     waiting = {request.id: request for request in report.approvals} if report else {}
     lock_waits = {wait.step_no: wait for wait in report.lock_waits} if report else {}
+    asks = {no: waiting.pop(without_execution(step.key), None) for no, step in reported.items()}
+    # An application's call becomes a step only after its approval.
+    asks.update(enumerate(waiting.values(), start=max([0, *by_no, *reported]) + 1))
     views = (
-        _step_view(tools, no, by_no.get(no), reported.get(no), waiting, attempts=attempts.get(no, 1))
-        for no in sorted(by_no.keys() | reported.keys())
+        _step_view(tools, no, by_no.get(no), reported.get(no), asks.get(no), attempts=attempts.get(no, 1))
+        for no in sorted(by_no.keys() | asks.keys())
     )
     return tuple(view.model_copy(update={"lock_wait": lock_waits.get(view.no)}) for view in views)
 
@@ -114,12 +117,11 @@ def _step_view(
     no: int,
     recorded: RecordedStep | None,
     report: StepReport | None,
-    waiting: Mapping[str, ApprovalRequest],
+    approval: ApprovalRequest | None,
     *,
     attempts: int,
 ) -> StepView:
-    approval = waiting.get(without_execution(report.key)) if report else None
-    name = recorded.tool if recorded else report.tool if report else ""
+    name = next((source.tool for source in (recorded, report, approval) if source), "")
     tool = tools.find(name)
     result = recorded.result if recorded else None
     return StepView(

@@ -1,0 +1,143 @@
+"""``GraphTurn``: a turn, or a line of a batch, that an application's own graph answers."""
+
+import asyncio
+from datetime import timedelta
+from typing import Any
+
+from langchain_core.messages import AIMessage
+from pydantic import Field
+from temporalio import workflow
+from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import ActivityError
+from typing_extensions import override
+
+from countermand.agents.context.messages import Message
+from countermand.agents.models.usage import Usage
+from countermand.agents.turn.batch_waits import report_waits
+from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.workflow import TurnResult, describe_rollback
+from countermand.saga.driven.application import ApplicationSaga
+from countermand.saga.driven.described import DescribedTool
+from countermand.saga.driven.messages import OpenTransaction
+from countermand.saga.execution.uninterrupted import uninterrupted
+from countermand.saga.history.search_attributes import initial_state, owned_by
+from countermand.saga.model.types import Frozen, JsonObject, SagaState
+from countermand.saga.policy.approvals import ClosedApproval
+from countermand.saga.policy.calls import Call
+from countermand.saga.policy.session import SessionState
+
+RUN_GRAPH, ASK = "run_graph", "countermand.ask"
+
+INTERRUPT = "interrupt"
+"""The approval rule of a graph's interrupts, and the tool of those that are not about a call."""
+
+_LONGEST_RUN = timedelta(days=365)
+
+
+class GraphAnswer(Frozen):
+    """What a run added to the conversation, the rest of its state, and what it has read."""
+
+    messages: tuple[Message, ...] = ()
+    state: JsonObject | None = None
+    usage: dict[str, Usage] = Field(default={})
+    seen: SessionState = SessionState()
+
+
+class Question(Frozen):
+    """An interrupt of the graph, as a call for a person to decide."""
+
+    tool: DescribedTool
+    args: JsonObject
+
+
+def transaction_of(turn: TurnInput) -> OpenTransaction:
+    """How a turn's saga runs. The heartbeats of its graph take the place of a lease."""
+    return OpenTransaction(
+        lease=_LONGEST_RUN,
+        agent=turn.team.name,
+        session=turn.session,
+        policy=turn.team.policy,
+        principal=turn.principal,
+        earlier=turn.session_state,
+        options=turn.options,
+    )
+
+
+@workflow.defn(name="GraphTurn")
+class GraphTurn(ApplicationSaga):
+    """Starts its own client: one activity runs the graph, which drives this saga like any other of its application."""
+
+    @workflow.init
+    def __init__(self, turn: TurnInput) -> None:
+        super().__init__(transaction_of(turn))
+        self._graph_answer = GraphAnswer()
+
+    @workflow.run
+    @override
+    async def run(self, turn: TurnInput) -> TurnResult:  # pyright: ignore[reportIncompatibleMethodOverride] - only Temporal calls it
+        if turn.principal.user is not None:
+            self._saga.journal.record_message(turn.text, by=turn.principal.user)
+        report_waits(self._saga)
+        running = asyncio.create_task(self._run_graph(turn))
+        ended = await super().run(self._start)
+        if self._end is None:
+            running.cancel()
+        await uninterrupted(asyncio.create_task(workflow.wait([running])))
+        answer, committed = self._graph_answer, ended.report.state is SagaState.COMMITTED
+        messages = [*answer.messages] if committed else [*answer.messages, AIMessage(describe_rollback(ended.report))]
+        return TurnResult(
+            session=turn.session,
+            turn=turn.turn,
+            saga=ended.report,
+            verdicts=tuple(self._guard.verdicts),
+            usage=answer.usage,
+            session_state=ended.session.merged(answer.seen),
+            graph_state=answer.state if committed and answer.state is not None else turn.graph_state,
+            no_effect=committed and not any(step.may_be_in_effect for step in self._saga.steps),
+            messages=messages or [AIMessage("The transaction is committed, but there is no answer from the graph.")],
+        )
+
+    @workflow.update(name=ASK)
+    async def ask(self, question: Question) -> ClosedApproval:
+        """Put an interrupt into the inbox, and wait for the decision."""
+        identity = f"{INTERRUPT}/{self._asked}"
+        self._ask(identity, Call(question.tool.as_tool(), question.args, self._caller), INTERRUPT)
+        return await self._questions[identity][2]
+
+    @override
+    async def _wait_for_end(self) -> None:
+        await workflow.wait_condition(self._is_over)
+
+    async def _run_graph(self, turn: TurnInput) -> None:
+        graph = turn.team.graph
+        try:
+            self._graph_answer = await workflow.execute_activity(
+                RUN_GRAPH,
+                turn,
+                result_type=GraphAnswer,
+                task_queue=graph and graph.run_queue,
+                start_to_close_timeout=_LONGEST_RUN,
+                heartbeat_timeout=graph and graph.lease,
+                # A second run would repeat the effects that are not declared, and may choose other declared ones.
+                retry_policy=RetryPolicy(maximum_attempts=1),
+                cancellation_type=workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED,
+            )
+            self._gone = "the graph stopped without ending its saga"
+        except ActivityError as error:
+            self._gone = f"the process that ran the graph failed: {error.cause or error}"
+
+
+async def start_turn(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
+    """Start a turn as a child that outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id."""
+    graph = turn.team.graph
+    return await workflow.start_child_workflow(
+        "GraphTurn" if graph else "RelayedTurn" if turn.relay else "AgentSaga",
+        turn,
+        result_type=TurnResult,
+        id=saga_id,
+        # Only the workers of its application have the undos of a graph.
+        task_queue=graph and graph.task_queue,
+        id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+        parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+        search_attributes=(owned_by if turn.relay else initial_state)(turn.options, turn.principal),
+    )

@@ -1,0 +1,47 @@
+"""Batches from Python."""
+
+import io
+import json
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from temporalio.client import Client
+
+from countermand.agents.swarm import client as swarms
+from countermand.agents.swarm.batch_file import BatchInvalid, read_batch
+from countermand.agents.swarm.batch_store import load_lines
+from countermand.agents.swarm.line import Line
+from countermand.agents.swarm.report import LineReport, read_line
+from countermand.agents.swarm.state import SwarmState
+from countermand.agents.swarm.status import handle_of
+from countermand.agents.team.packs import Pack
+from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.types import JsonObject
+
+
+def read_lines(given: Iterable[str | JsonObject] | Path, pack: Pack) -> Sequence[Line]:
+    """Check lines like those of a file. Raises ``BatchInvalid`` if any is invalid."""
+    if isinstance(given, str):
+        raise BatchInvalid(f"lines is the text {given[:40]!r}: pass a list of requests, or a file as a Path")
+    if isinstance(given, Path):
+        name, content = given.name, given.read_bytes()
+    else:
+        records = ({"text": line} if isinstance(line, str) else line for line in given)
+        name, content = "lines", "\n".join(map(json.dumps, records)).encode()
+    batch = read_batch(io.BytesIO(content), pack, name=name)
+    if batch.bad:
+        first = batch.bad[0]
+        raise BatchInvalid(f"{name}:{first.number}: {first.field}: {first.reason}; nothing was started")
+    return batch.lines
+
+
+async def run_to_end(client: Client, lines: Sequence[Line], start: SwarmState, task_queue: str) -> list[LineReport]:
+    """Run or resume a batch; returns the last attempt at each of these lines."""
+    batch_id = start.batch.id
+    await swarms.start(client, batch_id, lines, start, task_queue=swarms.queue_of_swarms(task_queue))
+    end = await handle_of(client, batch_id).result()
+    if end.waiting:
+        raise swarms.SwarmConflict(f"batch {batch_id!r} was cancelled: see 'countermand swarm report {batch_id}'")
+    stored = await load_lines(client, end.batch)
+    last = {stored[attempt.place].id: attempt for attempt in end.ended}
+    return await bounded_gather(lambda line: read_line(client, batch_id, line, last[line.id]), lines)

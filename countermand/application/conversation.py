@@ -1,0 +1,75 @@
+"""``Conversation``: a chat from Python."""
+
+import asyncio
+import uuid
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+from countermand.agents.conversation.client import Chat
+from countermand.agents.conversation.state import Say, TurnTicket
+from countermand.agents.turn.workflow import TurnResult
+from countermand.application.calls.transaction import logger
+from countermand.application.engine.waiting import blocking
+from countermand.saga.recovery.sagas import read_report
+
+_LOOK_EVERY = 2.0
+"""Seconds between looks for calls that wait for a person."""
+
+
+class Conversation:
+    """A session with a team or a graph; see ``Countermand.chat``. Any process can continue it by its ``session``.
+
+    Example::
+
+        turn = sagas.chat(team).say("Lend me Dune")
+        print(turn.ending, turn.text)
+    """
+
+    def __init__(self, connect: Callable[[], Awaitable[Chat]], session: str, user: str | None) -> None:
+        self.session, self._connect, self._user = session, connect, user
+
+    async def asay(
+        self, text: str, *, confirmed: bool = False, files: Sequence[Path] = (), turn_id: str | None = None
+    ) -> TurnResult:
+        """Send a message, and wait for its turn, which is one saga. A cancel or Ctrl-C stops and undoes the turn.
+
+        Args:
+            text: The user's message.
+            confirmed: Whether a team may act without asking the user again. Approvals still wait for the inbox.
+            files: Images and other files to attach.
+            turn_id: A message that is sent again with the same id is the same turn.
+
+        Returns:
+            The answer, also after a rollback: read its ``ending``.
+
+        Raises:
+            CountermandError: The session is closed or busy, its tools are not served, or the turn was terminated.
+        """
+        chat = await self._connect()
+        attachments = tuple([await chat.attach(file.name, file.read_bytes()) for file in files])
+        message = Say(
+            turn_id=turn_id or uuid.uuid4().hex, text=text, attachments=attachments, confirmed=confirmed, by=self._user
+        )
+        saying = asyncio.create_task(chat.say(message))
+        try:
+            return await _result(chat, await asyncio.shield(saying))
+        except asyncio.CancelledError:
+            await chat.cancel(await saying, "its caller stopped waiting")
+            await chat.result(await saying)
+            raise
+
+    say = blocking(asay)
+
+
+async def _result(chat: Chat, ticket: TurnTicket) -> TurnResult:
+    result, announced = asyncio.create_task(chat.result(ticket)), set[str]()
+    try:
+        while not (await asyncio.wait([result], timeout=_LOOK_EVERY))[0]:
+            report = await read_report(chat.client, ticket.saga_id)
+            for request in report.approvals if report else ():
+                if request.id not in announced:
+                    announced.add(request.id)
+                    logger.warning("%s waits for a person: countermand approvals grant %s", request.tool, request.id)
+        return result.result()
+    finally:
+        result.cancel()

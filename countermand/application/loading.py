@@ -1,0 +1,93 @@
+"""Finds the ``Countermand`` or the graph that a command names, directly or in ``langgraph.json``."""
+
+import inspect
+import os
+import sys
+from pathlib import Path
+from typing import Any, cast
+
+from dotenv import load_dotenv
+from langgraph.graph import StateGraph
+from pydantic import BaseModel, ValidationError
+
+from countermand.agents.team.loading import import_named
+from countermand.application.front_door import Countermand
+from countermand.application.graphs.middleware import marker_within
+from countermand.application.turns.state import ChatGraph
+from countermand.saga.model.errors import CountermandError
+
+
+class _Entry(BaseModel):
+    path: str
+
+
+class _Project(BaseModel):
+    """The relevant part of ``langgraph.json``."""
+
+    graphs: dict[str, str | _Entry]
+    dependencies: tuple[str, ...] = ()
+    env: str | dict[str, str] | None = None
+
+
+def load_application(name: str) -> Countermand:
+    """The ``Countermand`` that a command names as ``module:attribute``. Raises ``CountermandError``."""
+    sagas = import_named(name, "the command")
+    if not isinstance(sagas, Countermand):
+        raise CountermandError(f"{name!r} is not a Countermand: name the module and its variable, as in app:sagas")
+    return sagas
+
+
+def load_graph(chosen: str) -> tuple[Countermand, ChatGraph, str]:
+    """A graph's application, the graph, and its name.
+
+    Args:
+        chosen: ``module:attribute``, ``file.py:attribute``, a name in ``./langgraph.json``, or the path of such a file
+            with one graph. The attribute may be a function without arguments that builds the graph.
+
+    Raises:
+        CountermandError: It is not found, or has no ``Countermand``.
+    """
+    place, _, attribute = (chosen if ":" in chosen else _look_up(chosen)).rpartition(":")
+    module = _module_at(Path(place).resolve()) if place.endswith(".py") else place
+    graph: Any = import_named(f"{module}:{attribute}", "it")
+    if inspect.isfunction(graph) and not (inspect.signature(graph).parameters or inspect.iscoroutinefunction(graph)):
+        graph = graph()
+    graph = cast("Any", graph).compile() if isinstance(graph, StateGraph) else graph
+    if not hasattr(graph, "get_subgraphs"):
+        raise CountermandError(f"{module}:{attribute} is not a graph, or a function without arguments that returns one")
+    marker = marker_within(graph)
+    candidates = [getattr(marker.begin, "__self__", None)] if marker else vars(sys.modules[module]).values()
+    applications = {candidate for candidate in candidates if isinstance(candidate, Countermand)}
+    if len(applications) != 1:
+        raise CountermandError(f"give the graph sagas.middleware(), or its module {module} one sagas = Countermand()")
+    return applications.pop(), graph, f"{module}.{attribute}"[-64:]
+
+
+def _look_up(chosen: str) -> str:
+    file = Path(chosen if chosen.endswith(".json") else "langgraph.json")
+    try:
+        project = _Project.model_validate_json(file.read_bytes())
+    except OSError as error:
+        raise CountermandError(f"{file}: {error.strerror}: name a module and its variable, as in app:agent") from error
+    except ValidationError as error:
+        problem = error.errors()[0]
+        raise CountermandError(f"{file}: {'.'.join(map(str, problem['loc']))}: {problem['msg']}") from error
+    entries = [entry for name, entry in project.graphs.items() if name == chosen or chosen.endswith(".json")]
+    if len(entries) != 1:
+        raise CountermandError(f"choose one of the graphs in {file}: {', '.join(project.graphs)}")
+    if isinstance(project.env, str):
+        load_dotenv(file.parent / project.env)
+    else:
+        os.environ.update((project.env or {}) | dict(os.environ))
+    sys.path += [str((file.parent / folder).resolve()) for folder in project.dependencies if folder.startswith(".")]
+    target = entries[0] if isinstance(entries[0], str) else entries[0].path
+    return str(file.parent / target) if ".py:" in target else target
+
+
+def _module_at(file: Path) -> str:
+    """Make a file importable under the name that its package gives it."""
+    if not file.is_file():
+        raise CountermandError(f"{file} does not exist")
+    root = next(folder for folder in file.parents if not (folder / "__init__.py").exists())
+    sys.path.insert(0, str(root))
+    return ".".join(file.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
