@@ -1,12 +1,10 @@
-from countermand.agents.conversation.client import Chat as Chat
-from countermand.agents.conversation.state import Say as Say
-from countermand.agents.conversation.state import TurnState as TurnState
-from countermand.agents.conversation.state import TurnTicket as TurnTicket
 from countermand.agents.models.prices import ModelPrice as ModelPrice
 from countermand.agents.models.usage import ModelCost as ModelCost
 from countermand.agents.models.usage import Usage as Usage
+from countermand.agents.swarm.report import LineReport as LineReport
 from countermand.agents.team.definition import Agent as Agent
 from countermand.agents.team.definition import ModelBudgets as ModelBudgets
+from countermand.agents.team.definition import ServedGraph as ServedGraph
 from countermand.agents.team.definition import Team as Team
 from countermand.agents.team.packs import BatchRecord as BatchRecord
 from countermand.agents.team.packs import Pack as Pack
@@ -14,6 +12,7 @@ from countermand.agents.turn.dry_run import PlanLine as PlanLine
 from countermand.agents.turn.ending import Ending as Ending
 from countermand.agents.turn.workflow import TurnResult as TurnResult
 from countermand.application.block import TransactionBlock as TransactionBlock
+from countermand.application.conversation import Conversation as Conversation
 from countermand.application.front_door import Countermand as Countermand
 from countermand.application.graphs.middleware import SagaMiddleware as SagaMiddleware
 from countermand.cache.connection import Connection as Connection

@@ -3,10 +3,9 @@
 from countermand.saga.audit.chain import Signer
 from countermand.saga.execution.residuals import Choice, Decided, Decision
 from countermand.saga.model.pending import Completion
-from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.completions import InvalidCompletion, complete
 from countermand.saga.recovery.residuals import decide, settled
-from countermand.saga.recovery.revoke import NotRevocable, revocable, revoke
+from countermand.saga.recovery.revoke import NotRevocable, revoke
 
 __all__ = [
     "Choice",
@@ -18,8 +17,6 @@ __all__ = [
     "Signer",
     "complete",
     "decide",
-    "execute_plan",
-    "revocable",
     "revoke",
     "settled",
 ]

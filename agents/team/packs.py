@@ -74,7 +74,7 @@ class Pack(Toolset):
         self.teams: Mapping[str, Team] = teams or {}
         self.models: Models = models or {}
         for team in self.teams.values():
-            self.models = _merged("models", self.models, team.configured_models)
+            self.add_models(team)
         self.batch_record: type[BatchRecord] | None = batch_record
         self.examples: tuple[str, ...] = examples
         self._simulator: Callable[[Team, str], Simulator | None] | None = simulator
@@ -86,6 +86,10 @@ class Pack(Toolset):
                 self.models = _merged("kinds of models", self.models, pack.models)
                 self.batch_record = self.batch_record or pack.batch_record
                 self._simulator = self._simulator or pack._simulator  # noqa: SLF001 - of this class
+
+    def add_models(self, team: Team) -> None:
+        """Serve the models that a team's agents have as objects. Raises ``ToolDeclarationError`` for a name in use."""
+        self.models = _merged("models", self.models, team.configured_models)
 
     def simulator_for(self, team: Team, url: str) -> Simulator | None:
         """The controls of a team's providers, if they are simulated."""

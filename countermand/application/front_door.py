@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Self
+from typing import Self, cast
 
 from temporalio.client import Client
 from temporalio.worker import Interceptor
@@ -41,6 +41,7 @@ from countermand.runtime.approver import options_of
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
+from countermand.saga.model.serving import tools_of
 from countermand.saga.model.tool import AnyTool, Declared
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ANONYMOUS, ID_PATTERN, JsonObject, Principal, SagaReport
@@ -180,6 +181,7 @@ class Countermand:
 
         Args:
             team: A team, its name in a pack, or its YAML file; by default the first team of this object's packs.
+                If it has models as objects and there are several processes, list it in a pack.
             model: As in ``--model``, for the agents that have none; by default that of the settings.
             session: The conversation's id; by default a new one. Another tenant, team or model can't continue it.
             principal: Who is speaking.
@@ -193,7 +195,7 @@ class Countermand:
 
         async def connect() -> Chat:
             chat = Chat(
-                client=await self.client(),
+                client=await self._client_for(agents),
                 task_queue=self.task_queue,
                 session=name,
                 model=chosen,
@@ -255,7 +257,7 @@ class Countermand:
         agents, chosen = self._team_and_model(team, model)
         checked = read_lines(lines, self.tools)
         check_batch_id(_checked_id("batch_id", batch_id))
-        client = await self.client()
+        client = await self._client_for(agents)
         state = SwarmState(
             batch=split_into_pages(batch_id, checked)[0],
             model=chosen,
@@ -317,6 +319,7 @@ class Countermand:
         self.close()
 
     async def __aenter__(self) -> Self:
+        self.activities.loop = asyncio.get_running_loop()
         await self.client()
         return self
 
@@ -332,12 +335,17 @@ class Countermand:
         grant_model(model, self.settings.state_folder)
         return team, model
 
+    async def _client_for(self, team: Team) -> Client:
+        client = await self.client()
+        cast("Pack", tools_of(client)).add_models(team)
+        return client
+
     def _begin(self, terms: Terms) -> Transaction:
+        with suppress(RuntimeError):
+            self.activities.loop = asyncio.get_running_loop()
         return Transaction(self._running_engine(), terms, lease=self._lease, resume_within=self._resume_within)
 
     def _running_engine(self) -> Engine:
-        with suppress(RuntimeError):
-            self.activities.loop = asyncio.get_running_loop()
         with self._starting:
             if self._engine is None or not self._engine.running:
                 self._engine = Engine(self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])

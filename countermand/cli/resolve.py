@@ -24,10 +24,10 @@ from countermand.runtime.approver import load_approver
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.pending import Completion
-from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import JSON_OBJECT
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.completions import complete as complete_step
+from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke as revoke_saga
 from countermand.settings import Settings
@@ -64,9 +64,10 @@ async def resolve(
         raise CommandError("choose exactly one of --retry, --done-by-hand and --give-up", USAGE)
     decision = Decision(step_no=step, choice=chosen[0], by=by or getpass.getuser(), reason=reason)
     async with temporal_client() as client:
+        tools = await tools_for(client, saga_id)
         for known in await all_steps(client, saga_id):
             # Fail here if a pack is missing: a worker without it would never respond.
-            tools_of(client).named(known.tool)
+            tools.named(known.tool)
         decided = await decide(client, saga_id, decision, load_approver(Settings()))
     if json_output:
         print_json(decided.model_dump(mode="json"))

@@ -6,7 +6,6 @@ from countermand.agents.models.scripted import ScriptStep as ScriptStep
 from countermand.agents.team.files import load_team as load_team
 from countermand.agents.team.loading import load_tools as load_tools
 from countermand.agents.turn.workflow import AgentSaga as AgentSaga
-from countermand.agents.turn.workflow import TurnResult as TurnResult
 from countermand.testing.contract import Downstream as Downstream
 from countermand.testing.contract import Finding as Finding
 from countermand.testing.contract import Happened as Happened

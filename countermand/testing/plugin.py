@@ -66,9 +66,9 @@ async def temporal_skipping(toolset: Toolset) -> AsyncGenerator[WorkflowEnvironm
 
 
 @pytest.fixture(scope="session")
-def application() -> "countermand.Countermand":
+def application(toolset: Toolset) -> "countermand.Countermand":
     """The object that ``sagas`` connects. Override it in your ``conftest.py`` to return your application's."""
-    return countermand.Countermand()
+    return countermand.Countermand(toolset)
 
 
 @pytest.fixture(scope="session")

@@ -85,7 +85,7 @@ async def reconcile(client: Client) -> Reconciliation:
     sagas = await read_recorded_sagas(client, named | await list_saga_ids(client))
     gone = {saga_id for saga_id in named - sagas.keys() if await why_gone(client, saga_id)}
     expired = [effects.pop((tool, key)) for tool, key in [*effects] if _parse_key(key)[0] in gone]
-    if unknown := {step.tool for saga in sagas.values() for step in saga.steps} - tools.keys():
+    if unknown := {step.tool for saga in sagas.values() for step in saga.steps if tools.find(step.tool) is None}:
         # Without these tools their effects can't be listed, and the comparison would be incomplete.
         raise ToolMissing(*unknown)
     findings = [

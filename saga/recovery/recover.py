@@ -11,14 +11,20 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
-from countermand.saga.history.ledgers import OWN_WORKFLOWS, all_steps, describe_workflow, inherited_options
+from countermand.saga.history.ledgers import (
+    APPLICATION_WORKFLOWS,
+    OWN_WORKFLOWS,
+    all_steps,
+    describe_workflow,
+    inherited_options,
+)
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.pending import OUTBOX
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
-from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, Outcome, SagaOptions, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
+from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals
 from countermand.saga.recovery.revoke import resume_revocation
 from countermand.saga.recovery.sagas import deciding_run, final_state
@@ -117,13 +123,14 @@ async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
 async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:
     """Start the recovery workflow; returns False if no step had been scheduled, or another caller started it."""
     steps = await all_steps(client, saga_id)
-    if missing := {step.tool for step in steps if tools_of(client).find(step.tool) is None}:
+    tools = await tools_for(client, saga_id)
+    if missing := {step.tool for step in steps if tools.find(step.tool) is None}:
         raise ToolMissing(*missing)
     if not steps:
         return False
     status = snapshot.saga.name.lower() if snapshot.saga else "closed"
     plan = await read_start_input(client, saga_id, Plan) if snapshot.workflow_type == PLANNED_SAGA else None
-    unplanned = 0 if snapshot.workflow_type in OWN_WORKFLOWS - {"ApplicationSaga"} else None
+    unplanned = 0 if snapshot.workflow_type in OWN_WORKFLOWS - APPLICATION_WORKFLOWS else None
     if snapshot.outbox - {step.no for step in steps if step.outcome is Outcome.DONE}:
         unplanned = None
     start = RecoveryInput(
@@ -133,7 +140,7 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
         found=snapshot.state or SagaState.OPEN,
         run_id=snapshot.run_id,
         steps=slim(steps),
-        planned_irreversible=plan.irreversible_steps(tools_of(client)) if plan else unplanned,
+        planned_irreversible=plan.irreversible_steps(tools) if plan else unplanned,
         options=options,
     )
     # A saga that was recovered, reset and terminated again is recovered again.
@@ -150,10 +157,11 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
 
 async def _hold_residuals(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:
     """Hold the residuals of a saga whose workflow closed before it could start theirs."""
+    tools = await tools_for(client, saga_id)
     residuals = ResidualsInput(
         saga_id=saga_id,
         cause=Cause(kind=CauseKind.TERMINATED, message="the saga's workflow was cut off when it needed attention"),
-        steps=tuple(step for step in await all_steps(client, saga_id) if not Step.of(step, tools_of(client)).settled),
+        steps=tuple(step for step in await all_steps(client, saga_id) if not Step.of(step, tools).settled),
         options=options,
     )
     await hold(client, residuals, task_queue=snapshot.task_queue)

@@ -1,17 +1,19 @@
 """Revoke: undo a committed saga later, by its compensations in reverse order."""
 
+from collections.abc import Collection
+
 from temporalio.client import Client, WorkflowExecutionStatus
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.history.closed import ClosedSaga, read_closed, why_gone
-from countermand.saga.history.ledgers import all_steps, describe_workflow, inherited_options, predates_saga
+from countermand.saga.history.ledgers import all_steps, describe_workflow, inherited_options, predates_saga, quoted
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Effect, Frozen, SagaOptions, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, REVOKE
+from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.sagas import final_state
 from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSaga
 
@@ -74,6 +76,13 @@ async def revocation(client: Client, saga_id: str) -> Revocation | None:
     return Revocation(by=by, report=await client.get_workflow_handle_for(RevokeSaga.run, execution.id).result())
 
 
+async def revoked_among(client: Client, saga_ids: Collection[str]) -> list[SagaReport]:
+    """The reports of those sagas whose revocation Temporal lists as completed."""
+    names = ", ".join(quoted(f"{REVOKE}{saga_id}") for saga_id in saga_ids)
+    runs = client.list_workflows(f"WorkflowId IN ({names}) AND ExecutionStatus = 'Completed'")
+    return [await client.get_workflow_handle_for(RevokeSaga.run, run.id).result() async for run in runs]
+
+
 async def resume_revocation(client: Client, saga_id: str) -> bool:
     """Start a revocation again that was terminated or timed out; returns whether there was one to start."""
     stopped = await revocation(client, saga_id)
@@ -124,7 +133,7 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
         state = final_state(saga, recovery)
     if state != SagaState.COMMITTED:
         raise NotRevocable(f"saga {saga_id!r} is {state}: only a committed saga can be revoked")
-    tools = tools_of(client)
+    tools = await tools_for(client, saga_id)
     steps = [step for step in await all_steps(client, saga_id) if tools.named(step.tool).effect is not Effect.READ]
     if not any(tools.named(step.tool).effect is Effect.COMPENSABLE for step in steps):
         raise NotRevocable(f"saga {saga_id!r} did nothing that can be undone")

@@ -23,6 +23,7 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.types import (
+    ApprovalRequest,
     Cause,
     CauseKind,
     Compensation,
@@ -32,6 +33,7 @@ from countermand.saga.model.types import (
     Residual,
     SagaReport,
     SagaState,
+    StepReport,
 )
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, saga_id_of, workflow_ids_of
 
@@ -73,9 +75,29 @@ class SagaDetail(Frozen):
     cause: Cause | None
     cancelled: bool
     residuals: tuple[Residual, ...]
+    approvals: tuple[ApprovalRequest, ...] = ()
     lock_waits: tuple[LockWait, ...] = ()
     pending: tuple[PendingStep, ...] = ()
     steps: tuple[RecordedStep, ...]
+
+    def as_report(self) -> SagaReport:
+        """The saga without its arguments and results. Raises ``SagaNotFound`` for a workflow that is no saga."""
+        if self.state is None:
+            raise SagaNotFound(f"{self.id!r} is not a saga: 'countermand saga list' shows all sagas")
+        steps = [
+            StepReport(
+                no=step.no,
+                key=step.call.step_key,
+                agent=step.call.agent,
+                tool=step.tool,
+                outcome=None if self.running and step.ended is None else step.outcome,
+                compensation=step.compensation,
+                undo_no=step.undo_no,
+            )
+            for step in self.steps
+        ]
+        shared = {name: value for name, value in self if name in SagaReport.model_fields}
+        return SagaReport.model_validate(shared | {"steps": steps})
 
 
 class RecordedSaga(Frozen):
@@ -179,6 +201,7 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
         cancelled=report.cancelled if report else False,
         residuals=report.residuals if report else (),
         pending=report.pending if report else (),
+        approvals=report.approvals if report else (),
         lock_waits=report.lock_waits if report else (),
         steps=tuple(steps),
     )

@@ -46,7 +46,7 @@ async def _stranded_steps(client: Client, saga_id: str) -> list[StrandedStep]:
 
 def _problem(step: RecordedStep, tools: Toolset) -> str:
     """Why a step could not be undone; empty if it could, or never could."""
-    tool = tools.get(step.tool)
+    tool = tools.find(step.tool)
     if tool is None:
         return "unknown tool"
     if tool.effect is not Effect.COMPENSABLE or step.left_out is not None:

@@ -12,27 +12,25 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
-        Agent ApprovalRequest AuditLog BatchRecord Budget CallPolicy Cause CauseKind Chat Cipher Compensation Connection
-        ContextCache Cost Countermand CountermandError CountermandPlugin Declared Decorator Effect EffectStatus Ending
-        Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit Limits ListedEffect ModelBudgets
-        ModelCost ModelPrice Money Monitoring NoTransaction Outcome Pack Pending PendingStep Plan PlanLine PlannedSaga
-        PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed Queued Residual ResidualStatus
-        Saga SagaFailed SagaMiddleware
-        SagaOptions SagaReport SagaRolledBack SagaState SagaTool Say SessionState Settings StepContext StepReport Team
-        TemporalUnreachable Tool ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset
-        TransactionBlock Trust TurnResult TurnState TurnTicket Undone Usage Used Verdict callback_url compensable
-        from_mcp irreversible read_only served_tools tool_for transaction
+        Agent ApprovalRequest AuditLog BatchRecord Budget CallPolicy Cause CauseKind Cipher Compensation Connection
+        ContextCache Conversation Cost Countermand CountermandError CountermandPlugin Declared Decorator Effect
+        EffectStatus Ending Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit Limits LineReport
+        ListedEffect ModelBudgets ModelCost ModelPrice Money Monitoring NoTransaction Outcome Pack Pending PendingStep
+        Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed Queued Residual
+        ResidualStatus Saga SagaFailed SagaMiddleware SagaOptions SagaReport SagaRolledBack SagaState SagaTool
+        ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool ToolDeclarationError
+        ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust TurnResult Undone Usage Used
+        Verdict callback_url compensable from_mcp irreversible read_only served_tools tool_for transaction
     """,
     "countermand.operations": """
-        Choice Completion Decided Decision InvalidCompletion NotRevocable Signer complete decide execute_plan revocable
-        revoke settled
+        Choice Completion Decided Decision InvalidCompletion NotRevocable Signer complete decide revoke settled
     """,
     "countermand.telemetry": "TracingPlugin",
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
         AgentSaga DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Rule SagaEnv ScriptCall
-        ScriptStep ScriptedModel Talk TurnResult check_tool load_model load_team load_tools prove_rollback
-        temporal_local temporal_skipping until
+        ScriptStep ScriptedModel Talk check_tool load_model load_team load_tools prove_rollback temporal_local
+        temporal_skipping until
     """,
 }
 """Removing a name breaks users' code: mention it in the changelog."""
@@ -69,7 +67,15 @@ OPAQUE = {
 }
 """Users only pass these on: their members are not public."""
 
-GIVEN = {"Rows.__init__", "Saga.__init__", "TransactionBlock.__init__"}
+GIVEN = {
+    "Conversation.__init__",
+    "Talk",
+    "Talk.__init__",
+    "Talk.begin",
+    "Rows.__init__",
+    "Saga.__init__",
+    "TransactionBlock.__init__",
+}
 """Users receive these objects, and never create them."""
 
 

@@ -10,12 +10,13 @@ import providers
 from temporalio.client import Client, WorkflowFailureError
 
 from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, StepContext, ToolRefused, ToolUnavailable
-from countermand.operations import execute_plan, settled
+from countermand.operations import settled
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees

@@ -117,7 +117,8 @@ class Engine:
     async def _finish_others(self, client: Client) -> None:
         """Wait for the rollbacks of dead processes that are under way: a short script would cut them off each time."""
         running = f"TaskQueue = {quoted(self.task_queue)} AND ExecutionStatus = 'Running'"
-        query = f"{running} AND WorkflowType = 'ApplicationSaga' AND SagaState = 'compensating'"
+        kinds = "WorkflowType IN ('ApplicationSaga', 'GraphTurn', 'RecoverySaga')"
+        query = f"{running} AND {kinds} AND SagaState = 'compensating'"
         async for saga in client.list_workflows(query, rpc_timeout=timedelta(seconds=2)):
             await client.get_workflow_handle(saga.id).result()
 

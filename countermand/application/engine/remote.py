@@ -19,7 +19,9 @@ from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
 from countermand.saga.history.requests import if_found
 from countermand.saga.model.types import Cause, CauseKind, PendingStep, SagaReport, SagaState
+from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.policy.session import SessionState
+from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import settled
 
 T = TypeVar("T")
@@ -182,7 +184,13 @@ class RemoteSaga:
             asyncio.get_running_loop().call_later(kept.total_seconds(), self._forget)
 
     async def _settle(self, report: SagaReport) -> None:
-        await settled(await self._engine.client(), report)
+        client = await self._engine.client()
+        if report.cause is not None and report.cause.kind is CauseKind.TERMINATED:
+            # The janitor may come after this process, which has the undos, is gone.
+            await recover(client, self.id, self._engine.options)
+            await if_found(client.get_workflow_handle(f"{RECOVER}{self.id}").result())
+        else:
+            await settled(client, report)
 
     def _forget(self) -> None:
         self._engine.activities.used.pop(self.id, None)

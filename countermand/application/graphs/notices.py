@@ -11,7 +11,7 @@ from langgraph.pregel import NodeBuilder, Pregel
 
 from countermand.agents.context.messages import Notice, as_notice
 from countermand.application.engine.waiting import Mode
-from countermand.saga.model.types import Compensation, SagaReport, SagaState
+from countermand.saga.model.types import CauseKind, Compensation, SagaReport, SagaState
 
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 
@@ -26,8 +26,9 @@ def notice_of(report: SagaReport) -> str:
         SagaState.COMPENSATED: "Nothing of it remains in effect.",
         SagaState.COMPENSATING: f"Still being undone: {left}.",
     }
+    which = "An earlier" if report.cause and report.cause.kind is CauseKind.REVOKED else "This"
     sentences = (
-        f"This transaction was rolled back ({report.cause.message if report.cause else report.state}).",
+        f"{which} transaction was rolled back ({report.cause.message if report.cause else report.state}).",
         undone and f"Undone: {undone}.",
         ending.get(report.state, f"Not undone, and left to a person: {left}."),
     )

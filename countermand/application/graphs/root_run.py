@@ -116,6 +116,7 @@ class RootRun(GraphRun):
         thread = {"thread_id": str(settings["thread_id"]), "checkpoint_ns": ""}
         start: RunnableConfig = {"configurable": thread | ({"checkpoint_id": checkpoint_id} if checkpoint_id else {})}
         origin = await find_origin(saver, start, mode)
+        committed = origin.stamp.committed if origin else ()
         if origin is None:
             pass
         elif given is None or isinstance(given, Command):
@@ -124,10 +125,12 @@ class RootRun(GraphRun):
             if origin.stamp.run in transaction.ledger.paused:
                 transaction.ledger.paused.remove(origin.stamp.run)
                 transaction.ledger.set_failed((), origin.stamp.run, failed=True)
-        elif report := await settle(transaction, origin.stamp, mode):
-            told = await tell_thread(graph, start, report, mode)
+        else:
+            undone, committed = await settle(transaction, origin.stamp, mode)
+            for report in undone:
+                start = await tell_thread(graph, start, report, mode)
             if checkpoint_id:
-                config = config | {"configurable": config.get("configurable", {}) | told.get("configurable", {})}
+                config = config | {"configurable": config.get("configurable", {}) | start.get("configurable", {})}
         if not (checkpoint_id and transaction.ended):
             transaction.on_rollback[id(saver), thread["thread_id"]] = partial(
                 tell_thread, graph, {"configurable": thread}
@@ -137,6 +140,7 @@ class RootRun(GraphRun):
             saga=transaction.remote.id,
             run=self.name,
             may_stay_open=transaction.keep_open is not None,
+            committed=tuple(committed),
             earlier=transaction.earlier.model_copy(update={"owned": ()}),
         )
         return config | {

@@ -17,9 +17,13 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Cause, CauseKind, Frozen, SagaReport, SagaState
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.namespace import retention
+from countermand.saga.recovery.revoke import revoked_among
 
 STAMP = "countermand"
 """The entry of a run's metadata that holds its ``Stamp``. LangGraph copies it into each checkpoint."""
+
+_REMEMBERED = 50
+"""Of how many committed sagas a thread learns that they were revoked."""
 
 
 class Stamp(Frozen):
@@ -29,6 +33,7 @@ class Stamp(Frozen):
     run: str
     earlier: SessionState = SessionState()
     may_stay_open: bool = False
+    committed: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -54,8 +59,19 @@ async def find_origin(saver: BaseCheckpointSaver[Any], config: RunnableConfig, m
     return None
 
 
-async def settle(transaction: Transaction, stamp: Stamp, mode: Mode) -> SagaReport | None:
-    """Before new input: continue the thread's saga if it waits for that, or else end it. Returns any rollback."""
+async def settle(transaction: Transaction, stamp: Stamp, mode: Mode) -> tuple[list[SagaReport], list[str]]:
+    """Before new input: the thread's sagas that were rolled back or revoked, and the ids of its committed ones."""
+    engine, last = transaction.engine, await _continue_or_end(transaction, stamp, mode)
+    undone = [last] if last and last.state is not SagaState.COMMITTED else []
+    committed = [*stamp.committed, *([last.id] if last and not undone else [])][-_REMEMBERED:]
+    if committed:
+        client = await mode.wait(engine.submit(engine.client()))
+        undone += await mode.wait(engine.submit(revoked_among(client, committed)))
+    return undone, [saga_id for saga_id in committed if all(report.id != saga_id for report in undone)]
+
+
+async def _continue_or_end(transaction: Transaction, stamp: Stamp, mode: Mode) -> SagaReport | None:
+    """Continue the thread's saga if it waits for a message, or else end it and return its report."""
     remote = transaction.saga(stamp.saga)
     if stamp.may_stay_open and not transaction.started:
         progress = await mode.wait(transaction.engine.submit(remote.resume()))
@@ -66,7 +82,7 @@ async def settle(transaction: Transaction, stamp: Stamp, mode: Mode) -> SagaRepo
     cause = Cause(kind=CauseKind.NOT_COMMITTED, message="the thread got new input before the run had ended")
     ended = await mode.wait(transaction.engine.submit(remote.end(cause)))
     transaction.earlier = transaction.earlier.merged(ended.session if ended else stamp.earlier)
-    return ended.report if ended and ended.report.state is not SagaState.COMMITTED else None
+    return ended.report if ended else None
 
 
 async def resume(transaction: Transaction, origin: Origin, mode: Mode) -> None:

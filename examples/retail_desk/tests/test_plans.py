@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 
-from countermand import Compensation, SagaState, Team
-from countermand.testing import SagaEnv, ScriptStep, TurnResult, prove_rollback
+from countermand import Compensation, SagaState, Team, TurnResult
+from countermand.testing import SagaEnv, ScriptStep, prove_rollback
 from retail_desk.seed import fill, records
 
 from .cases import ALL, SMALL_SET, Cases, Plan

@@ -1,10 +1,14 @@
 """Undoes a committed saga: its compensations in reverse order, under the same idempotency keys."""
 
+from contextlib import suppress
+
 from pydantic import Field
 from temporalio import workflow
+from temporalio.exceptions import FailureError
 
 from countermand.saga.audit.entries import Actor
 from countermand.saga.execution.executor import Executor
+from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.execution.step import Step
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.serving import served_tools
@@ -35,7 +39,13 @@ class RevokeSaga:
     @workflow.run
     async def run(self, request: RevokeInput) -> SagaReport:
         """Undo the saga; returns its ledger."""
-        return await self._saga.revoke(Cause(kind=CauseKind.REVOKED, message=request.reason))
+        report = await self._saga.revoke(Cause(kind=CauseKind.REVOKED, message=request.reason))
+        session = request.steps[0].call.session
+        # A conversation knows of the revocations that its own turns have requested.
+        if session is not None and not request.by.startswith(f"{session}/"):
+            with suppress(FailureError):  # it may have ended
+                await workflow.get_external_workflow_handle(session).signal(SETTLED, report)
+        return report
 
     @workflow.query(name="countermand.status")
     def status(self) -> SagaReport:

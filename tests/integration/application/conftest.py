@@ -11,9 +11,16 @@ from tests.support.own_graphs import Desk
 
 
 @pytest.fixture(scope="session")
+def application() -> Countermand:
+    return Countermand()
+
+
+@pytest.fixture(scope="session")
 async def sagas(sagas: Countermand, temporal_local: Client) -> AsyncGenerator[Countermand]:
     yield sagas
-    runs = temporal_local.list_workflows(f"TaskQueue = '{sagas.task_queue}' AND WorkflowType = 'ApplicationSaga'")
+    runs = temporal_local.list_workflows(
+        f"TaskQueue = '{sagas.task_queue}' AND WorkflowType IN ('ApplicationSaga', 'GraphTurn')"
+    )
     await Replayer(workflows=[], plugins=[CountermandPlugin(Toolset())]).replay_workflows(runs.map_histories())
 
 

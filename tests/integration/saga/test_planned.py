@@ -18,7 +18,7 @@ from countermand import (
     irreversible,
 )
 from countermand.demo.testing import DemoEnv
-from countermand.operations import execute_plan
+from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
 from countermand.testing.env import Steps
 from countermand.testing.waiting import until

@@ -11,7 +11,8 @@ from temporalio.client import Client
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
 from typing_extensions import override
 
-from countermand import Chat, Policy, SagaState
+from countermand import Policy, SagaState
+from countermand.agents.conversation.client import Chat
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker

@@ -1,0 +1,98 @@
+"""Teams, plans, lookup, revoke and recovery, by a ``Countermand`` and by processes without its tools."""
+
+from typing import Any
+
+import pytest
+from langchain_core.messages import AIMessage
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import MessagesState
+from temporalio.client import Client
+
+from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, compensable
+from countermand.operations import revoke
+from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.revoke import revoked_among
+from countermand.testing import ScriptCall, ScriptedModel, ScriptStep, until
+from tests.support.own_graphs import GO, THREAD, chain
+
+LENT: list[str] = []
+
+
+def take_back(title: str) -> None:
+    LENT.remove(title)
+
+
+@compensable(undo=take_back)
+def lend_title(title: str) -> str:
+    """Lend a book."""
+    LENT.append(title)
+    return title
+
+
+def lend_once(state: MessagesState) -> dict[str, Any]:
+    if len(state["messages"]) == 1:
+        lend_title("Dune")
+    return {"messages": [AIMessage(" ".join(message.text for message in state["messages"][-2:]))]}
+
+
+@pytest.fixture(autouse=True)
+def _nothing_lent() -> None:
+    LENT.clear()
+
+
+async def test_a_team_and_a_plan_run_and_are_revoked_inside_a_running_loop(sagas: Countermand) -> None:
+    calls = [ScriptCall(tool="lend_title", args={"title": "Dune"}), ScriptCall(tool="commit")]
+    model = ScriptedModel(steps=(*(ScriptStep(calls=(call,)) for call in calls), ScriptStep(say="Enjoy.")))
+    team = Team(agents=(Agent(name="clerk", instructions="Lend.", tools=("lend_title",), model=model),))
+    plan = Plan(steps=(PlannedStep(tool="lend_title", args={"title": "Emma"}),))
+
+    with Countermand(lend_title, settings=sagas.settings) as library:
+        turn, loan = library.chat(team).say("Dune, please"), library.run_plan(plan)
+        assert library.run_plan(plan, saga_id=loan.id) == loan == library.lookup(loan.id)
+        assert (turn.text, LENT) == ("Enjoy.", ["Dune", "Emma"])
+
+        library.revoke(turn.saga.id, by="grace", reason="lent twice")
+
+        assert (library.lookup(turn.saga.id).state, LENT) == ("compensated", ["Emma"])
+
+
+async def test_a_thread_learns_that_an_operator_has_revoked_a_run(sagas: Countermand, temporal_local: Client) -> None:
+    graph = chain(lend_once, checkpointer=InMemorySaver())
+
+    def run() -> tuple[str, str]:
+        with sagas.transaction() as saga:
+            return saga.id, graph.invoke(GO, THREAD)["messages"][-1].text
+
+    (saga_id, _), _ = run(), run()
+    await revoke(temporal_local, saga_id, by="grace", actor="operator:grace", reason="lent twice")
+    await until(lambda: revoked_among(temporal_local, [saga_id]))
+
+    assert LENT == []
+    assert "(lent twice). Undone: lend_title" in run()[1]
+
+
+def test_a_conversation_learns_that_an_operator_has_revoked_a_turn(sagas: Countermand) -> None:
+    chat = sagas.chat(sagas.serve(chain(lend_once), name="library"))
+
+    sagas.revoke(chat.say("Dune").saga.id, by="grace", reason="lent twice")
+
+    assert LENT == []
+    assert "Rolled back: lent twice" in chat.say("Do I have it?").text
+
+
+async def test_a_janitor_without_its_tools_recovers_a_terminated_run(
+    sagas: Countermand, temporal_local: Client
+) -> None:
+    async def run() -> None:
+        async with sagas.transaction() as saga:
+            lend_title("Dune")
+            await temporal_local.get_workflow_handle(saga.id).terminate()
+
+    with pytest.raises(SagaRolledBack) as rolled_back:
+        await run()
+    saga_id = rolled_back.value.report.id
+
+    assert await recover(temporal_local, saga_id)
+    await temporal_local.get_workflow_handle(f"recover/{saga_id}").result()
+
+    assert (sagas.lookup(saga_id).state, LENT) == ("compensated", [])

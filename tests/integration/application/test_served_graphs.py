@@ -1,0 +1,131 @@
+"""A user's graph in conversations and batches."""
+
+import asyncio
+import operator
+import uuid
+from typing import Annotated, Any, NotRequired
+
+import pytest
+from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain_core.messages import AIMessage
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import interrupt
+
+from countermand import Conversation, Countermand, CountermandError, Policy, Principal, Team
+from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.recovery.sagas import read_report
+from countermand.servers.web.sagas import read_view
+from countermand.testing import until
+from tests.support.own_graphs import Desk, chain
+
+
+class Trip(MessagesState):
+    wishes: Annotated[list[str], operator.add]
+    last: NotRequired[set[str]]
+
+
+def serve(sagas: Countermand, graph: Any) -> Team:
+    return sagas.serve(graph, name="travel")
+
+
+def literal(desk: Desk) -> Any:
+    """Books each word of the message, and says what it remembers."""
+
+    def book_all(state: Trip) -> dict[str, object]:
+        wishes = state["messages"][-1].text.split()
+        for wish in wishes:
+            desk.book(wish)
+        earlier = " | ".join(message.text for message in state["messages"][:-1])
+        answer = f"{state['wishes']} {state.get('last')} {earlier}"
+        return {"messages": [AIMessage(answer)], "wishes": wishes, "last": {wishes[-1]}}
+
+    return StateGraph(Trip).add_node(book_all).add_edge(START, "book_all").compile()
+
+
+async def decide(sagas: Countermand, chat: Conversation, *, granted: bool, reason: str = "") -> None:
+    client, saga_id = await sagas.client(), f"{chat.session}/t1"
+
+    async def is_asked() -> bool:
+        return bool((report := await read_report(client, saga_id)) and report.approvals)
+
+    await until(is_asked)
+    (shown,) = [step.approval for step in (await read_view(client, saga_id)).steps if step.approval]
+    await decide_approval(client, shown.id, granted=granted, by="grace", reason=reason)
+
+
+def test_a_conversation_keeps_its_messages_and_the_state_of_committed_turns(sagas: Countermand, desk: Desk) -> None:
+    team = serve(sagas, literal(desk))
+    chat = sagas.chat(team)
+
+    turns = [chat.say("flight"), chat.say("hotel car"), sagas.chat(team, session=chat.session).say("taxi")]
+
+    assert [turn.ending for turn in turns] == ["committed", "compensated", "committed"]
+    assert desk.booked == ["flight", "taxi"]
+    assert turns[2].text.startswith("['flight'] {'flight'} flight |")
+    assert "Nothing remains in effect" in turns[2].text
+    with pytest.raises(CountermandError, match="start a new one"):
+        sagas.chat(team, session=chat.session, principal=Principal(tenant="other")).say("taxi")
+
+
+async def test_a_batch_books_each_line_once(sagas: Countermand, desk: Desk) -> None:
+    team, batch_id = serve(sagas, literal(desk)), uuid.uuid4().hex
+
+    for _ in range(2):
+        lines = await sagas.arun_batch(["flight", {"text": "hotel car"}], batch_id=batch_id, team=team)
+
+        assert [line.ending for line in lines] == ["committed", "compensated"]
+        assert (sorted(desk.made), desk.booked) == (["flight", "hotel"], ["flight"])
+
+
+@pytest.mark.parametrize(
+    ("asker", "granted"), [("policy", True), ("policy", False), ("langchain", True), ("langchain", False)]
+)
+async def test_a_call_waits_for_the_inbox(sagas: Countermand, desk: Desk, asker: str, *, granted: bool) -> None:
+    asking = {
+        "policy": [sagas.middleware(policy=Policy(approvals={"book": "always"}))],
+        "langchain": [sagas.middleware(), HumanInTheLoopMiddleware({"book": True})],
+    }
+    chat = sagas.chat(serve(sagas, desk.agent("book:flight", middleware=asking[asker])))
+
+    turn, _ = await asyncio.gather(chat.asay("go"), decide(sagas, chat, granted=granted))
+
+    assert desk.made == desk.booked == ["flight"] * granted
+    assert (turn.ending == "committed") is granted
+
+
+async def test_an_interrupt_is_answered_without_a_second_effect(sagas: Countermand, desk: Desk) -> None:
+    def node(_state: MessagesState) -> None:
+        desk.book("flight")
+        desk.book(interrupt("What else?"))
+
+    chat = sagas.chat(serve(sagas, chain(node)))
+
+    await asyncio.gather(chat.asay("go"), decide(sagas, chat, granted=True, reason="hotel"))
+
+    assert desk.made == desk.booked == ["flight", "hotel"]
+
+
+async def test_a_run_that_stays_at_a_breakpoint_does_not_commit(sagas: Countermand, desk: Desk) -> None:
+    chat = sagas.chat(serve(sagas, desk.agent("book:flight", "book:hotel", interrupt_after=["tools"])))
+
+    turn, _ = await asyncio.gather(chat.asay("go"), decide(sagas, chat, granted=False))
+
+    assert (turn.ending, desk.made, desk.booked) == ("compensated", ["flight"], [])
+
+
+async def test_a_cancel_stops_the_graph_and_undoes_its_turn(sagas: Countermand, desk: Desk) -> None:
+    booked, loop = asyncio.Event(), asyncio.get_running_loop()
+
+    async def node(_state: MessagesState) -> None:
+        await desk.book.ainvoke({"what": "flight"})
+        loop.call_soon_threadsafe(booked.set)
+        await asyncio.Event().wait()
+
+    chat = sagas.chat(serve(sagas, chain(node)))
+    saying = asyncio.create_task(chat.asay("go"))
+    await booked.wait()
+
+    saying.cancel()
+    await asyncio.wait([saying])
+
+    assert ((await sagas.alookup(f"{chat.session}/t1")).cancelled, desk.booked) == (True, [])
