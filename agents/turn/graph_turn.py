@@ -54,7 +54,7 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
     """How a turn's saga runs. The heartbeats of its graph take the place of a lease."""
     return OpenTransaction(
         lease=_LONGEST_RUN,
-        agent=turn.team.name,
+        agent=turn.team.name.rpartition(".")[2] or None,
         session=turn.session,
         policy=turn.team.policy,
         principal=turn.principal,

@@ -34,6 +34,7 @@ from countermand.servers.gateway.recorded import gateway_tools
 from countermand.servers.web import PORT
 from countermand.servers.web.app import create_app
 from countermand.servers.web.site import Site
+from countermand.settings import Settings
 
 _SHORTEST_KEY = 32
 _LOOPBACK = frozenset({"127.0.0.1", "localhost"})
