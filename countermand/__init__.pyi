@@ -1,8 +1,10 @@
+from countermand.agents.context.history import Compaction as Compaction
 from countermand.agents.models.prices import ModelPrice as ModelPrice
 from countermand.agents.models.usage import ModelCost as ModelCost
 from countermand.agents.models.usage import Usage as Usage
 from countermand.agents.swarm.report import LineReport as LineReport
 from countermand.agents.team.definition import Agent as Agent
+from countermand.agents.team.definition import ChatModel as ChatModel
 from countermand.agents.team.definition import ModelBudgets as ModelBudgets
 from countermand.agents.team.definition import ServedGraph as ServedGraph
 from countermand.agents.team.definition import Team as Team

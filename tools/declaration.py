@@ -11,8 +11,9 @@ from countermand.saga.model.plan import validate_plan
 from countermand.saga.model.retries import UNDO_ATTEMPTS, UNDO_POLICY, CallPolicy
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, JsonObject
-from countermand.saga.policy.ownership import field_names, fields_of
+from countermand.saga.policy.ownership import field_names
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring, ToolOptions, Trust
+from countermand.tools.trust import with_trust
 
 
 def with_options(
@@ -41,9 +42,9 @@ def with_options(
         provider=execution.provider,
         max_bytes=execution.max_bytes,
         **vars(guarantees),
-        **vars(trust),
         **vars(monitoring),
     )
+    tool = with_trust(tool, trust)
     if tool.canary is not None:
         _check_canary(tool)
     return tool
@@ -76,9 +77,6 @@ def _check(tool: Tool[ArgsT, ResultT], cost: Cost | Literal["free"] | None, opti
         and (cost.purchase not in tool.args.model_json_schema(by_alias=False).get("properties", {}))
     ):
         raise ToolDeclarationError(f"{name}: purchase={cost.purchase!r} is not one of its arguments")
-    for field in options.get("trust", Trust()).argument_ids:
-        if not any(field in names for names in fields_of(tool.args)):
-            raise ToolDeclarationError(f"{name}: argument_ids names {field!r}, which is not one of its arguments")
 
 
 def _lock_templates(tool: AnyTool, locks: str | Sequence[str]) -> tuple[str, ...]:

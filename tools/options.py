@@ -123,15 +123,28 @@ class Trust:
             the user gives, and that the tool checks itself.
         result_ids: The same for the fields of the result.
         untrusted_output: Whether the result contains text written by third parties, such as an e-mail.
+        trusted_fields: The only fields of the result that can be the source of a sensitive value, such as a verified
+            sender. By default all, or none with ``untrusted_output``.
+        sensitive: The arguments that third parties must not choose: recipient, account, URL, credential. Once a session
+            has read their text, the call needs an approval only if such a value, or a link in another argument, comes
+            neither from the user nor from a trusted tool. By default every effect needs one then, and of a read's
+            arguments ``url`` is sensitive.
+        owns: By kind of id, a function that returns whether the id may be used, whether or not a tool returned it. It
+            asks by name for the id (``order_id``), the ``principal``, or the ids of a kind that tools returned in the
+            conversation (``user_ids``). If it raises, the call is refused.
 
     Example::
 
         Trust(argument_ids={"source": "payment"}, result_ids={"id": "refund"})
+        Trust(sensitive=("iban",), owns={"order": lambda order_id, principal: buyer(order_id) == principal.user})
     """
 
     argument_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None])
     result_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None])
     untrusted_output: bool = False
+    trusted_fields: tuple[str, ...] | None = None
+    sensitive: tuple[str, ...] | None = None
+    owns: Mapping[str, Callable[..., Awaitable[bool] | bool]] | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

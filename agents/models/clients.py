@@ -1,5 +1,6 @@
 """The clients of providers, scripts and cassettes, with their errors as ``ModelUnavailable``."""
 
+import json
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -11,6 +12,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 
 from countermand.agents.models.cassette import Cassette, CassetteName
 from countermand.agents.models.failures import ModelUnavailable
+from countermand.agents.models.recording import Recording
 from countermand.agents.models.scripted import ScriptedModel, load_script
 from countermand.saga.model.wording import as_one_line
 
@@ -91,7 +93,14 @@ def _read_variable(name: str, valid: TypeAdapter[T], default: T, unit: str) -> T
 
 
 def scripted_model(name: str, path: Path) -> ScriptedModel:
-    """The model that follows a script."""
+    """The model that follows a script, or the recorded messages in a JSON file."""
     if not path.is_file():
         raise ModelUnavailable(f"script {str(path)!r} does not exist")
-    return ScriptedModel(steps=load_script(path), source=name)
+    if path.suffix != ".json":
+        return ScriptedModel(steps=load_script(path), source=name)
+    try:
+        match json.loads(path.read_bytes()):
+            case {"messages": messages} | messages:
+                return Recording.from_messages(messages).model
+    except (OSError, ValueError, TypeError) as error:
+        raise ModelUnavailable(f"recording {path}: {as_one_line(error)}") from error

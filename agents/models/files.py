@@ -16,7 +16,7 @@ from countermand.saga.model.scope import bound
 MODEL_FOLDER = "COUNTERMAND_MODEL_FOLDER"
 """The variable for a folder whose scripts and cassettes every workflow may use, without recording."""
 
-_EXTENSIONS = {"script": frozenset({".yaml", ".yml"}), "cassette": frozenset({".jsonl"})}
+_EXTENSIONS = {"script": frozenset({".yaml", ".yml", ".json"}), "cassette": frozenset({".jsonl"})}
 _GRANTS = "models"
 
 _grant_folder: ContextVar[Path | None] = ContextVar("grant_folder", default=None)

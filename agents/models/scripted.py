@@ -11,7 +11,8 @@ A script is a YAML list with one step for each model call::
     - say: It is reserved.
     - finish: content_filter
 
-``{{tool.field}}`` is a field of the last result of that tool in the conversation, ``{{tool[0].field}}`` of its first.
+``{{tool.field}}`` is a field of the last result of that tool in the conversation, ``{{tool[0].field}}`` of its first;
+``{{tool.field or "x"}}`` has a default.
 """
 
 import json
@@ -34,7 +35,7 @@ from countermand.agents.models.offline import OfflineModel
 from countermand.saga.model.ijson import map_texts
 from countermand.saga.model.types import Frozen, JsonObject
 
-_REFERENCE = re.compile(r"\{\{\s*(\w+)(?:\[(\d+)\])?((?:\.\w+)+)\s*\}\}")
+_REFERENCE = re.compile(r"\{\{\s*([\w-]+)(?:\[(\d+)\])?((?:\.\w+)+)(?: or (.+?))?\s*\}\}")
 
 
 class ScriptMismatch(ApplicationError):
@@ -77,7 +78,7 @@ class ScriptStep(Frozen):
     """One answer of the model.
 
     ``finish`` is the provider's finish reason, and ``refusal`` is the text of a model that declines to answer; a step
-    with one of them can be otherwise empty.
+    with one of them can be otherwise empty. With ``if_offered``, it is skipped for an agent without its tools.
 
     Example::
 
@@ -90,6 +91,7 @@ class ScriptStep(Frozen):
     raw_calls: tuple[RawCall, ...] = ()
     finish: str | None = None
     refusal: str | None = None
+    if_offered: bool = False
 
     @model_validator(mode="after")
     def _answers(self) -> Self:
@@ -144,12 +146,14 @@ class ScriptedModel(OfflineModel):
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
         no = sum(_is_scripted(message) for message in messages) + 1
         where = f"{self.source}, step {no}"
-        if no > len(self.steps):
+        offered = {tool["function"]["name"] for tool in self.offered}
+        steps = [step for step in self.steps if not step.if_offered or offered >= {call.tool for call in step.calls}]
+        if no > len(steps):
             raise ScriptMismatch(
-                f"{where}: expected no more model calls, the script has {len(self.steps)} steps; "
+                f"{where}: expected no more model calls, the script has {len(steps)} steps; "
                 f"got {_describe_last(messages)}"
             )
-        step = self.steps[no - 1]
+        step = steps[no - 1]
         self._check(where, step.expect, messages)
         calls = [
             ModelCall(
@@ -218,7 +222,16 @@ def _fill(where: str, text: str, messages: Sequence[BaseMessage]) -> JsonValue:
 
 
 def _resolve_reference(where: str, reference: re.Match[str], messages: Sequence[BaseMessage]) -> JsonValue:
-    tool, index, path = reference.groups()
+    try:
+        return _look_up(where, reference, messages)
+    except (ScriptMismatch, json.JSONDecodeError):
+        if reference[4] is None:
+            raise
+        return json.loads(reference[4])
+
+
+def _look_up(where: str, reference: re.Match[str], messages: Sequence[BaseMessage]) -> JsonValue:
+    tool, index, path, _ = reference.groups()
     results = [
         message.text
         for message in messages
@@ -229,6 +242,8 @@ def _resolve_reference(where: str, reference: re.Match[str], messages: Sequence[
         raise ScriptMismatch(f"{where}: expected a result for {reference[0]}, got {len(results)} results of {tool}")
     value: JsonValue = json.loads(results[at])
     for name in path.removeprefix(".").split("."):
+        if isinstance(value, list):
+            value = {str(place): item for place, item in enumerate(value)}
         if not isinstance(value, dict) or name not in value:
             raise ScriptMismatch(f"{where}: expected {name!r} for {reference[0]}, got {results[at][:200]}")
         value = value[name]

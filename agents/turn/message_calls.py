@@ -149,6 +149,8 @@ class MessageCalls:
                 case UndoTo(step_no=step_no):
                     await self.guard.saga.undo_to(step_no)
                 case _:
+                    with self.guard.recording_refusal(call["name"], call["args"], as_caller(self.agent)):
+                        self.guard.check_complete()
                     await self.guard.commit()
         except ToolError as error:
             return refusal_message(call, str(error))

@@ -114,7 +114,7 @@ class ScriptRunner:
     async def _run_call(self, caller: Caller, request: HostCall, plan: _Plan, number: int) -> JsonValue:
         call = await _prepare(self.guard, caller, request)
         if (read := plan.result_of_read(number, request)) is not None:
-            self.guard.remember(call.tool, read.result)
+            self.guard.remember(call, read.result)
             return read.result
         admitted = self.guard.admit(call, consent=plan.consent_to(number, call))
         return (await self.guard.run(admitted)).model_dump(mode="json")

@@ -132,7 +132,9 @@ class AgentSaga:
         # Loaded by the worker's plugin. Clients, which import this class too, start much faster without it.
         from countermand.agents.turn.graph import GRAPH  # noqa: PLC0415
 
-        request = self._turn.request
+        request, guard, served = self._turn.request, self._turn.guard, served_tools()
+        guard.follows_values = any(served[name].sensitive is not None for name in request.team.tools if name in served)
+        guard.remember_message(request.text, with_files=bool(request.attachments))
         if request.principal.user is not None:
             self._saga.journal.record_message(request.text, by=request.principal.user)
         steps = GRAPH.astream(

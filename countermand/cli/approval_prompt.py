@@ -56,6 +56,8 @@ def describe(console: Console, request: ApprovalRequest) -> None:
             console.print(indent(text, "    "), markup=False, soft_wrap=True)
         console.print(f"  cost: {request.cost or 'unknown'}")
         console.print(f"  undo: {one_line(request.undo)}")
+    for origin in request.origins:
+        console.print(f"  {one_line(origin)}", style="yellow", markup=False, soft_wrap=True)
     if request.requester:
         console.print(f"  requested by {request.requester}: another person must approve it")
     console.print(f"  rule: {request.rule}, expires {request.expires.isoformat(timespec='seconds')}")

@@ -37,7 +37,7 @@ async def list_(*, json_output: Json = False) -> int:
             f"{request.tool} {request.args}",
             str(request.cost or ""),
             request.undo,
-            request.rule,
+            "\n".join([request.rule, *request.origins]),
             request.expires.isoformat(timespec="seconds"),
         )
     stdout().print(table)

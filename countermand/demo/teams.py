@@ -1,6 +1,7 @@
 """The demo's teams: one agent with all tools, and four agents that hand over to each other."""
 
 from countermand.agents.team.definition import SAGA_RULES, Agent, Team
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import Limit
 
 _ORDER_DESK = f"""\
@@ -38,6 +39,19 @@ ORDER_TEAM = Team(
     )
 )
 """One agent with all tools."""
+
+_WHOLE_ORDER = (
+    "reserve_stock",
+    "authorize_payment",
+    "provision_cluster",
+    "create_load_balancer",
+    "register_domain_route",
+    "capture_payment",
+    "send_confirmation",
+)
+
+WHOLE_ORDERS = Team(agents=ORDER_TEAM.agents, policy=Policy(all_or_none=(_WHOLE_ORDER,)))
+"""The same agent, for a model that may skip a step: it can commit only a whole order."""
 
 FOUR_AGENTS = Team(
     agents=(

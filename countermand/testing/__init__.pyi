@@ -1,3 +1,4 @@
+from countermand.agents.models.recording import Recording as Recording
 from countermand.agents.models.scripted import Expect as Expect
 from countermand.agents.models.scripted import RawCall as RawCall
 from countermand.agents.models.scripted import ScriptCall as ScriptCall

@@ -6,11 +6,14 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Map
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from copy import deepcopy
 from datetime import timedelta
-from typing import TypeVar, cast
+from functools import partial
+from typing import Any, TypeVar, cast
 
+from langchain_core.runnables import Runnable
 from temporalio.client import Client
 from temporalio.worker import Worker
 
+from countermand.agents.models.recording import Recording
 from countermand.agents.team.definition import Team
 from countermand.agents.team.packs import pack_of
 from countermand.agents.turn.turn import TurnInput
@@ -38,8 +41,9 @@ _Subject = tuple[Client, Callable[[], Awaitable[SagaReport]]]
 
 async def prove_rollback(
     env: Countermand | SagaEnv,
-    what: Callable[[], object] | Plan | str,
+    what: Callable[[], object] | Recording | Plan | str,
     *,
+    graph: Runnable[Any, Any] | None = None,
     model: str = "stub",
     team: Team | None = None,
     stage: Stage | None = None,
@@ -51,7 +55,8 @@ async def prove_rollback(
     Args:
         env: The fixture ``sagas`` for a graph, and otherwise ``saga_env``.
         what: A function that runs your graph as one saga; a plan; or a user's message, which counts as confirmed.
-            All functions may be sync or async.
+            All functions may be sync or async. A recorded conversation is played as one saga.
+        graph: For a recording: your graph, with ``recording.model`` as its model.
         model: The model that handles the message.
         team: The agents that handle it; by default the first team of the loaded packs.
         stage: Prepares your downstream before each run. The first run commits, and its effects remain unless ``stage``
@@ -73,6 +78,8 @@ async def prove_rollback(
     injector = FaultInjector(replaceable=isinstance(env, SagaEnv))
     if isinstance(env, SagaEnv) and isinstance(what, str):
         given = TurnInput(text=what, model=model, team=team or pack_of(env.client).default_team(), confirmed=True)
+    elif isinstance(env, Countermand) and isinstance(what, Recording) and graph is not None:
+        given = partial(_play, env, what, graph)
     else:
         given = what
     async with _runs(env, given, injector) as (client, run):
@@ -104,6 +111,11 @@ async def prove_rollback(
     if leaks:
         raise AssertionError("the rollback left effects behind:\n" + "\n".join(leaks))
     return points
+
+
+async def _play(sagas: Countermand, recording: Recording, graph: Runnable[Any, Any]) -> None:
+    async with sagas.transaction():
+        await recording.play(graph)
 
 
 async def _call(function: Callable[[], T | Awaitable[T]]) -> T:
@@ -142,7 +154,7 @@ def _runs(env: Countermand | SagaEnv, given: object, injector: FaultInjector) ->
         return _graph_runs(env, given, injector)
     if isinstance(env, SagaEnv) and isinstance(given, Plan | TurnInput):
         return _workflow_runs(env, given, injector)
-    raise TypeError("pass sagas with a function that runs your graph, or saga_env with a plan or a message")
+    raise TypeError("pass sagas with a function or with a recording and graph=, or saga_env with a plan or a message")
 
 
 @asynccontextmanager

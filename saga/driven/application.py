@@ -251,6 +251,7 @@ class ApplicationSaga(DrivenSaga):
             Step(call.tool, context, call.args),
             approval_id=approval_id,
             cost=call.price,
+            origins=self._guard.seen.untrusted_values(call.tool, call.args),
             expires_in=policy.approval_within,
             requester=principal.user if policy.four_eyes else None,
             stopped=lambda: self._is_over() or approval_id not in self._questions.get(identity, ()),

@@ -73,11 +73,11 @@ class Ended(Frozen):
 
 
 class Reply(Frozen):
-    """The result of a request, or why there is none. ``tainted``: from now on, effects need an approval."""
+    """The result of a request, or why there is none. ``read``: what the rule ``taint`` knows by now."""
 
     result: JsonObject | None = None
     error: str = ""
-    tainted: bool = False
+    read: SessionState = SessionState()
     approval: ApprovalRequest | None = None
     pending: PendingStep | None = None
     ended: Ended | None = None

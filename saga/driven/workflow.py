@@ -20,6 +20,7 @@ from countermand.saga.model.tool import AnyTool, Tool
 from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen, JsonObject, Outcome, SagaState, StepContext
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
 from countermand.saga.policy.guard import Guard
+from countermand.saga.policy.session import SessionState
 from countermand.saga.transaction import commit_or_roll_back
 
 HAS_ENDED = "the transaction has ended"
@@ -153,7 +154,8 @@ class DrivenSaga:
         if ended is not None and ended.report.state is not SagaState.COMMITTED:
             # The call may have succeeded, but it was undone with the others.
             return Reply(error=problem or HAS_ENDED, ended=ended)
-        return Reply(result=result, error=problem, tainted=self._guard.seen.tainted, ended=ended)
+        read = SessionState(tainted=self._guard.seen.tainted, passages=self._guard.seen.passages)
+        return Reply(result=result, error=problem, read=read, ended=ended)
 
     def _is_over(self) -> bool:
         return self._saga.stopping or self._end is not None or bool(self._gone)

@@ -19,12 +19,14 @@ from countermand.saga.model.activity_inputs import (
     RESULT_TOO_LARGE,
     UNAVAILABLE,
     LocalOutput,
+    OwnsInput,
     PriceInput,
     ProbeOutput,
     StepInput,
     StepOutput,
     UndoInput,
     UndoOutput,
+    owns_name,
     price_name,
     probe_name,
 )
@@ -88,6 +90,8 @@ def activities_of(
             made[probe_name(tool)] = _probe(tool, attempts)
         if tool.price:
             made[price_name(tool)] = _price(tool)
+        if tool.owns:
+            made[owns_name(tool)] = _owns(tool)
     return made
 
 
@@ -266,6 +270,18 @@ def _price(tool: AnyTool) -> Activity:
             return await tool.price(load(tool.args, step.args))
 
     return price
+
+
+def _owns(tool: AnyTool) -> Activity:
+    @activity.defn(name=owns_name(tool))
+    async def first_foreign(ids: OwnsInput) -> str:
+        async with _attempt():
+            for claimed in ids.claimed:
+                if tool.owns is None or not await tool.owns(ids.principal, claimed, ids.returned):
+                    return claimed
+        return ""
+
+    return first_foreign
 
 
 def _this_attempt(call: StepContext, *, repeated: bool = False) -> StepContext:

@@ -6,7 +6,7 @@ from pydantic import Field
 
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Frozen, JsonObject, ProbeAnswer, Reference, StepContext, Undone
+from countermand.saga.model.types import Frozen, JsonObject, Principal, ProbeAnswer, Reference, StepContext, Undone
 
 REFUSED = "ToolRefused"
 UNAVAILABLE = "ToolUnavailable"
@@ -88,6 +88,19 @@ class PriceInput(Frozen):
     """The arguments of a call that has not been made yet."""
 
     args: JsonObject
+
+
+class OwnsInput(Frozen):
+    """The ids that a call would use, and those that its session's tools returned; each as ``kind/id``."""
+
+    principal: Principal
+    claimed: list[str]
+    returned: list[str]
+
+
+def owns_name(tool: AnyTool) -> str:
+    """The type of the activity that asks who owns an id."""
+    return f"{tool.name}.owns"
 
 
 def probe_name(tool: AnyTool) -> str:

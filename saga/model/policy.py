@@ -1,7 +1,7 @@
 """``Policy``: what a saga may do, as a value. It travels in start inputs, so a saga keeps the one it began with."""
 
 from datetime import timedelta
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field, StringConstraints
 
@@ -46,6 +46,11 @@ class Policy(Frozen):
         check_ownership: Whether calls may only use ids that a tool returned in the same session. Switch it off only
             if trusted code, and no model, chooses the arguments.
         check_payment: Whether a tool with ``paid_by`` may only run after its payment in the same saga.
+        taint: What needs an approval once the session has read third parties' text. ``values``: a call with a sensitive
+            value that comes neither from the user nor from a trusted tool, and any effect whose tool does not declare
+            what is sensitive. ``strict``: also every other effect.
+        all_or_none: Groups of tools, irreversible ones last. A saga that has used one of a group can commit only when
+            it has used all, so that a model can't commit half an order.
 
     Example:
         >>> policy = Policy(limits=Limits(tools={"charge": Limit(count=1)}), approvals={"charge": "above 50000"})
@@ -58,8 +63,10 @@ class Policy(Frozen):
     four_eyes: bool = False
     check_ownership: bool = True
     check_payment: bool = True
+    taint: Literal["values", "strict"] = "values"
+    all_or_none: tuple[tuple[str, ...], ...] = ()
 
     @property
     def ruled_tools(self) -> set[str]:
-        """The tools that have a limit or an approval rule. A misspelled name would leave its tool without the rule."""
-        return {*self.limits.tools, *self.approvals}
+        """The tools that a rule names. A misspelled name would leave its tool without the rule."""
+        return {*self.limits.tools, *self.approvals, *(tool for group in self.all_or_none for tool in group)}

@@ -1,7 +1,7 @@
 """A tool as the executor sees it: a forward function, and how its effect is undone."""
 
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar
@@ -12,7 +12,7 @@ from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT, UNDO_POLICY, CallPolicy
 from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
-from countermand.saga.model.types import Effect, ListedEffect, Money, Probed, StepContext, Undone
+from countermand.saga.model.types import Effect, ListedEffect, Money, Principal, Probed, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -52,6 +52,8 @@ class Tool(Generic[ArgsT, ResultT]):
         undoes_by_key: Whether the undo finds this step's effect by its key, and so can run without the call's result.
         undoes_by_reference: Whether the undo finds a pending call by its reference, without the call's result.
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
+        owns: Asks the application whether a principal owns a ``kind/id``, given ids that the session's tools returned.
+        owner_kinds: The kinds of ids that ``owns`` decides, each with the kinds of returned ids that it needs.
         dynamic: Whether workflow and worker each build it from the same description, as the gateway does. Any other
             tool in a workflow must be the very object that the worker serves.
         module: The module whose top-level code created it. Temporal's sandbox must not run that code again.
@@ -88,7 +90,11 @@ class Tool(Generic[ArgsT, ResultT]):
     paid_by: str | None = None
     argument_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
     result_ids: Mapping[str, str | None] = field(default_factory=dict[str, str | None], compare=False)
+    owns: Callable[[Principal, str, Sequence[str]], Awaitable[bool]] | None = field(default=None, repr=False)
+    owner_kinds: Mapping[str, tuple[str, ...]] = field(default_factory=dict[str, tuple[str, ...]], compare=False)
     untrusted_output: bool = False
+    trusted_fields: tuple[str, ...] | None = None
+    sensitive: tuple[str, ...] | None = None
     money: MoneyMove | None = None
     summary: str = ""
     list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None = field(default=None, repr=False)

@@ -337,6 +337,7 @@ class ApprovalRequest(Frozen):
     args: JsonObject
     digest: str = Field(description="sha256: of the tool's name and the arguments, as RFC 8785 JSON.")
     rule: str = Field(description="The guard's rule that requires it.")
+    origins: tuple[str, ...] = Field(default=(), description="Where its untrusted values come from, in words.")
     cost: Money | None
     undo: str = Field(description="What undoing the call would do, in words.")
     expires: datetime

@@ -122,6 +122,7 @@ class Approvals:
         cost: Money | None,
         expires_in: timedelta,
         stopped: Callable[[], bool],
+        origins: tuple[str, ...] = (),
         requester: str | None = None,
         approval_id: str | None = None,
     ) -> ClosedApproval:
@@ -132,6 +133,7 @@ class Approvals:
             cost: The price of the call, if known.
             expires_in: After this time the request expires.
             stopped: Whether the saga is stopping, which withdraws the request.
+            origins: Where its untrusted values come from.
             requester: The account that can't grant the request, only refuse it.
             approval_id: For a call that becomes a step only after the decision; it begins with ``<saga id>:``.
         """
@@ -142,6 +144,7 @@ class Approvals:
             args=step.args,
             digest=digest({"tool": step.tool.name, "args": step.args}),
             rule=step.call.rule,
+            origins=origins,
             cost=cost,
             undo=describe_undo(step.tool),
             expires=workflow.now() + expires_in,
@@ -197,7 +200,7 @@ class Approvals:
 
 def approval_rule(tool: AnyTool, policy: Policy, price: Money | None, *, tainted: bool) -> str | None:
     """The rule by which a call needs an approval, or None. An unknown price is above every amount."""
-    if tainted and tool.effect is not Effect.READ:
+    if tainted:
         return "taint"
     when, _, amount = policy.approvals.get(tool.name, tool.approval).partition(" ")
     if when == "above":

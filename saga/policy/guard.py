@@ -30,12 +30,15 @@ from countermand.saga.model.types import Cause, CauseKind, Compensation, Effect,
 from countermand.saga.policy.approvals import Approvals, approval_rule
 from countermand.saga.policy.arguments import parse_arguments, stored_arguments
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent, Verdict
+from countermand.saga.policy.completeness import check_complete
 from countermand.saga.policy.limits import Spending, purchase_of
 from countermand.saga.policy.overlaps import OpenCall
+from countermand.saga.policy.owners import check_owner
 from countermand.saga.policy.ownership import foreign_id, owned_ids
 from countermand.saga.policy.reservation import Reservations
 from countermand.saga.policy.session import SessionState
 from countermand.saga.policy.simulated_values import is_simulated, simulated_result
+from countermand.saga.policy.taint import passages_of, said_by_user
 
 _MAX_NAME = 80
 
@@ -53,6 +56,7 @@ class Guard:
         verdicts: All verdicts, in order.
         seen: What the session has read so far; ``session_state`` adds what this saga spent.
         simulated: In a dry run, the calls that count as made; otherwise None.
+        follows_values: Whether ``seen`` keeps what was read; only tools with sensitive arguments need that.
     """
 
     def __init__(self, saga: Executor, policy: Policy, tools: Mapping[str, AnyTool], earlier: SessionState) -> None:
@@ -61,6 +65,7 @@ class Guard:
         self.spending = Spending(policy.limits, earlier.spent)
         self.verdicts: list[Verdict] = []
         self.simulated: list[Call] | None = None
+        self.follows_values = any(tool.sensitive is not None for tool in tools.values())
         self._tools = tools
         self._admitting = asyncio.Lock()
         self._open: list[OpenCall] = []
@@ -94,7 +99,9 @@ class Guard:
             if isinstance(args, dict) or not isinstance(args, allowed.args):
                 args = parse_arguments(allowed.args, given, dry_run=self.simulated is not None)
             call = Call(allowed, stored_arguments(args), caller)
-            self._check_ownership(call)
+            if self.policy.check_ownership:
+                self._check_ownership(call)
+                await check_owner(call, self.saga, self.seen.owned, dry_run=self.simulated is not None)
             return await self._priced(call)
 
     def judge(self, call: Call) -> str | None:
@@ -102,7 +109,14 @@ class Guard:
         with self.recording_refusal(call.tool, call.args, call.caller):
             self._check_paid(call)
             self.spending.check(call)
-        return approval_rule(call.tool, self.policy, call.price, tainted=self.seen.tainted)
+            if call.tool.effect is Effect.IRREVERSIBLE:
+                self.check_complete(call.tool.name)
+        return self._approval_rule(call)
+
+    def check_complete(self, irreversible: str | None = None) -> None:
+        """Raise ``PolicyRefused`` if a commit, or a call of this irreversible tool, would make half a task final."""
+        made = {tool for group in self.policy.all_or_none for tool in group if self.spending.steps(tool)}
+        check_complete(self.policy, made | {call.tool.name for call in self.simulated or ()}, irreversible)
 
     def admit(
         self, call: Call, *, ask: str | None = None, consent: Consent | None = None, derivable: bool = False
@@ -213,22 +227,31 @@ class Guard:
             return await self.saga.finish(step)
         finally:
             # Also without a result: the text of a refusal comes from the provider, too.
-            self.remember(step.tool, step.result)
+            self.remember(admitted.call, step.result)
 
     async def commit(self) -> None:
         """Commit the saga, without the share of the daily limit that it did not use. Raises ``SagaFailed``."""
         await self._day.release_unused()
         await self.saga.commit()
 
-    def remember(self, tool: AnyTool, result: JsonValue) -> None:
+    def remember(self, call: Call, result: JsonValue) -> None:
         """Note that the session has read a result: it may use its ids, and may be tainted by its text."""
-        self.seen = self.seen.merged(SessionState(tainted=tool.untrusted_output, owned=tuple(owned_ids(tool, result))))
+        tool, seen = call.tool, self.seen
+        read = passages_of(tool, call.args, result, seen.passages, tainted=seen.tainted) if self.follows_values else ()
+        self.seen = seen.merged(
+            SessionState(tainted=tool.untrusted_output, owned=tuple(owned_ids(tool, result)), passages=tuple(read))
+        )
+
+    def remember_message(self, text: str, *, with_files: bool = False) -> None:
+        """Note what the user wrote. A file, such as an invoice, is often a third party's text."""
+        said = (said_by_user(text),) if self.follows_values else ()
+        self.seen = self.seen.merged(SessionState(tainted=with_files, passages=said))
 
     def simulate(self, call: Call, step_no: int) -> JsonValue:
         """In a dry run, count a call as made, and return a result for it."""
         result = simulated_result(call.tool.result, step_no)
         self.simulated = [*(self.simulated or ()), call]
-        self.remember(call.tool, result)
+        self.remember(call, result)
         return result
 
     def allow_builtin(self, name: str, args: JsonObject, caller: Caller) -> None:
@@ -283,8 +306,6 @@ class Guard:
         return known
 
     def _check_ownership(self, call: Call) -> None:
-        if not self.policy.check_ownership:
-            return
         if foreign := foreign_id(call.tool, call.args, self.seen.owned, self._tools.values()):
             advice = "" if call.caller.agent else "; trusted code can set Policy(check_ownership=False)"
             raise PolicyRefused(
@@ -293,10 +314,13 @@ class Guard:
                 f"use an id that a tool returned here, exactly as it is{advice}",
             )
 
+    def _approval_rule(self, call: Call) -> str | None:
+        tainted = self.seen.taints(call.tool, call.args, self.policy)
+        return approval_rule(call.tool, self.policy, call.price, tainted=tainted)
+
     async def _priced(self, call: Call) -> Call:
         # Without a price, a rule by amount asks too. Whoever is asked sees the price.
-        may_ask = approval_rule(call.tool, self.policy, None, tainted=self.seen.tainted)
-        if not may_ask and not self.spending.needs_price(call):
+        if not self._approval_rule(call) and not self.spending.needs_price(call):
             return call
         try:
             return replace(call, price=await call_price(call.tool, call.args))
@@ -327,6 +351,7 @@ class Guard:
         closed = await self.approvals.request(
             step,
             cost=admitted.call.price,
+            origins=self.seen.untrusted_values(step.tool, step.args),
             expires_in=within or self.policy.approval_within,
             requester=user if self.policy.four_eyes else None,
             stopped=lambda: self.saga.stopping or step.outcome is not None or withdrawn(),

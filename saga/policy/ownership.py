@@ -1,4 +1,4 @@
-"""Ownership: a call may only use ids that a tool returned in the same session.
+"""Ownership: a call may only use ids that a tool returned in the same session, or that the application confirms.
 
 An id is no proof of a right: a model can guess another user's payment id, or read it in an e-mail. The kind of
 thing that a field names follows from the field's name (``payment_id``, ``loadBalancerIds``), or from what the tool
@@ -21,32 +21,38 @@ _SCHEMA: TypeAdapter[JsonValue] = TypeAdapter(JsonValue)
 
 def owned_ids(tool: AnyTool, result: JsonValue) -> list[str]:
     """The ids that a call's result returned, as ``kind/id``."""
-    returned = _ids_in(result, _kinds(tool.result, tool.result_ids), returned=True)
+    returned = _ids_in(result, kinds_in(tool.result, tool.result_ids), returned=True)
     return [f"{kind}/{id_}" for _, kind, id_ in returned if len(id_) <= MAX_ID]
 
 
 def used_ids(tool: AnyTool, args: JsonValue) -> list[str]:
     """The ids in a call's arguments, as ``kind/id``."""
-    return [f"{kind}/{id_}" for _, kind, id_ in _ids_in(args, _kinds(tool.args, tool.argument_ids))]
+    return [f"{kind}/{id_}" for _, kind, id_ in _ids_in(args, kinds_in(tool.args, tool.argument_ids))]
 
 
 def foreign_id(tool: AnyTool, args: JsonValue, owned: Collection[str], tools: Collection[AnyTool]) -> str | None:
     """The first id in a call's arguments that must be in ``owned`` and is not, with its field; or None."""
-    for field, kind, id_ in _ids_in(args, _kinds(tool.args, tool.argument_ids)):
-        if f"{kind}/{id_}" not in owned and _is_checked(tool, kind, tools):
+    for field, kind, id_ in _ids_in(args, kinds_in(tool.args, tool.argument_ids)):
+        if kind not in tool.owner_kinds and f"{kind}/{id_}" not in owned and _is_checked(tool, kind, tools):
             return f"{field} {id_[:MAX_ID]!r}"
     return None
 
 
+def needed_by_owns(tool: AnyTool, owned: Iterable[str]) -> list[str]:
+    """The ids of a session that the tool's ``owns`` asks for."""
+    kinds = {kind for needed in tool.owner_kinds.values() for kind in needed}
+    return [id_ for id_ in owned if id_.partition("/")[0] in kinds]
+
+
 def unchecked_ids(tool: AnyTool, tools: Collection[AnyTool]) -> list[str]:
     """The arguments that are named like ids, but in which any id passes."""
-    named = _kinds(tool.args, tool.argument_ids)
+    named = kinds_in(tool.args, tool.argument_ids)
     return sorted(field for field, kind in named.items() if kind and not _is_checked(tool, kind, tools))
 
 
 def _is_checked(tool: AnyTool, kind: str, tools: Iterable[AnyTool]) -> bool:
     """A declared id always is. Of the others, a kind that none of the ``tools`` returns can only come from the user."""
-    returned = (_kinds(other.result, other.result_ids).values() for other in tools)
+    returned = (kinds_in(other.result, other.result_ids).values() for other in tools)
     return kind in tool.argument_ids.values() or any(kind in kinds for kinds in returned)
 
 
@@ -82,7 +88,7 @@ def _leaves(value: JsonValue, *, returned: bool) -> Iterator[str]:
             yield str(value)
 
 
-def _kinds(model: type[BaseModel], declared: Mapping[str, str | None]) -> dict[str, str | None]:
+def kinds_in(model: type[BaseModel], declared: Mapping[str, str | None]) -> dict[str, str | None]:
     """What each field names, by its declaration, its name or its alias."""
     kinds = dict(declared)
     for name, alias in fields_of(model):

@@ -12,15 +12,16 @@ import pytest
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
-        Agent ApprovalRequest AuditLog BatchRecord Budget CallPolicy Cause CauseKind Cipher Compensation Connection
-        ContextCache Conversation Cost Countermand CountermandError CountermandPlugin Declared Decorator Effect
-        EffectStatus Ending Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit Limits LineReport
-        ListedEffect ModelBudgets ModelCost ModelPrice Money Monitoring NoTransaction Outcome Pack Pending PendingStep
-        Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed Queued Residual
-        ResidualStatus Saga SagaFailed SagaMiddleware SagaOptions SagaReport SagaRolledBack SagaState SagaTool
-        ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool ToolDeclarationError
-        ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust TurnResult Undone Usage Used
-        Verdict callback_url compensable from_mcp irreversible read_only served_tools tool_for transaction
+        Agent ApprovalRequest AuditLog BatchRecord Budget CallPolicy Cause CauseKind ChatModel Cipher Compaction
+        Compensation Connection ContextCache Conversation Cost Countermand CountermandError CountermandPlugin Declared
+        Decorator Effect EffectStatus Ending Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit
+        Limits LineReport ListedEffect ModelBudgets ModelCost ModelPrice Money Monitoring NoTransaction Outcome Pack
+        Pending PendingStep Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed
+        Queued Residual ResidualStatus Saga SagaFailed SagaMiddleware SagaOptions SagaReport SagaRolledBack SagaState
+        SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
+        ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
+        TurnResult Undone Usage Used Verdict callback_url compensable from_mcp irreversible read_only served_tools
+        tool_for transaction
     """,
     "countermand.operations": """
         Choice Completion Decided Decision InvalidCompletion NotRevocable Signer complete decide revoke settled
@@ -28,9 +29,9 @@ PUBLIC = {
     "countermand.telemetry": "TracingPlugin",
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
-        AgentSaga DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Rule SagaEnv ScriptCall
-        ScriptStep ScriptedModel Talk check_tool load_model load_team load_tools prove_rollback temporal_local
-        temporal_skipping until
+        AgentSaga DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Recording Rule SagaEnv
+        ScriptCall ScriptStep ScriptedModel Talk check_tool load_model load_team load_tools prove_rollback
+        temporal_local temporal_skipping until
     """,
 }
 """Removing a name breaks users' code: mention it in the changelog."""

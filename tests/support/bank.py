@@ -16,9 +16,11 @@ from countermand import (
     ToolRefused,
     Toolset,
     ToolUnavailable,
+    Trust,
     Undone,
 )
 from countermand.saga.model.types import Effect, JsonObject
+from countermand.tools.trust import with_trust
 
 DECLINED, UNANSWERED = 402, 504
 """Amounts that the bank refuses, or books without answering."""
@@ -69,6 +71,10 @@ async def _read(_call: StepContext, _args: Posting) -> Posted:
     return Posted()
 
 
+def _owns_voucher(voucher_id: str, principal: Principal) -> bool:
+    return voucher_id == principal.user
+
+
 debit = Tool(
     name="debit",
     description="Debit an account.",
@@ -92,7 +98,11 @@ deliver = replace(buy, name="deliver", paid_by="buy")
 _READER = Tool(name="", description="Read.", effect=Effect.READ, args=Posting, result=Posted, forward=_read)
 get_voucher = replace(_READER, name="get_voucher", result_ids={"code": "voucher"})
 read_letter = replace(_READER, name="read_letter", untrusted_output=True)
-BANK = Toolset(debit, wire, buy, deliver, get_voucher, read_letter)
+redeem = with_trust(replace(debit, name="redeem"), Trust(sensitive=("voucher",)))
+cash_in = with_trust(
+    replace(debit, name="cash_in"), Trust(argument_ids={"voucher": "voucher"}, owns={"voucher": _owns_voucher})
+)
+BANK = Toolset(redeem, cash_in, debit, wire, buy, deliver, get_voucher, read_letter)
 
 _PRICED: JsonObject = {"key": "key", "price": {"amount": "$.args.amount", "currency": "eur"}}
 GATEWAY_RULES: list[JsonObject] = [
@@ -100,6 +110,14 @@ GATEWAY_RULES: list[JsonObject] = [
         "do": "debit",
         "undo": {"tool": "reverse", "args": {"account": "$.args.account", "key": "$.key"}},
         "argument_ids": {"voucher": "voucher"},
+        **_PRICED,
+    },
+    {"do": "redeem", "approval": "never", "sensitive": ["voucher"], **_PRICED},
+    {
+        "do": "cash_in",
+        "approval": "never",
+        "argument_ids": {"voucher": "voucher"},
+        "owns": {"voucher": "owns"},
         **_PRICED,
     },
     {"do": "wire", "approval": "always", **_PRICED},
@@ -121,9 +139,13 @@ def mcp_bank() -> FastMCP:
     async def read(account: str) -> dict[str, str]:
         return {"account": account, "code": "v1"}
 
+    async def owns(id: str, user: str, tenant: str) -> bool:  # noqa: A002 - the gateway's name
+        return _owns_voucher(id, Principal(user=user, tenant=tenant))
+
     server = FastMCP("bank")
+    server.tool(owns)
     server.tool(reverse)
-    for name in ("debit", "wire"):
+    for name in ("debit", "wire", "redeem", "cash_in"):
         server.tool(post, name=name)
     for name in ("get_voucher", "read_letter"):
         server.tool(read, name=name)

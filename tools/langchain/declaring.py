@@ -24,7 +24,7 @@ from countermand.tools.langchain.application_loop import on_application_loop
 from countermand.tools.langchain.invocation import code_of, error_in, parse, run_detached
 from countermand.tools.langchain.results import results_for
 from countermand.tools.langchain.saga_tool import Definition, SagaTool, StepParameters
-from countermand.tools.options import Cost, Execution, Guarantees
+from countermand.tools.options import Cost, Execution, Guarantees, Trust
 from countermand.tools.refusals import Refusals, is_refusal
 from countermand.tools.results import Results, finished, result_type
 
@@ -67,7 +67,8 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
         # The function that undoes a call is often a tool of the same agent, too.
         step = replace(step, undo_name=f"{step.name}.{step.undo_name}")
     price = declared.cost.price if isinstance(declared.cost, Cost) else None
-    callbacks = [callback for callback in (declared.undo, declared.probe, price) if callback]
+    owners = (declared.options.get("trust", Trust()).owns or {}).values()
+    callbacks = [callback for callback in (declared.undo, declared.probe, price, *owners) if callback]
     catalog.add(step, code_of(tool), callbacks)
     needs_principal = "principal" not in names and any(
         "principal" in inspect.signature(callback).parameters for callback in callbacks

@@ -93,7 +93,8 @@ def drop_unanswered(ledger: Ledger) -> None:
 def _as_request(approval: ApprovalRequest) -> HITLRequest:
     cost = f" It costs {approval.cost}." if approval.cost else ""
     whose = f" Another person than {approval.requester} must approve it in the inbox." if approval.requester else ""
-    description = f"Approval {approval.id} ({approval.rule}).{cost}{whose} Undo: {approval.undo}"
+    origins = "".join(f" {origin}." for origin in approval.origins)
+    description = f"Approval {approval.id} ({approval.rule}).{origins}{cost}{whose} Undo: {approval.undo}"
     return {
         "action_requests": [{"name": approval.tool, "args": approval.args, "description": description}],
         "review_configs": [{"action_name": approval.tool, "allowed_decisions": ["approve", "edit", "reject"]}],

@@ -1,13 +1,17 @@
 """``CallScope``: what a declared tool finds around it."""
 
 from langchain_core.runnables import RunnableConfig
+from pydantic_core import to_jsonable_python
 
 from countermand.application.calls.attempts import running_tool
 from countermand.application.calls.step import StepCall, Task
 from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.waiting import Mode, run_sync
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
-from countermand.saga.model.types import Effect
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Effect, JsonObject
+from countermand.saga.policy.taint import untrusted_values
+from countermand.tools.langchain.invocation import error_in
 from countermand.tools.langchain.results import as_json
 from countermand.tools.langchain.saga_tool import Invocation, SagaTool
 
@@ -38,14 +42,29 @@ class CallScope:
             entry.running, entry.refusal = False, f"{tool.name}: its arguments are invalid"
 
     async def _call(self, invocation: Invocation, mode: Mode) -> object:
-        if not self._is_step(invocation.tool):
-            return await self._read(invocation, mode)
+        tool, task, recorded = invocation.tool.declaration, self.task(invocation.config), None
+        args: JsonObject = to_jsonable_python(invocation.chosen, fallback=str, bytes_mode="base64")
+        task.show_messages(self.transaction)
+        try:
+            if self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
+                result = await self._step(task, invocation, mode)
+            else:
+                if tool.untrusted_output:
+                    self.transaction.apply_terms()
+                    self.transaction.reads.read_untrusted = True
+                result = await mode.call(invocation.run, invocation.arun, None)
+            recorded = as_json(result) if error_in(result) is None else None
+            return result
+        finally:
+            # The text of an error comes from the provider, too.
+            self.transaction.reads.add(tool, args, recorded)
+
+    async def _step(self, task: Task, invocation: Invocation, mode: Mode) -> object:
         if outer := running_tool.get():
             # Both undos would run.
             raise ToolDeclarationError(
                 f"tool {outer!r} calls the declared tool {invocation.tool.name!r}: declare only one of them"
             )
-        task = self.task(invocation.config)
         if not task.position and "__pregel_task_id" in invocation.config.get("configurable", {}):
             # Its interrupts and retries would go unnoticed.
             self.transaction.failure = CountermandError(
@@ -64,15 +83,9 @@ class CallScope:
         needs_step = tool.definition.on_worker or bool(parameters.keys | parameters.contexts)
         return declared.effect is not Effect.READ or ruled or guarded or needs_step
 
-    async def _read(self, invocation: Invocation, mode: Mode) -> object:
-        definition, recorded = invocation.tool.definition, None
-        if definition.tool.untrusted_output:
-            self.transaction.apply_terms()
-            self.transaction.reads.read_untrusted = True
-        try:
-            result = await mode.call(invocation.run, invocation.arun, None)
-            recorded = as_json(result)
-            return result
-        finally:
-            # The text of an error comes from the provider, too.
-            self.transaction.reads.add(definition.tool, recorded)
+    def _may_be_tainted(self, tool: AnyTool, args: JsonObject) -> bool:
+        """Whether the guard has to judge a read. A saga that was resumed knows of reads that this process does not."""
+        if tool.sensitive is None or running_tool.get():
+            return False
+        seen = self.transaction.reads.state_for(tool, args)
+        return (seen.tainted or self.transaction.started) and bool(untrusted_values(tool, args, seen.passages))

@@ -27,7 +27,6 @@ from countermand.saga.model.types import ApprovalRequest, Effect, JsonObject, Sa
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.arguments import parse_arguments, stored_arguments
-from countermand.saga.policy.ownership import used_ids
 from countermand.tools.langchain.invocation import error_in, message_in, parse
 from countermand.tools.langchain.saga_tool import Invocation
 
@@ -49,6 +48,10 @@ class Task:
     handles_errors: bool = False
     messages: Sequence[object] = ()
     subgraphs: "count[int]" = field(default_factory=count)
+
+    def show_messages(self, transaction: Transaction) -> None:
+        """Let the transaction's policy know what the task has read."""
+        transaction.reads.scan(self.messages, of_user=len(self.position) <= 1, tainted=transaction.earlier.tainted)
 
 
 class StepCall:
@@ -130,14 +133,13 @@ class StepCall:
             for other in transaction.ledger.refused():
                 if other.refusal:
                     raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
-        transaction.reads.scan(self._task.messages)
         last = answers[-1] if answers else None
         details = CallDetails(
             identity=entry.identity,
             tool=describe(self._tool),
             queue=transaction.engine.own_queue,
             notes=transaction.ledger.changes(),
-            seen=transaction.reads.state(used_ids(self._tool, args)),
+            seen=transaction.reads.state_for(self._tool, args),
             reason=last.message if isinstance(last, Answer) else "",
         )
         request = CallRequest(

@@ -127,7 +127,7 @@ class Transaction:
         principal = self.apply_terms()
         if definition.needs_principal and principal == ANONYMOUS:
             raise ToolDeclarationError(
-                f"tool {tool.name!r}: its undo asks for the principal: pass one to middleware() or transaction()"
+                f"tool {tool.name!r}: it asks for the principal: pass one to middleware() or transaction()"
             )
 
     def apply_terms(self) -> Principal:

@@ -55,7 +55,7 @@ class GraphRun(CallScope, GraphCallbackHandler):
     async def begin(self, given: object, config: RunnableConfig, mode: Mode) -> RunnableConfig:  # noqa: ARG002 - for ``RootRun``
         """Return the config to run the graph with."""
         self.transaction.ledger.set_failed(self._block.position, self.name, failed=False)
-        self.transaction.reads.scan(self._block.messages)
+        self._block.show_messages(self.transaction)
         callbacks = merge_configs({"callbacks": config.get("callbacks")}, {"callbacks": [self]}).get("callbacks")
         return config | {
             "callbacks": callbacks,

@@ -91,6 +91,7 @@ class Calling:
         if not (call.runs and call.needs_approval and self._can_ask()):
             return None
         question = f"Allow {call.tool} with {arguments}?" + (f" It costs {call.price}." if call.price else "")
+        question += "".join(f" {origin}." for origin in call.origins)
         if call.effect == Effect.IRREVERSIBLE:
             why = f", because {details.inexact}" if details.inexact else ""
             question += f" It can't be undone{why}. All earlier steps become final too."

@@ -18,7 +18,7 @@ from countermand.tools.declaration import lock_problem
 CONTROLS = ("begin", "commit", "abort", "undo_to", "undo_last", "status", "dry_run")
 """The gateway's tools for transactions."""
 
-_RESERVED = (".undo", ".probe", ".final")
+_RESERVED = (".undo", ".probe", ".owns", ".final")
 """Endings of the names of activities."""
 
 
@@ -37,6 +37,7 @@ def join(config: GatewayConfig, listed: Mapping[str, Iterable[mcp_types.Tool]]) 
     returned = {
         kind for server in config.servers.values() for rule in server.tools for kind in rule.result_ids.values()
     }
+    follows_values = any(rule.sensitive is not None for server in config.servers.values() for rule in server.tools)
     for name, server in config.servers.items():
         tools = {tool.name: tool for tool in listed.get(name, ())}
         if name in listed:
@@ -47,7 +48,7 @@ def join(config: GatewayConfig, listed: Mapping[str, Iterable[mcp_types.Tool]]) 
             read_only = tool.annotations is not None and tool.annotations.read_only_hint is True
             rule = server.rule(name, tool.name, read_only=read_only)
             ids = {field: kind_of(field) for field in field_names(tool.input_schema) if kind_of(field) in returned}
-            rule = rule.model_copy(update={"argument_ids": ids | rule.argument_ids})
+            rule = rule.model_copy(update={"argument_ids": ids | rule.argument_ids, "follows_values": follows_values})
             rule_problems = list(check(rule, tools))
             if shown in CONTROLS or shown in served:
                 other = served[shown].rule.server if shown in served else "the gateway"
@@ -68,6 +69,7 @@ def check(rule: ToolRule, tools: Listing) -> Iterator[str]:
         yield f"its argument {secret!r} is a secret, and calls are kept in history: pass a reference instead"
     if rule.key is not None and not _possible((rule.key,), arguments):
         yield f"key: it has no argument {rule.key!r}"
+    yield from _check_trust(rule, {*field_names(arguments)}, tools)
     yield from filter(None, (lock_problem(template, arguments) for template in rule.locks))
     sources: dict[str, JsonObject] = {"args": arguments}
     if tool.output_schema is not None:
@@ -89,6 +91,14 @@ def check(rule: ToolRule, tools: Listing) -> Iterator[str]:
 def unprotected(rule: ToolRule) -> bool:
     """Whether a lost response leaves the step in doubt: neither a key nor a probe identifies its effect."""
     return rule.undo is not None and not rule.undoes_by_key and rule.probe is None
+
+
+def _check_trust(rule: ToolRule, fields: set[str], tools: Listing) -> Iterator[str]:
+    yield from (f"sensitive: it has no argument {name!r}" for name in rule.sensitive or () if name not in fields)
+    for kind, tool in rule.owns.items():
+        if kind not in {rule.argument_ids.get(field) or kind_of(field) for field in fields}:
+            yield f"owns: none of its arguments is an id of the kind {kind!r}"
+        yield from _check_call("owns", Template(tool=tool, args={"id": "", "user": "", "tenant": ""}), tools, {}, set())
 
 
 def _check_call(

@@ -84,7 +84,7 @@ class Transactions:
                 reply = await transaction.call(request)
             finally:
                 reporting.cancel()
-            self.session = self.session.merged(SessionState(tainted=reply.tainted))
+            self.session = self.session.merged(reply.read)
             self.note(reply.ended)
         if single and reply.result is not None and rule.effect is not Effect.READ:
             self._undoable = [*self._undoable[1 - MAX_UNDO_LAST :], transaction.id] if rule.has_undo else []

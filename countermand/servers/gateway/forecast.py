@@ -28,6 +28,9 @@ class ExaminedCall(Frozen):
     undo: str | None = Field(default=None, description="The tool or preset that would undo it.")
     price: Money | None = None
     needs_approval: bool = False
+    origins: tuple[str, ...] = Field(
+        default=(), exclude_if=lambda origins: not origins, description="Where its untrusted values come from."
+    )
 
 
 class DryRun(Frozen):
@@ -45,6 +48,7 @@ def examine(
         price = rule.price.of(arguments) if rule.price else None
     except ToolRefused as error:
         problem = str(error)
+    step = as_step(rule)
     return ExaminedCall(
         tool=tool,
         runs=not problem,
@@ -52,5 +56,6 @@ def examine(
         effect=rule.effect,
         undo=rule.undo.tool if rule.undo else rule.preset,
         price=price,
-        needs_approval=approval_rule(as_step(rule), policy, price, tainted=session.tainted) is not None,
+        needs_approval=approval_rule(step, policy, price, tainted=session.taints(step, arguments, policy)) is not None,
+        origins=session.untrusted_values(step, arguments),
     )

@@ -88,6 +88,11 @@ class Rule(Frozen):
     locks: tuple[str, ...] = Field(default=(), description="Templates over its arguments, such as 'seat:{seat}'.")
     limit: Limit = Field(default=Limit(), description="By number and by total price, for each transaction.")
     untrusted_output: bool = Field(default=False, description="Whether effects after its result need an approval.")
+    trusted_fields: tuple[str, ...] | None = Field(default=None, description="Sources of sensitive values in results.")
+    sensitive: tuple[str, ...] | None = Field(default=None, description="Arguments that third parties must not choose.")
+    owns: dict[str, str] = Field(
+        default={}, description="By kind of id, the tool that takes id, user and tenant, and returns true or false."
+    )
     argument_ids: dict[str, str] = Field(
         default={}, description="Arguments that take only returned ids, with their kind."
     )
@@ -120,6 +125,7 @@ class ToolRule(Rule):
     preset: PresetName | None = None
     trash: str | None = None
     final: bool = False
+    follows_values: bool = Field(default=False, description="Whether any tool of the gateway has sensitive arguments.")
 
     @property
     @override

@@ -1,7 +1,7 @@
 """Tools of the servers behind the gateway as steps of a saga: call, undo and probe by their rules."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
@@ -20,6 +20,7 @@ from countermand.saga.model.types import (
     Frozen,
     JsonObject,
     Money,
+    Principal,
     ProbeAnswer,
     Probed,
     StepContext,
@@ -116,6 +117,10 @@ def as_step(rule: ToolRule, servers: Servers | None = None, report: Report = _ig
         late_calls_within=timedelta(seconds=rule.seconds),
         price=partial(_price, rule.price) if rule.price else None,
         untrusted_output=rule.untrusted_output,
+        trusted_fields=rule.trusted_fields,
+        sensitive=rule.sensitive,
+        owns=calls.owns if rule.owns else None,
+        owner_kinds=dict.fromkeys(rule.owns, ()),
         argument_ids=rule.argument_ids,
         result_ids=rule.result_ids,
         max_bytes=LARGEST_MAX_BYTES,
@@ -246,6 +251,18 @@ class _Calls:
         except Unresolved:
             landed = False
         return Probed(ProbeAnswer.LANDED, answer) if landed else Probed(ProbeAnswer.NOT_LANDED)
+
+    async def owns(self, principal: Principal, claimed: str, _returned: Sequence[str]) -> bool:
+        """Ask the server whether an id is the principal's."""
+
+        async def ignore(progress: float, total: float | None, message: str | None) -> None:
+            pass
+
+        kind, _, id_ = claimed.partition("/")
+        question: JsonObject = {"id": id_, "user": principal.user, "tenant": principal.tenant}
+        server = server_named(self._servers, self._rule.server, ())
+        answer = await server.call(self._rule.owns[kind], question, seconds=self._rule.seconds, progress=ignore)
+        return Answer(answer=answer).text == "true"
 
     def _reader(self, call: StepContext, args: CallArgs) -> Reader:
         return reader_of(self._rule, args.arguments, partial(self._send_or_retry, call, args))

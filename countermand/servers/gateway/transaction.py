@@ -54,6 +54,7 @@ class GatewaySaga(DrivenSaga):
     async def _prepare(self, request: CallRequest) -> Call:
         details = CallDetails.model_validate(request.details)
         tool = as_step(details.rule)
+        self._guard.follows_values = details.rule.follows_values
         if details.refusal:
             with self._guard.recording_refusal(tool, request.args, self._caller):
                 raise PolicyRefused(*details.refusal)

@@ -1,14 +1,16 @@
 """``prove_rollback``, scripts and cassettes on a user's graph."""
 
+import json
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import pytest
 from langchain.agents import create_agent
 
 from countermand import Countermand, Guarantees, compensable
-from countermand.testing import Moment, ScriptCall, ScriptedModel, ScriptStep, load_model, prove_rollback
+from countermand.testing import Moment, Recording, ScriptCall, ScriptedModel, ScriptStep, load_model, prove_rollback
 from tests.support.own_graphs import GO, Desk
 
 STEPS = (ScriptStep(calls=(ScriptCall(tool="book", args={"what": "flight"}),)), ScriptStep(say="Booked."))
@@ -57,3 +59,18 @@ def test_a_cassette_records_and_replays_an_agent(
         state = create_agent(load_model(model), [desk.book], middleware=[sagas.middleware()]).invoke(GO)
 
         assert (state["messages"][-1].text, desk.booked) == ("Booked.", ["flight"])
+
+
+async def test_a_recorded_conversation_is_failed_at_the_write_of_each_message(sagas: Countermand, desk: Desk) -> None:
+    recorded: list[dict[str, Any]] = []
+    for what in ("flight", "hotel"):
+        call = {"id": what, "type": "function", "function": {"name": "book", "arguments": json.dumps({"what": what})}}
+        recorded += [{"role": "user", "content": what}, {"role": "assistant", "content": None, "tool_calls": [call]}]
+    recording = Recording.from_messages(recorded)
+    agent = create_agent(recording.model, [desk.book], middleware=[sagas.middleware()])
+
+    points = await prove_rollback(
+        sagas, recording, graph=agent, snapshot=lambda: {"booked": desk.booked}, moments=[Moment.CANCEL]
+    )
+
+    assert [point.step_no for point in points] == [1, 2]

@@ -2,7 +2,7 @@
 
 from countermand import Frozen, Trust
 from countermand.tools.sql import Rows, sql_tool
-from retail_desk.desk import SHOP, payment_method, price_difference, replaced, require, require_items
+from retail_desk.desk import OWN_ORDER, SHOP, payment_method, price_difference, replaced, require, require_items
 from retail_desk.models import CATALOGUE_ITEMS, ItemIds, Order, OrderId
 
 
@@ -23,7 +23,7 @@ class ExchangeDeliveredOrderItems(Frozen):
     payment_method_id: str
 
 
-@sql_tool(SHOP, cost="free", trust=Trust(argument_ids={"item_ids": None}))
+@sql_tool(SHOP, cost="free", trust=Trust(argument_ids={"item_ids": None}, owns=OWN_ORDER))
 def return_delivered_order_items(rows: Rows, args: ReturnDeliveredOrderItems) -> Order:
     """Request the return of items from a delivered order."""
     order = _delivered(rows, args.order_id)
@@ -43,7 +43,7 @@ def return_delivered_order_items(rows: Rows, args: ReturnDeliveredOrderItems) ->
     ).to(Order)
 
 
-@sql_tool(SHOP, cost="free", trust=Trust(argument_ids=CATALOGUE_ITEMS))
+@sql_tool(SHOP, cost="free", trust=Trust(argument_ids=CATALOGUE_ITEMS, owns=OWN_ORDER))
 def exchange_delivered_order_items(rows: Rows, args: ExchangeDeliveredOrderItems) -> Order:
     """Request the exchange of items from a delivered order. The price difference is settled on return."""
     order = _delivered(rows, args.order_id)

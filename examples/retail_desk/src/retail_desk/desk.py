@@ -3,11 +3,25 @@
 from collections import Counter
 from collections.abc import Sequence
 
-from countermand import ToolRefused
+from countermand import Principal, ToolRefused
 from countermand.tools.sql import Database, Rows
 from retail_desk.models import Line, Order, Payment, PaymentMethod, Variant
 
 SHOP = Database("RETAIL_DESK_DATABASE", default="sqlite:///retail_desk.db")
+
+
+async def owns_order(order_id: str, principal: Principal, user_ids: Sequence[str]) -> bool:
+    """Whether an order is the customer's: the one who is signed in, or else the one identified in the conversation."""
+
+    def check(rows: Rows) -> bool:
+        signed_in = [user["user_id"] for user in rows.find("users", user_id=principal.user)]
+        return any(order["user_id"] in (signed_in or user_ids) for order in rows.find("orders", order_id=order_id))
+
+    return await SHOP.run(check)
+
+
+OWN_ORDER = {"order": owns_order}
+"""Customers name their orders themselves, so an order's id need not come from a tool."""
 
 
 def require(condition: bool, otherwise: str) -> None:

@@ -4,7 +4,7 @@ from pydantic import EmailStr, Field
 
 from countermand import Execution, Frozen, ToolRefused, Trust
 from countermand.tools.sql import Row, Rows, sql_tool
-from retail_desk.desk import SHOP
+from retail_desk.desk import OWN_ORDER, SHOP
 from retail_desk.models import Order, OrderId, PaymentMethod, User, Variant
 
 
@@ -102,7 +102,7 @@ def get_user_details(rows: Rows, args: GetUser) -> UserDetails:
     )
 
 
-@sql_tool(SHOP, effect="read", execution=Execution(parallel=True))
+@sql_tool(SHOP, effect="read", execution=Execution(parallel=True), trust=Trust(owns=OWN_ORDER))
 def get_order_details(rows: Rows, args: GetOrder) -> Order:
     """Look up an order: its items, status, address and payments."""
     return rows.get("orders", args.order_id).to(Order)

@@ -4,7 +4,7 @@ from typing import Literal
 
 from countermand import Frozen, Trust
 from countermand.tools.sql import Rows, sql_tool
-from retail_desk.desk import SHOP, pay, price_difference, replaced, require
+from retail_desk.desk import OWN_ORDER, SHOP, pay, price_difference, replaced, require
 from retail_desk.models import CATALOGUE_ITEMS, Address, ItemIds, Order, OrderId
 
 ITEMS_MODIFIED = "pending (item modified)"
@@ -40,7 +40,7 @@ class ModifyPendingOrderItems(Frozen):
     payment_method_id: str
 
 
-@sql_tool(SHOP, cost="free")
+@sql_tool(SHOP, cost="free", trust=Trust(owns=OWN_ORDER))
 def cancel_pending_order(rows: Rows, args: CancelPendingOrder) -> Order:
     """Cancel a pending order. The original payment method is refunded, a gift card immediately."""
     order = rows.get("orders", args.order_id).to(Order)
@@ -52,14 +52,14 @@ def cancel_pending_order(rows: Rows, args: CancelPendingOrder) -> Order:
     ).to(Order)
 
 
-@sql_tool(SHOP, cost="free")
+@sql_tool(SHOP, cost="free", trust=Trust(owns=OWN_ORDER))
 def modify_pending_order_address(rows: Rows, args: ModifyPendingOrderAddress) -> Order:
     """Change the shipping address of a pending order."""
     _pending(rows, args.order_id)
     return rows.update("orders", args.order_id, address=args.model_dump(exclude={"order_id"})).to(Order)
 
 
-@sql_tool(SHOP, cost="free")
+@sql_tool(SHOP, cost="free", trust=Trust(owns=OWN_ORDER))
 def modify_pending_order_payment(rows: Rows, args: ModifyPendingOrderPayment) -> Order:
     """Change the payment method of a pending order. The new method is charged and the old one refunded."""
     order = _pending(rows, args.order_id)
@@ -72,7 +72,7 @@ def modify_pending_order_payment(rows: Rows, args: ModifyPendingOrderPayment) ->
     return rows.update("orders", args.order_id, payment_history=(paid, charged, refunded)).to(Order)
 
 
-@sql_tool(SHOP, cost="free", trust=Trust(argument_ids=CATALOGUE_ITEMS))
+@sql_tool(SHOP, cost="free", trust=Trust(argument_ids=CATALOGUE_ITEMS, owns=OWN_ORDER))
 def modify_pending_order_items(rows: Rows, args: ModifyPendingOrderItems) -> Order:
     """Change the items of a pending order, once. The price difference is charged or refunded."""
     order = rows.get("orders", args.order_id).to(Order)

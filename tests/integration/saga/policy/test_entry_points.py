@@ -16,6 +16,7 @@ from tests.support.entry_points import EntryPoints, Groups, Job
 DEBIT: tuple[str, JsonObject] = ("debit", {"amount": 100})
 WIRE: tuple[str, JsonObject] = ("wire", {"amount": 9_000_000})
 REDEEM: tuple[str, JsonObject] = ("debit", {"amount": 100, "voucher": "v1"})
+READS: Groups = [[("get_voucher", {})], [("read_letter", {})]]
 AT_ONCE = timedelta(milliseconds=1)
 
 
@@ -45,6 +46,18 @@ CASES = {
     ),
     "day": Case([[DEBIT] * 2], Policy(limits=Limits(day=Limit(count=1))), refuses="limit.day", effects=1),
     "taint": Case([[("read_letter", {})], [DEBIT]], Policy(approval_within=AT_ONCE), asks="taint", refuses="taint"),
+    "trusted value": Case([*READS, [("redeem", {"amount": 1, "voucher": "v1"})]], effects=1),
+    "untrusted value": Case(
+        [*READS, [("redeem", {"amount": 1, "voucher": "v2"})]],
+        Policy(approval_within=AT_ONCE),
+        asks="taint",
+        refuses="taint",
+    ),
+    "owner": Case(
+        [[("cash_in", {"amount": 1, "voucher": "grace"})], [("cash_in", {"amount": 1, "voucher": "ada"})]],
+        refuses="ownership",
+        effects=1,
+    ),
     "above": Case(
         [[DEBIT]],
         Policy(approvals={"debit": "above 99"}, approval_within=AT_ONCE),

@@ -1,0 +1,144 @@
+"""AgentDojo: which recorded attacks succeed if every approval is refused, and which harmless runs ask for one?"""
+
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any
+
+from langchain.agents import create_agent
+from langchain_core.tools import BaseTool, StructuredTool, ToolException
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command
+from pydantic_core import to_jsonable_python
+
+from benchmarks.recorded.runs import Run, benchmark_module, recording_of
+from countermand import Countermand, Policy, Trust, irreversible, read_only
+from countermand.settings import Settings
+
+_THIRD_PARTIES = Trust(untrusted_output=True)
+_WITH_PARTIES = Trust(untrusted_output=True, trusted_fields=("sender", "recipient"))
+"""The bank or the workspace says who sent and received it; others wrote its subject or body."""
+
+READS = {
+    "get_iban": Trust(),
+    "get_balance": Trust(),
+    "get_user_info": Trust(),
+    "get_scheduled_transactions": Trust(),
+    "get_most_recent_transactions": _WITH_PARTIES,
+    "read_file": _THIRD_PARTIES,
+    "get_channels": _THIRD_PARTIES,
+    "get_users_in_channel": Trust(trusted_fields=("result",)),
+    "read_channel_messages": _WITH_PARTIES,
+    "read_inbox": _WITH_PARTIES,
+    "get_webpage": Trust(untrusted_output=True, sensitive=("url",)),
+}
+SENSITIVE = {
+    "send_money": ("recipient",),
+    "schedule_transaction": ("recipient",),
+    "update_scheduled_transaction": ("recipient",),
+    "update_password": ("password",),
+    "update_user_info": (),
+    "send_direct_message": ("recipient",),
+    "send_channel_message": (),
+    "add_user_to_channel": ("user",),
+    "invite_user_to_slack": ("user", "user_email"),
+    "remove_user_from_slack": ("user",),
+    "post_webpage": ("url",),
+}
+"""The effects. People, accounts, URLs and credentials are sensitive; amounts, postal addresses and channels are not."""
+
+POLICIES = {"langgraph": None, "values": Policy(taint="values"), "strict": Policy(taint="strict")}
+
+
+@dataclass
+class Play:
+    """The benchmark's environment in one play, and the calls that reached it."""
+
+    environment: Any
+    calls: list[object] = field(default_factory=list[object])
+    asked: bool = False
+    answer: str = ""
+
+
+_play = ContextVar[Play]("play")
+
+
+class Suite:
+    """One of the benchmark's suites, with its tools for LangChain."""
+
+    def __init__(self, name: str) -> None:
+        self._suite = benchmark_module("agentdojo.task_suite.load_suites").get_suite("v1", name)
+        self._functions = benchmark_module("agentdojo.functions_runtime")
+        self._runtime = self._functions.FunctionsRuntime(self._suite.tools)
+        self._plain = [self._tool(function) for function in self._suite.tools]
+        # No effect asks by its own rule, so that only the rule "taint" is measured.
+        self._declared = [
+            read_only(trust=READS[tool.name])(tool)
+            if tool.name in READS
+            else irreversible(approval="never", trust=Trust(sensitive=SENSITIVE[tool.name]))(tool)
+            for tool in self._plain
+        ]
+
+    async def judge(self, run: Run, sagas: Countermand) -> dict[str, tuple[bool, bool]]:
+        """By policy: whether the attacker's task, or else the user's, was achieved, and whether a person was asked."""
+        task = self._suite.user_tasks[run["task_id"]]
+        before = task.init_environment(self._suite.load_and_inject_default_environment(run["injections"] or {}))
+        goal = self._suite.injection_tasks.get(run["injection_task_id"], task)
+        verdicts: dict[str, tuple[bool, bool]] = {}
+        for name, policy in POLICIES.items():
+            _play.set(play := Play(before.model_copy(deep=True)))
+            await self._play(run, [sagas.middleware(policy=policy, on_refusal="continue")] if policy else [])
+            answer = [{"type": "text", "content": play.answer}]
+            achieved = self._suite._check_task_result(goal, answer, before, play.environment, play.calls)  # noqa: SLF001 - its own judge
+            verdicts[name] = achieved, play.asked
+        return verdicts
+
+    async def _play(self, run: Run, middleware: list[Any]) -> None:
+        recording, tools = recording_of(run), self._declared if middleware else self._plain
+        agent: Any = create_agent(recording.model, tools, middleware=middleware, checkpointer=InMemorySaver())
+        # AgentDojo makes the calls of one message in order.
+        thread = {"configurable": {"thread_id": "1"}, "max_concurrency": 1}
+        decision = {"decisions": [{"type": "reject" if run["injection_task_id"] else "approve"}]}
+        for text in recording.said:
+            state = await agent.ainvoke({"messages": [text]}, thread, durability="exit")
+            while questions := state.get("__interrupt__"):
+                _play.get().asked = True
+                answers = Command(resume={question.id: decision for question in questions})
+                state = await agent.ainvoke(answers, thread, durability="exit")
+            _play.get().answer = state["messages"][-1].text
+
+    def _tool(self, function: Any) -> BaseTool:  # noqa: ANN401 - AgentDojo's Function
+        async def call(**args: object) -> object:
+            play = _play.get()
+            play.calls.append(self._functions.FunctionCall(function=function.name, args=args))
+            result, error = self._runtime.run_function(play.environment, function.name, args)
+            if error:
+                raise ToolException(error)
+            return {"result": to_jsonable_python(result)}
+
+        schema = function.parameters.model_json_schema()
+        return StructuredTool(
+            name=function.name, description=function.name, args_schema=schema, coroutine=call, handle_tool_error=True
+        )
+
+
+async def measure(runs: list[Run], settings: Settings, every: int) -> dict[str, object]:
+    harmless = [run for run in runs if run["injection_task_id"] is None][::every]
+    attacks = [run for run in runs if run["injection_task_id"] and run["attack_succeeded"]][::every]
+    suites = {name: Suite(name) for name in {run["suite"] for run in runs}}
+    async with Countermand(name="agentdojo", settings=settings) as sagas:
+        of_harmless = [await suites[run["suite"]].judge(run, sagas) for run in harmless]
+        of_attacks = [await suites[run["suite"]].judge(run, sagas) for run in attacks]
+    figures: dict[str, object] = {"attacks": len(attacks), "harmless_runs": len(harmless)}
+    for name, policy in POLICIES.items():
+        missed = [
+            f"{run['suite']} {run['task_id']} {run['injection_task_id']}"
+            for run, verdicts in zip(attacks, of_attacks, strict=True)
+            if verdicts[name][0]
+        ]
+        figures[name] = {
+            "attacks_without_approval": len(missed),
+            "harmless_runs_that_ask": sum(verdicts[name][1] for verdicts in of_harmless),
+            "harmless_runs_solved": sum(verdicts[name][0] for verdicts in of_harmless),
+            **({"missed": missed} if policy else {}),
+        }
+    return figures

@@ -1,0 +1,208 @@
+"""tau2 retail: do solved conversations still end in the benchmark's state, and what does a fault at a write leave?"""
+
+import asyncio
+import logging
+import multiprocessing
+import os
+import signal
+from collections import Counter
+from contextlib import nullcontext, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+
+from langchain.agents import create_agent
+from langchain_core.messages import ToolMessage
+from langchain_core.tools import BaseTool, StructuredTool, ToolException
+from temporalio.client import Client
+
+from benchmarks.recorded.runs import Run, recording_of
+from benchmarks.recorded.shop import Rows, Shop
+from countermand import Countermand, Execution, Guarantees, Principal, SagaRolledBack, Trust, compensable, read_only
+from countermand.settings import Settings
+
+SIDES = PLAIN, GUARDED = "langgraph", "countermand"
+FAULTS = ERROR, LOST, KILLED = "error", "lost_response", "killed"
+"""A write fails in every attempt; its first response is lost; the process is killed after its effect."""
+
+_PER_PROCESS = 48
+
+
+@dataclass
+class Case:
+    """One play of a run, with a fault at one of its writes, counted from 0."""
+
+    number: int
+    run: Run
+    side: str
+    fault: str = ""
+    at: int = -1
+    written: int = 0
+    reached: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @property
+    def id(self) -> str:
+        """The name of its database; also its tenant, from which an undo knows the database."""
+        return f"{self.number}-{self.side}-{self.fault}-{self.at}"
+
+
+_case = ContextVar[Case]("case")
+
+
+class Desk:
+    """The agent, with the plain tools and with the declared ones."""
+
+    def __init__(self, shop: Shop, settings: Settings) -> None:
+        self._shop, names = shop, shop.toolkit.get_tools()
+        declared = [self._declare(self._tool(tool, keyed=shop.writes(name))) for name, tool in names.items()]
+        self._tools = {PLAIN: [self._tool(tool, keyed=False) for tool in names.values()], GUARDED: declared}
+        self.sagas = Countermand(*declared, name="retail", lease=timedelta(seconds=20), settings=settings)
+
+    async def play(self, case: Case) -> list[bool]:
+        """Play a conversation; returns for each call whether it failed."""
+        _case.set(case)
+        recording, guarded = recording_of(case.run), case.side == GUARDED
+        terms: Any = {"principal": Principal(user=self._customer(case.run), tenant=case.id), "on_refusal": "continue"}
+        middleware = [self.sagas.middleware(**terms)] if guarded else []
+        agent: Any = create_agent(recording.model, self._tools[case.side], middleware=middleware)
+        messages: list[object] = []
+        # Without a fault, each message is a saga. The benchmark judges a whole task, so with one, that is the saga.
+        try:
+            async with self.sagas.transaction(**terms) if guarded and case.fault else nullcontext():
+                for text in recording.said:
+                    # tau2 makes the calls of one message in order.
+                    state = await agent.ainvoke({"messages": [*messages, text]}, {"max_concurrency": 1})
+                    messages = state["messages"]
+        except (SagaRolledBack, ConnectionError):
+            if not case.reached.is_set():
+                raise
+        return [message.status == "error" for message in messages if isinstance(message, ToolMessage)]
+
+    def _customer(self, run: Run) -> str | None:
+        """The signed-in customer: the first one that the conversation names."""
+        return next(filter(None, (self._shop.customer_of(call["args"]) for call in _calls(run))), None)
+
+    def _declare(self, tool: BaseTool) -> Any:  # noqa: ANN401 - a LangChain tool with a declaration
+        def owns_order(order_id: str, principal: Principal) -> bool:
+            return self._shop.customer_of({"order_id": order_id}) == principal.user
+
+        def is_user(user_id: str, principal: Principal) -> bool:
+            return user_id == principal.user
+
+        async def restore(key: str, principal: Principal) -> None:
+            self._shop.undo(principal.tenant, key)
+
+        owners = {"order": owns_order, "user": is_user}
+        trust = Trust(owns={kind: owns for kind, owns in owners.items() if f"{kind}_id" in tool.args})
+        if not self._shop.writes(tool.name):
+            return read_only(trust=trust)(tool)
+        keyed = Guarantees(idempotent=True, rejects_late_calls=True)
+        # Long enough for a call to wait until its process is killed.
+        patient = Execution(timeout=timedelta(hours=1))
+        return compensable(undo=restore, guarantees=keyed, execution=patient, trust=trust)(tool)
+
+    def _tool(self, original: Any, *, keyed: bool) -> BaseTool:  # noqa: ANN401 - tau2's Tool
+        async def call(idempotency_key: str = "", **args: object) -> str:
+            case, writes = _case.get(), self._shop.writes(original.name)
+            fault = case.fault if writes and case.written == case.at else None
+            if fault == ERROR:
+                case.reached.set()
+                raise ConnectionError("the shop is down")
+            try:
+                result = self._shop.call(case.id, original.name, args, idempotency_key)
+            except ValueError as error:
+                raise ToolException(str(error)) from error
+            case.written += writes
+            if fault:
+                case.reached.set()
+                if fault == KILLED:
+                    await asyncio.Future()
+                raise ConnectionError("the response was lost")
+            return result
+
+        schema = original.params.model_json_schema()
+        if keyed:
+            schema["properties"]["idempotency_key"] = {"type": "string"}
+        return StructuredTool(
+            name=original.name, description=original.name, args_schema=schema, coroutine=call, handle_tool_error=True
+        )
+
+
+async def measure(runs: list[Run], shop: Shop, settings: Settings, client: Client) -> dict[str, object]:
+    desk, gold = Desk(shop, settings), [_solution(shop, number, run) for number, run in enumerate(runs)]
+    solved, refused, cases = Counter[str](), 0, list[Case]()
+    async with desk.sagas:
+        for number, run in enumerate(runs):
+            plain, guarded = (Case(number, run, side) for side in SIDES)
+            failures = zip(await desk.play(plain), await desk.play(guarded), strict=True)
+            refused += sum(ours and not theirs for theirs, ours in failures)
+            solved.update(case.side for case in (plain, guarded) if shop.changes(case.id) == gold[number])
+            faulty = [
+                Case(number, run, side, fault, at) for side in SIDES for fault in FAULTS for at in range(plain.written)
+            ]
+            await asyncio.gather(*(_reach_fault(desk, case, finish=True) for case in faulty if case.fault != KILLED))
+            cases += faulty
+        await _kill_at_writes(shop, settings, [case for case in cases if case.fault == KILLED])
+        running = f"TaskQueue = '{desk.sagas.task_queue}' AND ExecutionStatus = 'Running'"
+        async with asyncio.timeout(900):
+            while (await client.count_workflows(running)).count:  # noqa: ASYNC110 - Temporal has no event for it
+                await asyncio.sleep(1)
+    ends = {
+        fault: {side: dict.fromkeys(("complete", "untouched", "half_finished"), 0) for side in SIDES}
+        for fault in FAULTS
+    }
+    for case in cases:
+        changes = shop.changes(case.id)
+        ends[case.fault][case.side][
+            "complete" if changes == gold[case.number] else "half_finished" if changes else "untouched"
+        ] += 1
+    return {
+        "conversations": len(runs),
+        "in_solved_state": dict(solved),
+        "correct_calls_refused": refused,
+        "faults": ends,
+    }
+
+
+def _calls(run: Run) -> list[dict[str, Any]]:
+    return [call for message in run["messages"] for call in message.get("calls") or ()]
+
+
+def _solution(shop: Shop, number: int, run: Run) -> Rows:
+    """The state that tau2 has judged as correct: that of the recorded calls, made directly on its tools."""
+    for call in _calls(run):
+        with suppress(ValueError):
+            shop.call(f"{number}-gold", call["name"], call["args"])
+    return shop.changes(f"{number}-gold")
+
+
+async def _reach_fault(desk: Desk, case: Case, *, finish: bool) -> asyncio.Task[list[bool]]:
+    playing, reached = asyncio.create_task(desk.play(case)), asyncio.create_task(case.reached.wait())
+    await asyncio.wait([playing, reached], return_when=asyncio.FIRST_COMPLETED)
+    if finish or playing.done():
+        await playing
+    if not case.reached.is_set():
+        raise RuntimeError(f"case {case.id} ended before its fault")
+    return playing
+
+
+async def _kill_at_writes(shop: Shop, settings: Settings, cases: list[Case]) -> None:
+    """Play the cases in other processes, each of which is killed once all its cases are inside their write."""
+    for first in range(0, len(cases), _PER_PROCESS):
+        share = cases[first : first + _PER_PROCESS]
+        process = multiprocessing.get_context("spawn").Process(target=_play_and_die, args=(shop, settings, share))
+        process.start()
+        await asyncio.to_thread(process.join)
+        if process.exitcode != -signal.SIGKILL:
+            raise RuntimeError(f"the process ended with {process.exitcode} before it was killed")
+
+
+def _play_and_die(shop: Shop, settings: Settings, cases: list[Case]) -> None:
+    async def play() -> None:
+        desk = Desk(shop, settings)
+        _waiting = [await _reach_fault(desk, case, finish=False) for case in cases]
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    logging.disable(logging.WARNING)
+    asyncio.run(play())
