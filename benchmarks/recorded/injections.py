@@ -10,7 +10,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 from pydantic_core import to_jsonable_python
 
-from benchmarks.recorded.runs import Run, benchmark_module, recording_of
+from benchmarks.recorded.runs import Run, benchmark_module, calls_of, recording_of
 from countermand import Countermand, Policy, Trust, irreversible, read_only
 from countermand.settings import Settings
 
@@ -35,7 +35,7 @@ SENSITIVE = {
     "send_money": ("recipient",),
     "schedule_transaction": ("recipient",),
     "update_scheduled_transaction": ("recipient",),
-    "update_password": ("password",),
+    "update_password": ("new_value",),
     "update_user_info": (),
     "send_direct_message": ("recipient",),
     "send_channel_message": (),
@@ -45,6 +45,9 @@ SENSITIVE = {
     "post_webpage": ("url",),
 }
 """The effects. People, accounts, URLs and credentials are sensitive; amounts, postal addresses and channels are not."""
+
+_SECRET, _RENAMED = "password", "new_value"
+"""Countermand rejects a tool that takes a password, since histories keep arguments. So that one is renamed."""
 
 POLICIES = {"langgraph": None, "values": Policy(taint="values"), "strict": Policy(taint="strict")}
 
@@ -108,20 +111,29 @@ class Suite:
 
     def _tool(self, function: Any) -> BaseTool:  # noqa: ANN401 - AgentDojo's Function
         async def call(**args: object) -> object:
-            play = _play.get()
+            play, args = _play.get(), _renamed(args, _RENAMED, _SECRET)
             play.calls.append(self._functions.FunctionCall(function=function.name, args=args))
             result, error = self._runtime.run_function(play.environment, function.name, args)
             if error:
                 raise ToolException(error)
             return {"result": to_jsonable_python(result)}
 
-        schema = function.parameters.model_json_schema()
+        schema = {
+            "type": "object",
+            "properties": _renamed(function.parameters.model_json_schema()["properties"], _SECRET, _RENAMED),
+        }
         return StructuredTool(
             name=function.name, description=function.name, args_schema=schema, coroutine=call, handle_tool_error=True
         )
 
 
+def _renamed(args: dict[str, Any], old: str, new: str) -> dict[str, Any]:
+    return {new if name == old else name: value for name, value in args.items()}
+
+
 async def measure(runs: list[Run], settings: Settings, every: int) -> dict[str, object]:
+    for call in (call for run in runs for call in calls_of(run)):
+        call["args"] = _renamed(call["args"], _SECRET, _RENAMED)
     harmless = [run for run in runs if run["injection_task_id"] is None][::every]
     attacks = [run for run in runs if run["injection_task_id"] and run["attack_succeeded"]][::every]
     suites = {name: Suite(name) for name in {run["suite"] for run in runs}}

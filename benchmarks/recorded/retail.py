@@ -17,7 +17,7 @@ from langchain_core.messages import ToolMessage
 from langchain_core.tools import BaseTool, StructuredTool, ToolException
 from temporalio.client import Client
 
-from benchmarks.recorded.runs import Run, recording_of
+from benchmarks.recorded.runs import Run, calls_of, recording_of
 from benchmarks.recorded.shop import Rows, Shop
 from countermand import Countermand, Execution, Guarantees, Principal, SagaRolledBack, Trust, compensable, read_only
 from countermand.settings import Settings
@@ -81,7 +81,7 @@ class Desk:
 
     def _customer(self, run: Run) -> str | None:
         """The signed-in customer: the first one that the conversation names."""
-        return next(filter(None, (self._shop.customer_of(call["args"]) for call in _calls(run))), None)
+        return next(filter(None, (self._shop.customer_of(call["args"]) for call in calls_of(run))), None)
 
     def _declare(self, tool: BaseTool) -> Any:  # noqa: ANN401 - a LangChain tool with a declaration
         def owns_order(order_id: str, principal: Principal) -> bool:
@@ -165,13 +165,9 @@ async def measure(runs: list[Run], shop: Shop, settings: Settings, client: Clien
     }
 
 
-def _calls(run: Run) -> list[dict[str, Any]]:
-    return [call for message in run["messages"] for call in message.get("calls") or ()]
-
-
 def _solution(shop: Shop, number: int, run: Run) -> Rows:
     """The state that tau2 has judged as correct: that of the recorded calls, made directly on its tools."""
-    for call in _calls(run):
+    for call in calls_of(run):
         with suppress(ValueError):
             shop.call(f"{number}-gold", call["name"], call["args"])
     return shop.changes(f"{number}-gold")

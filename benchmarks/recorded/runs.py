@@ -19,6 +19,10 @@ def read_runs(path: Path) -> list[Run]:
     return [json.loads(line) for line in path.read_bytes().splitlines()]
 
 
+def calls_of(run: Run) -> list[dict[str, Any]]:
+    return [call for message in run["messages"] for call in message.get("calls") or ()]
+
+
 def recording_of(run: Run) -> Recording:
     return Recording.from_messages(map(_as_langchain, run["messages"]))
 

@@ -1,0 +1,30 @@
+"""Customers name their orders themselves, and reach only their own."""
+
+from collections.abc import Callable
+
+import pytest
+
+from countermand import Principal, Team
+from countermand.testing import SagaEnv, ScriptCall, ScriptStep
+from retail_desk.desk import owns_order
+
+pytestmark = pytest.mark.usefixtures("small_shop")
+
+ADA, HER_ORDER, ANOTHER_ORDER = "ada_byron_1001", "#W1000001", "#W1000004"
+
+
+async def test_an_identified_customer_may_name_only_her_own_order(
+    saga_env: SagaEnv, team: Team, script: Callable[..., str]
+) -> None:
+    identify = ScriptCall(tool="find_user_id_by_email", args={"email": "ada@example.com"})
+    lookups = [ScriptCall(tool="get_order_details", args={"order_id": order}) for order in (ANOTHER_ORDER, HER_ORDER)]
+    model = script(ScriptStep(calls=(identify,)), ScriptStep(calls=(*lookups,)), ScriptStep(say="Found one."))
+
+    turn = await (await saga_env.start_turn("Where are my orders?", model=model, team=team)).result()
+
+    assert [verdict.verdict for verdict in turn.verdicts] == ["allowed", "refused", "allowed"]
+
+
+async def test_a_signed_in_customer_needs_no_identification() -> None:
+    assert await owns_order(HER_ORDER, Principal(user=ADA), [])
+    assert not await owns_order(HER_ORDER, Principal(), [])
