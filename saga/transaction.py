@@ -157,7 +157,6 @@ async def commit_or_roll_back(guard: Guard) -> AsyncGenerator[None]:
     guard.approvals.register_handlers()
     try:
         yield
-        guard.check_complete()
         await guard.commit()
     except asyncio.CancelledError as error:
         cause = saga.cancel_cause()

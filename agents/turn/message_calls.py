@@ -150,8 +150,7 @@ class MessageCalls:
                     await self.guard.saga.undo_to(step_no)
                 case _:
                     with self.guard.recording_refusal(call["name"], call["args"], as_caller(self.agent)):
-                        self.guard.check_complete()
-                    await self.guard.commit()
+                        await self.guard.commit()
         except ToolError as error:
             return refusal_message(call, str(error))
         return result_message(call, self.guard.report())

@@ -109,11 +109,11 @@ class Guard:
         with self.recording_refusal(call.tool, call.args, call.caller):
             self._check_paid(call)
             self.spending.check(call)
-            if call.tool.effect is Effect.IRREVERSIBLE:
-                self.check_complete(call.tool.name)
+            if call.tool.effect is Effect.IRREVERSIBLE and not call.tool.outbox:
+                self._check_complete(call.tool.name)
         return self._approval_rule(call)
 
-    def check_complete(self, irreversible: str | None = None) -> None:
+    def _check_complete(self, irreversible: str | None = None) -> None:
         """Raise ``PolicyRefused`` if a commit, or a call of this irreversible tool, would make half a task final."""
         made = {tool for group in self.policy.all_or_none for tool in group if self.spending.steps(tool)}
         check_complete(self.policy, made | {call.tool.name for call in self.simulated or ()}, irreversible)
@@ -230,7 +230,8 @@ class Guard:
             self.remember(admitted.call, step.result)
 
     async def commit(self) -> None:
-        """Commit the saga, without the share of the daily limit that it did not use. Raises ``SagaFailed``."""
+        """Commit, without the unused share of the daily limit. Raises ``SagaFailed`` or ``PolicyRefused``."""
+        self._check_complete()
         await self._day.release_unused()
         await self.saga.commit()
 
