@@ -9,12 +9,13 @@ from typing import TypeVar
 
 from pydantic import BaseModel
 from sqlalchemy import Connection, RowMapping, select
-from sqlalchemy.exc import IntegrityError
+from sqlalchemy.exc import DBAPIError, IntegrityError
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.sql.bookkeeping import JOURNAL
 from countermand.tools.sql.capture import Capture
+from countermand.tools.sql.failures import is_rejection
 from countermand.tools.sql.images import Change
 from countermand.tools.sql.marks import check_last_writer, check_refusal, place_marks, remove_marks
 from countermand.tools.sql.restore import rehearse, restore
@@ -57,8 +58,8 @@ def write_once(
     try:
         with tables.connection.begin_nested(), capture.listening(), Rows(tables, call.key) as rows:
             result = write(rows, args)
-    except (ToolRefused, IntegrityError):
-        if not tables.connection.invalidated:
+    except (ToolRefused, DBAPIError) as error:
+        if (isinstance(error, ToolRefused) or is_rejection(error)) and not tables.connection.invalidated:
             check_refusal(tables, call)
         raise
     if not capture.plain:

@@ -72,7 +72,9 @@ class Schema:
             """
         if random.random() < 0.25:
             when = f"TRIGGER x AFTER {random.choice(['INSERT', 'UPDATE', 'DELETE'])} ON t{random.randint(1, 2)}"
-            body = "UPDATE t0 SET n = n + 1 WHERE id = 1"
+            # No call deletes this row: another program's trigger would miss it, as a read of uncommitted data does.
+            self.sql += "INSERT INTO t0 (id) VALUES (9);\n"
+            body = "UPDATE t0 SET n = n + 1 WHERE id = 9"
             function = f"FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {body}; RETURN new; END$$"
             self.sql += (
                 f"CREATE {when} BEGIN {body}; END"
@@ -111,16 +113,20 @@ async def outcome_of(seed: str, other: OtherProgram) -> str:
         assert other.dump() == start, seed
         return "refused"
     foreign: list[Write] = []
-    current = other.dump()
+    undisturbed = True
+    states = [current := other.dump()]
     for write in [schema.write(random.choice(own)) for _ in range(random.randint(0, 4))]:
         with suppress(IntegrityError, ToolRefused):
             _ = write.by_program(other) if random.random() < 0.6 else await call(write.by_tool)
-        if current != (current := other.dump()):
-            foreign.append(write)
+        states.append(current := other.dump())
+        # Writes that cancel each other out count as none.
+        kept = states.index(current)
+        foreign, states = [*foreign, write][:kept], states[: kept + 1]
+        undisturbed &= not foreign
     try:
         await undo()
     except ToolRefused:
-        assert foreign, seed
+        assert not undisturbed, seed
         assert other.dump() == current, seed
         return "conflict"
     undone = other.dump()
