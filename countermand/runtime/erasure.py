@@ -2,10 +2,12 @@
 
 import asyncio
 
+from pydantic import BaseModel
 from temporalio.api.common.v1 import WorkflowExecution as RunName
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
 
+from countermand.agents.context.attachments import Attachments
 from countermand.agents.conversation.state import TurnState
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.swarm.state import SwarmState
@@ -71,7 +73,9 @@ async def forget(client: Client, redis: Connection, salts: Salts, *, user: str, 
     await records_of(client).erase(owner)
     # The listed runs are last: a repeated call finds everything else through them.
     listed = {(run.id, run.run_id) for run in runs}
-    await _delete(client, ({(run.id, run.run_id) for run in newest} | await _pages(client, swarms)) - listed)
+    turns = [run for run in newest if run.parent_id in sessions or run.workflow_type == "AgentSaga"]
+    await _delete(client, await _pages(client, swarms) | await _files(client, tenant, turns))
+    await _delete(client, {(run.id, run.run_id) for run in newest} - listed)
     await _delete(client, listed)
     return Erased(conversations=len(sessions), batches=len({run.id for run in swarms}), sagas=len(sagas))
 
@@ -108,7 +112,7 @@ async def _ended_runs(
             if saga and saga.steps and saga.state in UNFINISHED:
                 raise _still_open(saga.id)
     # Another user may have used an id again.
-    return [run for run in runs if owner_in(run.typed_search_attributes) in {owner, None}]
+    return [run for run in runs if owner_in(run.typed_search_attributes) in (owner, None)]
 
 
 def _still_open(name: str) -> NotErased:
@@ -125,6 +129,19 @@ async def _pages(client: Client, swarms: list[WorkflowExecution]) -> set[tuple[s
     own = {run.id for run in swarms}
     running = client.list_workflows(f"WorkflowType = '{_SWARM}' AND ExecutionStatus = 'Running'")
     return await pages_of(swarms) - await pages_of([run async for run in running if own and run.id not in own])
+
+
+class _Message(BaseModel):
+    """The relevant part of a turn's input."""
+
+    attachments: Attachments = ()
+
+
+async def _files(client: Client, tenant: str, turns: list[WorkflowExecution]) -> set[tuple[str, str]]:
+    """The workflows that store the files attached to messages."""
+    messages = await bounded_gather(lambda turn: if_found(read_start_input(client, turn.id, _Message)), turns)
+    files = [file for message in messages if message for file in message.attachments]
+    return {(part, "") for file in files for part in file.workflow_ids(tenant)}
 
 
 async def _delete(client: Client, runs: set[tuple[str, str]]) -> None:

@@ -124,8 +124,8 @@ class IdentityProvider:
         try:
             yield
         except httpx2.HTTPError as error:
-            problem = as_one_line(error) or type(error).__name__
-            raise ProviderUnavailable(f"the identity provider is unavailable: {problem}") from error
+            problem = error.response.status_code if isinstance(error, httpx2.HTTPStatusError) else type(error).__name__
+            raise ProviderUnavailable(f"the identity provider is unavailable ({problem}): try again") from error
         except (JoseError, AuthlibBaseError, ValueError, TypeError) as error:
             raise NotSignedIn(f"the token was refused: {as_one_line(error)}") from error
 

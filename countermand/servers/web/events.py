@@ -31,7 +31,11 @@ Opener = Callable[[Call, Permission, str], Awaitable[Source]]
 
 async def _session(call: Call, permission: Permission, name: str) -> Source:
     session, feed = await conversations.find(call, name, permission), call.site.feed.for_tenant(call.user.tenant)
-    return Source(f"session {session}", lambda table: SessionReader(call.site.client, feed, session, table).run())
+
+    async def read(table: Table) -> None:
+        await SessionReader(call.site.client, feed, session, table).run()
+
+    return Source(f"session {session}", read)
 
 
 async def _saga(call: Call, permission: Permission, saga: str) -> Source:

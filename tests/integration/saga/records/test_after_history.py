@@ -5,13 +5,15 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from pydantic import BaseModel
 from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client
 
-from countermand import SagaState
+from countermand import PlannedStep, SagaState, StepContext, Toolset, compensable
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.audit_log import open_records
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.model.serving import ToolsetInterceptor, tools_of
@@ -78,3 +80,34 @@ async def test_an_order_outlives_its_history(env: DemoEnv, tmp_path: Path) -> No
     assert await active_kinds(env) == ["message"]
     assert (await env.world.operations()).count("payments.refund") == 1
     assert (await reconcile(client)).findings == ()
+
+
+class Note(BaseModel):
+    text: str
+
+
+async def test_values_too_large_to_carry_outlive_the_history(
+    temporal_local: Client, world: WorldUnderTest, tmp_path: Path
+) -> None:
+    notes: list[str] = []
+
+    async def remove_note(result: Note) -> None:
+        notes.remove(result.text)
+
+    @compensable(undo=remove_note)
+    async def add_note(_call: StepContext, args: Note) -> Note:
+        notes.append(args.text * 100_000)
+        return Note(text=notes[-1])
+
+    config = temporal_local.config()
+    config["plugins"] = [CountermandPlugin(Toolset(add_note))]
+    create_development_key(tmp_path)
+    async with audited_sagas(Client(**config), world, tmp_path) as env:
+        saga = (await env.run_plan(*(PlannedStep(tool="add_note", args={"text": letter}) for letter in "uvwxyz"))).id
+        await in_the_log(tmp_path, saga)
+        await delete_history(env.client, saga)
+        assert len(notes) == 6
+
+        await revoke(env.client, saga, by="a", actor="user", reason="not needed")
+
+    assert notes == []

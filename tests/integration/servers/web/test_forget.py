@@ -1,12 +1,13 @@
 """A customer is erased from Temporal, Redis and the database; others and the audit log are not."""
 
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from countermand import Principal, SagaState
-from countermand.agents.conversation.state import TurnState
+from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.cache.connection import Connection
 from countermand.runtime.erasure import Erased, NotErased, forget
@@ -32,6 +33,9 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
 ) -> None:
     client = shop.served.client
     bobs = await shop.say("order", "hello", "customer-other")
+    chat = replace(shop.served.site.template, session=shop.tenant, tenant=shop.tenant)
+    file = await chat.attach("address.txt", b"Ada lives in London")
+    await chat.result(await chat.say(Say(turn_id="1", text="hello", by="ada", attachments=(file,))))
     quote = await shop.say("order", shop.served.order())
     order = await shop.say("order", "yes", wait=False)
     session = order.partition("/")[0]
@@ -41,7 +45,11 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
         return (await client.get_workflow_handle(session).query(ChatSession.status)).turns[-1].state is TurnState.ENDED
 
     async def deleted() -> bool:
-        return not [name for name in (session, quote, order) if await describe_workflow(client, name)]
+        return not [
+            name
+            for name in (session, quote, order, *file.workflow_ids(shop.tenant))
+            if await describe_workflow(client, name)
+        ]
 
     async with Connection(page_valkey.url, PATIENT) as redis:
         with closing(Salts(tmp_path / SALTS_FILE)) as salts:
@@ -55,7 +63,7 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
 
             erased = await forget(client, redis, salts, user="ada", tenant=shop.tenant)
 
-            assert erased == Erased(conversations=1, batches=0, sagas=2)
+            assert erased == Erased(conversations=2, batches=0, sagas=3)
             assert [saga for saga in (quote, order, bobs) if salts.find(saga)] == [bobs]
         assert await redis.redis.keys(f"*{session}*") == []
     assert b"small environment" not in database_files(tmp_path)

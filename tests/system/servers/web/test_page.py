@@ -178,7 +178,8 @@ async def test_a_residual_is_undone_again(page: Page, served: Served) -> None:
     await page.goto("/residuals")
     left = page.locator(f"[data-key='{ticket.saga_id}']")
     await expect(left).to_contain_text("Provision cluster")
-    assert [effect.provider for effect in await served.world.active_effects()] == ["cloud"]
+    assert [effect.provider for effect in await served.world.active_effects()] == ["inventory", "cloud"]
+    await expect(page.locator("#header a[href='/residuals'] b")).to_be_visible()
     await served.world.clear_faults()
     await left.get_by_role("button", name="Undo again").click()
     await expect(left).to_have_count(0)

@@ -7,7 +7,6 @@ from contextlib import AsyncExitStack
 
 import httpx2
 import pytest
-from oidc_provider_mock import User, run_server_in_thread
 from playwright.async_api import Browser, Page, expect
 
 from countermand import Policy
@@ -15,6 +14,7 @@ from countermand.servers.access.door import Door
 from countermand.servers.access.oidc import IdentityProvider
 from countermand.servers.access.quotas import Quotas
 from countermand.settings import Settings
+from tests.support.oidc_provider import oidc_provider
 from tests.support.web_servers import DEADLINE, ORDER, Served, with_policy
 
 expect.set_options(timeout=DEADLINE)
@@ -23,10 +23,8 @@ expect.set_options(timeout=DEADLINE)
 @pytest.fixture
 def door() -> Generator[Door]:
     tenant, roles = f"acme-{uuid.uuid4().hex[:8]}", {"ada": "customer", "bob": "customer", "grace": "approver"}
-    users = [User(sub=name, claims={"role": role, "tenant": tenant}) for name, role in roles.items()]
-    with run_server_in_thread(user_claims=users, require_nonce=True) as provider:
-        # Another site than the page's 127.0.0.1, so that the browser treats the cookies as in production.
-        settings = Settings(oidc_issuer=f"http://localhost:{provider.server_port}")
+    with oidc_provider({name: {"role": role, "tenant": tenant} for name, role in roles.items()}) as issuer:
+        settings = Settings(oidc_issuer=issuer)
         yield Door({}, Quotas(settings.requests_per_minute), IdentityProvider(settings, "a secret"))
 
 
