@@ -1,0 +1,76 @@
+"""What follows from a tool's declaration: its guarantee, its undo's limits, and what ``check_tool`` holds it to."""
+
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+
+import pytest
+
+from countermand import Execution, Frozen, Guarantees, ProbeAnswer, Probed, StepContext, Undone, compensable
+from countermand.saga.model.guarantee import guarantee_of
+from countermand.saga.model.tool import Tool
+from countermand.testing.contract import Happened, Rule, check_tool
+
+MINUTES = timedelta(minutes=5)
+
+
+@dataclass
+class Hotel:
+    """Its probe looks at the room, not at the guest, and it stores the answer to an undo under the call's key."""
+
+    guests: set[str] = field(default_factory=set[str])
+    cancelled: set[str] = field(default_factory=set[str])
+
+    async def effects(self) -> list[Happened]:
+        return []
+
+    async def snapshot(self) -> object:
+        return set(self.guests)
+
+    def outage(self) -> None:
+        return None
+
+    def tool(self, execution: Execution) -> Tool[Frozen, Frozen]:
+        async def cancel(call: StepContext, _args: Frozen, _result: Frozen | None) -> Undone:
+            self.guests -= {call.step_key} - self.cancelled
+            self.cancelled.add(call.step_key)
+            return Undone(effective=False)
+
+        async def find(_call: StepContext, args: Frozen) -> Probed[Frozen]:
+            return Probed(ProbeAnswer.LANDED, args) if self.guests else Probed(ProbeAnswer.NOT_LANDED)
+
+        @compensable(undo=cancel, probe=find, guarantees=Guarantees(idempotent=True), execution=execution)
+        async def book(call: StepContext, args: Frozen) -> Frozen:
+            """Book the room."""
+            self.guests.add(call.key)
+            return args
+
+        return book
+
+
+@pytest.mark.parametrize(
+    "execution", [Execution(timeout=MINUTES, max_attempts=8), Execution(undo_timeout=MINUTES, undo_attempts=8)]
+)
+def test_an_undo_has_its_own_limits_or_those_of_its_call(execution: Execution) -> None:
+    policy = Hotel().tool(execution).undo_policy
+
+    assert (policy.start_to_close, policy.max_attempts) == (MINUTES, 8)
+
+
+def test_each_declaration_raises_the_guarantee() -> None:
+    keyed = Hotel().tool(Execution())
+    probed = replace(keyed, idempotent=False, undoes_by_key=False)
+    tools = (replace(probed, probe=None), probed, keyed, replace(keyed, rejects_late_calls=True))
+
+    assert [guarantee_of(tool).level for tool in tools] == ["manual", "checked", "checked", "fenced"]
+
+
+async def test_the_check_finds_what_would_make_a_second_check_useless_or_harmful() -> None:
+    hotel = Hotel()
+
+    async def empty_room() -> Frozen:
+        hotel.guests.clear()
+        return Frozen()
+
+    findings = await check_tool(hotel.tool(Execution()), empty_room, hotel)
+
+    assert {Rule.OWN_EFFECT, Rule.SECOND_CHECK} <= {finding.rule for finding in findings}
