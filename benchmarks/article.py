@@ -9,6 +9,7 @@ import httpx2
 from pydantic import JsonValue
 
 from countermand import Plan, PlannedStep, SagaOptions, StepContext, ToolRefused
+from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees
@@ -82,7 +83,7 @@ async def unregister(key: str, undo_key: str) -> None:
 
 async def _call(path: str, key: str, **body: JsonValue) -> str:
     answer = await _http.get().post(f"/{path}", json=body, headers={"Idempotency-Key": key})
-    _answered[key] = perf_counter()
+    _answered[without_execution(key)] = perf_counter()
     if answer.is_client_error:
         raise ToolRefused(answer.text)
     return str(answer.raise_for_status().json().get("id", ""))

@@ -13,11 +13,11 @@ A scripted model calls the four tools in order, so that no LLM is involved.
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import providers
-from langchain_compensation import CheckpointMiddleware, CompensationLog, create_comp_agent
+from langchain_compensation import CheckpointMiddleware, CompensationLog, SagaCriticalFailure, create_comp_agent
 from langchain_compensation.retry import ResourceUnavailableStrategy
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
@@ -68,12 +68,16 @@ class AgentDesk:
 
     async def place(self, order: str) -> None:
         """Run the agent."""
-        await asyncio.to_thread(self._agent(CompensationLog()).invoke, {"messages": [("user", order)]}, _thread(order))
+        with suppress(SagaCriticalFailure):
+            await asyncio.to_thread(
+                self._agent(CompensationLog()).invoke, {"messages": [("user", order)]}, _thread(order)
+            )
 
     async def recover(self, order: str) -> None:
         """Restore the compensation log, as the documentation does, and continue the agent from its checkpoint."""
         restored = CheckpointMiddleware(checkpointer=self._checkpointer).restore_from_failure({"thread_id": order})
-        await asyncio.to_thread(self._agent(restored or CompensationLog()).invoke, None, _thread(order))
+        with suppress(SagaCriticalFailure):
+            await asyncio.to_thread(self._agent(restored or CompensationLog()).invoke, None, _thread(order))
 
     def _agent(self, log: CompensationLog) -> Runnable:
         # Without a shared log, the middleware forgets a call when the model's next turn begins.

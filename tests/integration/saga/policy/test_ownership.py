@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -10,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import JsonValue
 
-from countermand import SagaState, ToolRefused
+from countermand import SagaReport, SagaState, ToolRefused
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.loading import load_tools
 from countermand.demo.cloud import CreateLoadBalancer, create_load_balancer
@@ -129,11 +130,11 @@ Plan = tuple[list[Move], tuple[ScriptStep, ...]]
 endings = st.sampled_from([(COMMIT, BYE), (ABORT,), (BYE, BYE)])
 
 
-def guess_ids(session: str) -> dict[str, str]:
-    """The ids that a conversation's first order will have: they are derived from its name, and so can be guessed."""
+def guess_ids(session: str, order: SagaReport) -> dict[str, str]:
+    """The ids of a conversation's first order: they are derived from its keys."""
 
     def made(prefix: str, operation: str, step_no: int) -> str:
-        return f"{prefix}_{hashlib.sha256(f'{operation} {session}/t1:{step_no}'.encode()).hexdigest()[:20]}"
+        return f"{prefix}_{hashlib.sha256(f'{operation} {order.steps[step_no - 1].key}'.encode()).hexdigest()[:20]}"
 
     quoted = catalogue.price(
         QuoteRequest(
@@ -174,23 +175,24 @@ class Customer:
 
     talk: Talk
     script: Script
-
-    @property
-    def ids(self) -> dict[str, str]:
-        """The ids of the first order."""
-        return guess_ids(self.talk.chat.session)
+    ids: asyncio.Future[dict[str, str]]
 
     async def converse(self, plan: Plan, other: "Customer") -> None:
         """Place the order; then make the chosen calls, with ids of this conversation or of the other one."""
         session, (chosen, end) = self.talk.chat.session, plan
         order = ORDER | {"hostname": f"{session}.example.dev", "load_balancers": 1}
         steps = [calls(("quote_order", order)), *PLACED[1:]]
+        model = self.script(*steps)
+        talk = Talk(replace(self.talk.chat, model=model))
+        placed = (await talk.say("An order", confirmed=True)).saga
+        assert placed.state is SagaState.COMMITTED
+        self.ids.set_result(guess_ids(session, placed))
         for (tool, field, kind), foreign in chosen:
-            name = (other if foreign else self).ids[kind]
+            name = (await (other if foreign else self).ids)[kind]
             args: JsonObject = {field: [name] if field.endswith("s") else name}
             steps.append(calls((tool, args | ({"hostname": order["hostname"]} if field.endswith("s") else {}))))
-        talk = Talk(replace(self.talk.chat, model=self.script(*steps, *end)))
-        assert (await talk.say("An order", confirmed=True)).saga.state is SagaState.COMMITTED
+        # A session keeps its model, which reads its script for every answer.
+        shutil.copy(self.script(*steps, *end).removeprefix("script:"), model.removeprefix("script:"))
         result = await talk.say("And now this", confirmed=True)
         await talk.chat.client.get_workflow_handle(session).signal("countermand.close")
 
@@ -203,7 +205,7 @@ class Customer:
 async def test_two_conversations_that_swap_ids_never_touch_each_others_things(
     saga_env: DemoEnv, script: Script, first: Plan, second: Plan
 ) -> None:
-    one, other = (Customer(saga_env.chat(), script) for _ in range(2))
+    one, other = (Customer(saga_env.chat(), script, asyncio.Future()) for _ in range(2))
 
     await asyncio.gather(one.converse(first, other), other.converse(second, one))
 
