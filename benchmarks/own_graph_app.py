@@ -46,12 +46,13 @@ async def cancel(result: dict) -> None:
 
 
 async def think(state: State) -> State:
-    return {"messages": [{"role": "assistant", "call": SCRIPT[len(state["messages"]) // 2]}]}
+    return {"messages": [{"role": "assistant", "content": "", "call": SCRIPT[len(state["messages"]) // 2]}]}
 
 
 async def _use(write: BaseTool, state: State) -> State:
     chosen = write if state["messages"][-1]["call"] == write.name else look_up
-    return {"messages": [{"role": "tool", "name": chosen.name, "result": await chosen.ainvoke({"city": "Oslo"})}]}
+    result = await chosen.ainvoke({"city": "Oslo"})
+    return {"messages": [{"role": "tool", "content": "", "tool_call_id": "", "name": chosen.name, "result": result}]}
 
 
 async def use_tool(state: State) -> State:

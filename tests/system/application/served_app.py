@@ -1,0 +1,36 @@
+"""An application for ``--graph``: it books each word of a message as a file in the current folder."""
+
+import os
+import signal
+from datetime import timedelta
+from pathlib import Path
+
+from langchain_core.messages import AIMessage
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import interrupt
+
+from countermand import Countermand, ToolRefused, compensable
+
+sagas = Countermand(lease=timedelta(seconds=10))
+
+
+def cancel(what: str) -> None:
+    Path(f"{what}.booked").unlink(missing_ok=True)
+
+
+@compensable(undo=cancel)
+def book(what: str) -> None:
+    if what == "car":
+        raise ToolRefused("no cars left")
+    Path(f"{what}.booked").touch(exist_ok=False)
+
+
+def clerk(state: MessagesState) -> MessagesState:
+    for word in state["messages"][-1].text.split():
+        if word == "crash":
+            os.kill(os.getpid(), signal.SIGKILL)
+        book(interrupt("What else?") if word == "more" else word)
+    return {"messages": [AIMessage(f"You began with {state['messages'][0].text}.")]}
+
+
+agent = StateGraph(MessagesState).add_node(clerk).add_edge(START, "clerk").compile()

@@ -1,0 +1,50 @@
+"""The commands with ``--graph``, each in a process of its own."""
+
+import json
+import shutil
+import signal
+import uuid
+from pathlib import Path
+
+import pytest
+from temporalio.client import Client
+
+from tests.support.commands import Commands
+from tests.support.own_graphs import settings_for
+
+
+@pytest.fixture
+def commands(temporal_local: Client, tmp_path: Path) -> Commands:
+    shutil.copy(Path(__file__).with_name("served_app.py"), tmp_path / "app.py")
+    (tmp_path / "langgraph.json").write_text(json.dumps({"graphs": {"travel": "./app.py:agent"}}))
+    (tmp_path / "state").mkdir(mode=0o700)
+    # A forked command skips the exit hooks that stop an application's workers.
+    return Commands(tmp_path / "state", settings_for(temporal_local, tmp_path / "state").environment, cold=True)
+
+
+def booked(folder: Path) -> list[str]:
+    return sorted(file.stem for file in folder.glob("*.booked"))
+
+
+async def test_another_process_undoes_a_killed_turn_and_continues_the_chat(commands: Commands, tmp_path: Path) -> None:
+    chat = ("chat", "--session", uuid.uuid4().hex)
+
+    killed = await commands.run(*chat, "--graph", "app:agent", "-m", "flight", "-m", "hotel crash")
+    assert (killed.code, booked(tmp_path)) == (-signal.SIGKILL, ["flight", "hotel"])
+
+    async with commands.in_terminal(*chat, "-m", "more") as terminal:
+        await terminal.shows("agent asks: What else?")
+        await terminal.shows("Answer")
+        terminal.type("taxi\n")
+        await terminal.shows("You began with flight.")
+        assert await terminal.process.wait() == 0
+    assert booked(tmp_path) == ["flight", "taxi"]
+
+
+async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_path: Path) -> None:
+    (tmp_path / "trips.csv").write_text("id,text\na,flight\nb,hotel car\n")
+
+    ran = await commands.run("swarm", "run", "trips.csv", "--graph", "travel", "--json")
+
+    endings = {line["id"]: line["ending"] for line in map(json.loads, ran.out.splitlines())}
+    assert (endings, booked(tmp_path), ran.err) == ({"a": "committed", "b": "compensated"}, ["flight"], "")
