@@ -110,7 +110,7 @@ ALL = {
         ),
     ),
     "simulation that forgets an attempt which a retry overtook": Mutation(
-        _LATE,
+        "tests/integration/simulation/test_simulation.py::test_no_attempt_that_a_retry_overtook_remains",
         (Change("saga/execution/step_runner.py", "output.attempt > 1", "False"),),
     ),
     "simulation that undoes past a failing undo": _simulated(

@@ -26,6 +26,7 @@ class Faults:
         requests: The share of requests that something happens to.
         workers: The share of tasks whose worker is lost.
         outage: From when to when no request gets through, in seconds.
+        first: What happens to the first requests, in order.
         kinds: What may happen to a request.
     """
 
@@ -36,16 +37,20 @@ class Faults:
         requests: float = 0,
         workers: float = 0,
         outage: tuple[float, float] = (0, 0),
+        first: tuple[RequestFault, ...] = (),
         kinds: tuple[RequestFault, ...] = _REQUEST_FAULTS,
     ) -> None:
         self._draw = draw
         self._requests = requests
         self._workers = workers
         self._outage = outage
+        self._first: list[RequestFault] = [*first]
         self._kinds = kinds
 
     def of_a_request(self) -> RequestFault:
         """What happens to the next request."""
+        if self._first:
+            return self._first.pop(0)
         if self._outage[0] <= asyncio.get_running_loop().time() < self._outage[1]:
             return "busy"
         return self._draw.choice(self._kinds) if self._draw.random() < self._requests else "none"

@@ -38,3 +38,9 @@ def test_no_request_that_lands_after_its_error_remains() -> None:
         plan = Plan(steps=(PlannedStep(tool=tool.name), *[PlannedStep(tool="sim_look_up")] * 3))
         for seed in range(12):
             run(plan, Faults(Random(seed), requests=0.6, kinds=("late",)), cancelled_after=None if seed % 2 else 5)  # noqa: S311 - not a secret
+
+
+def test_no_attempt_that_a_retry_overtook_remains() -> None:
+    plan = Plan(steps=(PlannedStep(tool="sim_rent"), PlannedStep(tool="sim_look_up")))
+    for seed in range(12):
+        run(plan, Faults(Random(seed), first=("late", "none", "refused")), cancelled_after=None)  # noqa: S311 - not a secret
