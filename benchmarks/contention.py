@@ -9,13 +9,24 @@ import asyncio
 import json
 import os
 import tempfile
+from datetime import timedelta
 from pathlib import Path
 from statistics import median
 from time import perf_counter
 
 from sqlalchemy import create_engine
 
-from countermand import AuditLog, CountermandPlugin, Frozen, PlannedStep, SagaState, StepContext, Toolset, compensable
+from countermand import (
+    AuditLog,
+    CountermandPlugin,
+    Execution,
+    Frozen,
+    PlannedStep,
+    SagaState,
+    StepContext,
+    Toolset,
+    compensable,
+)
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import create_development_key
 from countermand.testing import SagaEnv
@@ -23,6 +34,7 @@ from countermand.testing.servers import temporal_local
 from countermand.tools.sql import Database, Rows, sql_tool
 
 CONCURRENCY = 32
+PATIENT = Execution(timeout=timedelta(minutes=2))
 STOCK = Database("BENCHMARK_DATABASE")
 
 
@@ -39,13 +51,13 @@ def sell(rows: Rows, args: Item) -> Item:
     return args
 
 
-@compensable(undo=lambda: None)
+@compensable(undo=lambda: None, execution=PATIENT)
 async def ordinary(_call: StepContext, args: Item) -> Item:
     """Do nothing."""
     return args
 
 
-@compensable(undo=lambda: None, locks="item:{no}")
+@compensable(undo=lambda: None, locks="item:{no}", execution=PATIENT)
 async def locking(_call: StepContext, args: Item) -> Item:
     """Do nothing, under a lock."""
     return args

@@ -56,6 +56,7 @@ from countermand.saga.model.types import Frozen as Frozen
 from countermand.saga.model.types import JsonObject as JsonObject
 from countermand.saga.model.types import Limit as Limit
 from countermand.saga.model.types import ListedEffect as ListedEffect
+from countermand.saga.model.types import LockWait as LockWait
 from countermand.saga.model.types import Money as Money
 from countermand.saga.model.types import Outcome as Outcome
 from countermand.saga.model.types import PendingStep as PendingStep

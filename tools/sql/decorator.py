@@ -14,8 +14,10 @@ from countermand.saga.model.types import Probed, StepContext
 from countermand.tools.decorator import compensable, read_only
 from countermand.tools.options import Cost, Execution, Guarantees, ToolOptions
 from countermand.tools.sql.database import Database
+from countermand.tools.sql.dialects.base import Harmless
 from countermand.tools.sql.journal import find_by_key, write_once
 from countermand.tools.sql.rows import Rows
+from countermand.tools.sql.transactions import Transactions
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -52,7 +54,10 @@ def sql_tool(
         def rename_item(rows: Rows, args: Rename) -> Item:
             return Item.model_validate(rows.update("items", args.item_id, name=args.name))
     """
-    database = database.ignoring(harmless)
+    if isinstance(harmless, str) or isinstance(database.harmless, str):
+        # Among its characters could be "*".
+        raise ToolDeclarationError('harmless takes a list, such as harmless=["audit_log"]')
+    transactions = Transactions(lambda: database.url, Harmless((*database.harmless, *harmless)))
     execution = options.get("execution", Execution())
     if effect != "read":
         options["execution"] = replace(execution, timeout=execution.timeout + execution.lock_timeout)
@@ -63,19 +68,19 @@ def sql_tool(
         async def forward(call: StepContext, args: ArgsT) -> ResultT:
             if effect == "read":
                 return await database.run(lambda rows: function(rows, args))
-            return await database.write(
+            return await transactions.write(
                 lambda tables: write_once(tables, call, args, function, result_model), call, execution.lock_timeout
             )
 
         async def find(call: StepContext, _args: BaseModel) -> Probed[ResultT]:
-            return await database.transact(lambda tables: find_by_key(tables, call, result_model), writes=False)
+            return await transactions.transact(lambda tables: find_by_key(tables, call, result_model), writes=False)
 
         forward.__name__, forward.__doc__ = function.__name__, function.__doc__
         forward.__annotations__ = {"call": StepContext, "args": args_model, "return": result_model}
         if effect == "read":
             return read_only(**options)(forward)
         return compensable(
-            undo=database.restore_rows,
+            undo=transactions.restore_rows,
             probe=find,
             guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
             cost=cost,

@@ -4,7 +4,6 @@ import asyncio
 from datetime import timedelta
 
 import pytest
-from langgraph.graph import MessagesState
 
 from countermand import Countermand, Execution, SagaRolledBack, ToolRefused, tool_for
 from tests.integration.tools.sql.conftest import other, url
@@ -22,7 +21,7 @@ async def test_a_second_run_finds_the_key_and_the_row_busy(sagas: Countermand, o
     calls = [(desk.book, {"what": "map"}), (tool_for("langchain", set_balance_now), {"account": 1, "amount": 5})]
     holding, tried = asyncio.Event(), asyncio.Event()
 
-    async def hold(_state: MessagesState) -> None:
+    async def hold(_state: object) -> None:
         for tool, args in calls:
             await tool.ainvoke(args)
         holding.set()
