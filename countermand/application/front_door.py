@@ -38,6 +38,7 @@ from countermand.application.graphs.open_sagas import OpenSagaMiddleware
 from countermand.application.turns.host import GraphHost
 from countermand.application.turns.state import ChatGraph
 from countermand.runtime.approver import options_of
+from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
@@ -287,13 +288,18 @@ class Countermand:
 
         Raises:
             NotRevocable: It did not commit, or did nothing that can be undone.
+            ToolMissing: This process does not have one of its undos.
 
         Example::
 
             report = sagas.revoke("loan-7", by="grace", reason="lent twice")
         """
         actor = f"operator:{_checked_id('by', by)}"
-        return await revoke_saga(await self.client(), saga_id, by=by, actor=actor, reason=reason)
+        client = await self.client()
+        for step in await all_steps(client, saga_id):
+            # A worker without the tool would never respond.
+            tools_of(client).named(step.tool)
+        return await revoke_saga(client, saga_id, by=by, actor=actor, reason=reason)
 
     run_plan = blocking(arun_plan)
     run_batch = blocking(arun_batch)

@@ -19,7 +19,7 @@ from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
 from countermand.saga.history.requests import if_found
 from countermand.saga.model.types import Cause, CauseKind, PendingStep, SagaReport, SagaState
-from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga.model.workflow_ids import RECOVER, REVOKE
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import settled
@@ -108,7 +108,7 @@ class RemoteSaga:
         async def take_over(driven: DrivenTransaction) -> Progress | None:
             progress = await if_found(driven.handle.execute_update("countermand.resume", result_type=Progress))
             if progress is None and await if_found(driven.handle.result()):
-                return await driven.handle.query(ApplicationSaga.progress)
+                return await self._after_revocation(await driven.handle.query(ApplicationSaga.progress))
             return progress
 
         try:
@@ -134,6 +134,14 @@ class RemoteSaga:
         finally:
             self._release(ended)
         return ended
+
+    async def _after_revocation(self, progress: Progress) -> Progress:
+        """A run that is replayed must not get the results of calls that were revoked since."""
+        client = await self._engine.client()
+        report = await if_found(client.get_workflow_handle(f"{REVOKE}{self.id}", result_type=SagaReport).result())
+        if report is None or progress.ended is None:
+            return progress
+        return progress.model_copy(update={"ended": progress.ended.model_copy(update={"report": report})})
 
     async def _request(self, send: Callable[[DrivenTransaction], Awaitable[T]]) -> T:
         client = await self._engine.client()

@@ -69,6 +69,9 @@ async def test_a_thread_learns_that_an_operator_has_revoked_a_run(sagas: Counter
 
     assert LENT == []
     assert "(lent twice). Undone: lend_title" in run()[1]
+    *_, before_the_call, _ = graph.get_state_history(THREAD)
+    with pytest.raises(SagaRolledBack, match="lent twice"), sagas.transaction():
+        graph.invoke(None, before_the_call.config)
 
 
 def test_a_conversation_learns_that_an_operator_has_revoked_a_turn(sagas: Countermand) -> None:
