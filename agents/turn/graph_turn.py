@@ -58,7 +58,8 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
         session=turn.session,
         policy=turn.team.policy,
         principal=turn.principal,
-        earlier=turn.session_state,
+        # A file is often a third party's text.
+        earlier=turn.session_state.merged(SessionState(tainted=bool(turn.attachments))),
         options=turn.options,
     )
 
@@ -82,7 +83,7 @@ class GraphTurn(ApplicationSaga):
         ended = await super().run(self._start)
         if self._end is None:
             running.cancel()
-        await uninterrupted(asyncio.create_task(workflow.wait([running])))
+        await uninterrupted(asyncio.create_task(workflow.wait_condition(running.done)))
         answer, committed = self._graph_answer, ended.report.state is SagaState.COMMITTED
         messages = [*answer.messages] if committed else [*answer.messages, AIMessage(describe_rollback(ended.report))]
         return TurnResult(

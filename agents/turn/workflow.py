@@ -221,6 +221,8 @@ def describe_rollback(report: SagaReport) -> str:
         return f"Rolling back: {cause}. Still under way: {left}."
     if report.state is SagaState.NEEDS_ATTENTION:
         return f"Rolled back, but not completely: {cause}. Still in effect, until an operator resolves it: {left}."
+    if left:
+        return f"Rolled back: {cause}. Not undone: {left}."
     undone = sorted((step for step in report.steps if step.undo_no), key=lambda step: step.undo_no or 0)
     if not undone:
         return f"Rolled back: {cause}. Nothing had been done."

@@ -279,7 +279,7 @@ class Countermand:
         return (await read_saga(await self.client(), saga_id)).as_report()
 
     async def arevoke(self, saga_id: str, *, by: str, reason: str) -> SagaReport:
-        """Undo a committed saga, once. Only the state ``compensated`` means that nothing remains.
+        """Undo a committed saga, once. The report's ``residuals`` list what remains, such as an e-mail.
 
         Args:
             saga_id: The saga. Check first that your user may revoke it.

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from dotenv import load_dotenv
-from langgraph.graph import StateGraph
+from langgraph.graph import StateGraph  # pyright: ignore[reportMissingTypeStubs]
 from pydantic import BaseModel, ValidationError
 
 from countermand.agents.team.loading import import_named

@@ -1,7 +1,6 @@
 """``countermand chat``: a conversation with a team of agents, at a prompt or with ``-m``."""
 
 import asyncio
-import logging
 import re
 import readline  # noqa: F401 # pyright: ignore[reportUnusedImport] - enables line editing in input()
 import sys
@@ -109,9 +108,6 @@ def chat(
         raise CommandError(f"--attach: a message can have at most {MAX_ATTACHMENTS} files", USAGE)
     if graph or default_graph(team, model):
         settings, tools, _, agents, chosen = choose_responder(graph, team, model)
-        # The turn shows what its worker would log.
-        for library in ("countermand", "temporalio"):
-            logging.getLogger(library).setLevel(logging.ERROR)
     else:
         settings = Settings()
         tools = load_tools(settings.tools)

@@ -9,6 +9,7 @@ from countermand.agents.team.definition import Team
 from countermand.agents.team.loading import load_tools
 from countermand.agents.team.packs import Pack
 from countermand.cli.console import USAGE, CommandError, print_progress
+from countermand.cli.interruption import at_exit
 from countermand.cli.models import check_team, choose_model
 from countermand.cli.teams import resolve_team
 from countermand.saga.model.errors import CountermandError
@@ -53,5 +54,6 @@ def choose_responder(graph: str | None, team: str | None = None, model: str | No
         sagas, loaded, name = load_graph(graph)
     except CountermandError as error:
         raise CommandError(f"--graph: {error}", USAGE) from error
+    at_exit.callback(sagas.close)
     print_progress(f"Starting {name} …")
     return Responder(sagas.settings, sagas.tools, sagas.task_queue, sagas.serve(loaded, name=name), "")

@@ -8,7 +8,7 @@ import asyncio
 import os
 import signal
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import closing
+from contextlib import ExitStack, closing
 from types import FrameType
 from typing import Any, TypeVar
 
@@ -16,6 +16,9 @@ from countermand.cli.signals import on_signals
 
 MAX_SIGNALS = 3
 """The number of signals that end a process whose task does not stop."""
+
+at_exit = ExitStack()
+"""What is closed after the command: its process ends without Python's exit hooks."""
 
 ResultT = TypeVar("ResultT")
 

@@ -343,6 +343,8 @@ def main() -> None:
     prepare_streams()
     silence_libraries()
     code = run(ready=_begin)
+    with suppress(KeyboardInterrupt):
+        interruption.at_exit.close()
     if "countermand.telemetry.export" in sys.modules:
         from countermand.telemetry.export import flush_traces  # noqa: PLC0415
 

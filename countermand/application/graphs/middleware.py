@@ -35,7 +35,7 @@ def marker_of(graph: Graph) -> Marker | None:
 
 def marker_within(graph: Graph) -> Marker | None:
     """The graph's marker, or else the first one of its subgraphs."""
-    subgraphs = (cast("Graph", sub) for _, sub in graph.get_subgraphs(recurse=True) if hasattr(sub, "channels"))
+    subgraphs = (sub for _, sub in cast("Any", graph).get_subgraphs(recurse=True) if hasattr(sub, "channels"))
     return marker_of(graph) or next(filter(None, map(marker_of, subgraphs)), None)
 
 

@@ -23,7 +23,7 @@ def notice_of(report: SagaReport) -> str:
     undone = ", ".join(step.tool for step in report.steps if step.compensation is Compensation.DONE)
     left = "; ".join(residual.message for residual in report.residuals) or "its effects"
     ending = {
-        SagaState.COMPENSATED: "Nothing of it remains in effect.",
+        SagaState.COMPENSATED: f"Not undone: {left}." if report.residuals else "Nothing of it remains in effect.",
         SagaState.COMPENSATING: f"Still being undone: {left}.",
     }
     which = "An earlier" if report.cause and report.cause.kind is CauseKind.REVOKED else "This"

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, cast
 
-from langchain_core.messages import AIMessage
+from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from temporalio import activity
 from temporalio.client import WorkflowHandle
@@ -56,6 +56,8 @@ class GraphRunner:
         async with heartbeats():
             earlier = await self.contexts.read(turn.context, tenant) if turn.context else []
             said = [*earlier, user_message(turn.text, turn.attachments)]
+            written = [HumanMessage(message.text) for message in said if isinstance(message, HumanMessage)]
+            transaction.reads.scan(written, of_user=True, tainted=transaction.remote.start.earlier.tainted)
             messages = [await self.files.inline(message, tenant) for message in provider_messages(said)]
             given = self.codec.input(messages, turn.graph_state)
             values, answer, failure = {**given}, GraphAnswer(), None

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any, NotRequired, Required, TypeAlias, get_args, get_origin, get_type_hints
 
 from langchain_core.messages import AIMessage, AnyMessage, ToolMessage, convert_to_messages
-from langgraph.graph.state import CompiledStateGraph
+from langgraph.graph.state import CompiledStateGraph  # pyright: ignore[reportMissingTypeStubs]
 from pydantic import TypeAdapter
 
 from countermand.agents.context.messages import refuse_open_calls
@@ -28,7 +28,7 @@ class StateCodec:
         keys: set[str] = {*builder.schemas[builder.input_schema]} & graph.channels.keys() if builder else set()
         if "messages" not in keys:
             raise CountermandError("to hold a conversation, it must be a compiled StateGraph with 'messages' as input")
-        self._channels = {key: graph.channels[key] for key in keys - {"messages"}}
+        self._channels: dict[str, Any] = {key: graph.channels[key] for key in keys - {"messages"}}
         self._context = get_type_hints(graph.context_schema) if graph.context_schema else None
 
     def input(self, messages: Sequence[AnyMessage], state: JsonObject) -> dict[str, Any]:

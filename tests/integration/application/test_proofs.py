@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from langchain.agents import create_agent
+from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 
 from countermand import Countermand, Guarantees, compensable
 from countermand.testing import Moment, Recording, ScriptCall, ScriptedModel, ScriptStep, load_model, prove_rollback

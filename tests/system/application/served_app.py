@@ -2,11 +2,12 @@
 
 import os
 import signal
+import threading
 from datetime import timedelta
 from pathlib import Path
 
 from langchain_core.messages import AIMessage
-from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.graph import START, MessagesState, StateGraph  # pyright: ignore[reportMissingTypeStubs]
 from langgraph.types import interrupt
 
 from countermand import Countermand, ToolRefused, compensable
@@ -29,6 +30,9 @@ def clerk(state: MessagesState) -> MessagesState:
     for word in state["messages"][-1].text.split():
         if word == "crash":
             os.kill(os.getpid(), signal.SIGKILL)
+        if word == "stop":
+            os.kill(os.getpid(), signal.SIGINT)
+            threading.Event().wait()
         book(interrupt("What else?") if word == "more" else word)
     return {"messages": [AIMessage(f"You began with {state['messages'][0].text}.")]}
 

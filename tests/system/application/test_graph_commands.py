@@ -18,8 +18,7 @@ def commands(temporal_local: Client, tmp_path: Path) -> Commands:
     shutil.copy(Path(__file__).with_name("served_app.py"), tmp_path / "app.py")
     (tmp_path / "langgraph.json").write_text(json.dumps({"graphs": {"travel": "./app.py:agent"}}))
     (tmp_path / "state").mkdir(mode=0o700)
-    # A forked command skips the exit hooks that stop an application's workers.
-    return Commands(tmp_path / "state", settings_for(temporal_local, tmp_path / "state").environment, cold=True)
+    return Commands(tmp_path / "state", settings_for(temporal_local, tmp_path / "state").environment)
 
 
 def booked(folder: Path) -> list[str]:
@@ -48,3 +47,11 @@ async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_pa
 
     endings = {line["id"]: line["ending"] for line in map(json.loads, ran.out.splitlines())}
     assert (endings, booked(tmp_path), ran.err) == ({"a": "committed", "b": "compensated"}, ["flight"], "")
+
+
+async def test_ctrl_c_undoes_the_running_lines_before_the_command_exits(commands: Commands, tmp_path: Path) -> None:
+    (tmp_path / "stopped.csv").write_text("text\nflight stop\n")
+
+    ran = await commands.run("swarm", "run", "stopped.csv")
+
+    assert (ran.code, booked(tmp_path)) == (128 + signal.SIGINT, [])
