@@ -6,6 +6,9 @@ from countermand.agents.models.scripted import ScriptedModel as ScriptedModel
 from countermand.agents.models.scripted import ScriptStep as ScriptStep
 from countermand.agents.team.files import load_team as load_team
 from countermand.agents.team.loading import load_tools as load_tools
+from countermand.agents.team.simulator import FaultSwitch as FaultSwitch
+from countermand.agents.team.simulator import Simulator as Simulator
+from countermand.agents.team.simulator import SimulatorState as SimulatorState
 from countermand.agents.turn.workflow import AgentSaga as AgentSaga
 from countermand.testing.contract import Downstream as Downstream
 from countermand.testing.contract import Finding as Finding

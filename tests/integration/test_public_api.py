@@ -32,7 +32,7 @@ PUBLIC = {
     "countermand.testing": """
         AgentSaga DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Recording Rule SagaEnv
         ScriptCall ScriptStep ScriptedModel Talk check_tool load_model load_team load_tools prove_rollback
-        temporal_local temporal_skipping until
+        FaultSwitch Simulator SimulatorState temporal_local temporal_skipping until
     """,
 }
 """Removing a name breaks users' code: mention it in the changelog."""

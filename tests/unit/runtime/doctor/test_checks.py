@@ -51,7 +51,12 @@ def test_a_good_installation_has_no_problem() -> None:
         ({"temporal": "Temporal does not respond at t:1: start it"}, "error", "does not respond at t:1", "start it"),
         (temporal(version="1.24.2"), "error", "server 1.24.2 at", "upgrade it to 1.28"),
         (temporal(tls=False), "warning", "is not encrypted", "TEMPORAL_TLS=true"),
-        (temporal(saga_state=False), "error", "SagaState is not registered", "countermand setup"),
+        (
+            temporal(saga_state=False),
+            "error",
+            "SagaState, SagaTenant or SagaUser is not registered",
+            "countermand setup",
+        ),
         (temporal(retention=timedelta(days=1)), "warning", "kept for 1 days", "--retention 7d -n production"),
         (temporal(unserved_queues=("sagas", "sagas-models")), "error", "none serves sagas, sagas-models", "worker'"),
         (temporal(unserved_queues=("sagas-swarm",)), "warning", "so batches wait", "worker --queues swarms"),
