@@ -122,7 +122,7 @@ $(DOCS): requirements/docs.txt $(RUN)
 
 # From a copy of the pages in the same places, so that all links between them work.
 docs: $(DOCS) ## build the documentation site in build/site
-	@rm -rf build/docs && mkdir -p build/docs && cp -R README.md CONTRIBUTING.md CHANGELOG.md SECURITY.md docs examples build/docs
+	@rm -rf build/docs && mkdir -p build/docs && cp -RL README.md CONTRIBUTING.md CHANGELOG.md SECURITY.md docs examples build/docs
 	@$(BIN)/python docs/reference/generate.py build/docs/docs/reference
 	@$(BIN)/zensical build --clean --strict
 

@@ -34,3 +34,43 @@ plugins:
             show_root_full_path: false
             show_signature_annotations: true
             show_source: false
+nav:
+  - Start: README.md
+  - Contents: docs/README.md
+  - Tutorial: docs/tutorial.md
+  - Guides:
+      - docs/guides/own-graph.md
+      - docs/guides/write-a-tool.md
+      - docs/guides/sql-tools.md
+      - docs/guides/real-providers.md
+      - docs/guides/gateway.md
+      - docs/guides/long-transactions.md
+      - docs/guides/agents.md
+      - docs/guides/python.md
+      - docs/guides/swarm.md
+      - docs/guides/replay.md
+      - docs/guides/web.md
+      - docs/guides/access.md
+      - docs/guides/deploy.md
+      - docs/guides/recovery.md
+      - docs/guides/notifications.md
+      - docs/guides/telemetry.md
+      - docs/guides/upgrades.md
+  - Concepts:
+      - docs/concepts/architecture.md
+      - docs/concepts/sagas.md
+      - docs/concepts/policy.md
+      - docs/concepts/locks.md
+      - docs/concepts/context-cache.md
+      - docs/concepts/audit.md
+      - docs/concepts/security.md
+      - docs/concepts/evidence.md
+      - docs/concepts/protocol.md
+      - docs/concepts/rivals.md
+      - docs/concepts/performance.md
+      - docs/concepts/fast-path.md
+  - Reference:
+      - docs/reference/api.md
+      - docs/reference/cli.md
+      - docs/reference/settings.md
+  - Project: [CHANGELOG.md, CONTRIBUTING.md, SECURITY.md]

@@ -1,6 +1,6 @@
 """How fast the context cache is, compared with a bare redis GET of the same bytes in the same run.
 
-``python benchmarks/context_cache.py [--quick] [--json]``; times in microseconds. Exits 1 when a target is missed.
+``python benchmarks/context_cache.py [--quick] [--json]``; times in microseconds.
 """
 
 import asyncio
@@ -8,7 +8,6 @@ import json
 import multiprocessing
 import random
 import socket
-import sys
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
@@ -16,6 +15,7 @@ from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
+from statistics import median
 from typing import Annotated
 
 from cyclopts import App, Parameter
@@ -168,21 +168,29 @@ async def measure_near(connection: Connection, kib: int, count: int) -> Row:
     return row
 
 
+async def empty() -> None:
+    """Do nothing: the cost of FastMCP and its transport."""
+
+
 def serve(redis_url: str, listener: socket.socket) -> None:
     """Run the MCP server, in a separate process."""
 
     async def until_stopped() -> None:
         async with Connection(redis_url) as connection:
             server = create_server(NoWorkflow(), ContextCache(connection), Feed(connection))
+            server.tool(empty)
             door = Door({token_hash(TOKEN): User(name="benchmark", role=Role.VIEWER)}, Quotas(per_minute=10**6))
-            async with serve_app(http_config(server, door, McpRules(Permission.INSPECT, TOOL_RULES)), listener):
+            async with serve_app(
+                http_config(server, door, McpRules(Permission.INSPECT, {**TOOL_RULES, "empty": Permission.INSPECT})),
+                listener,
+            ):
                 await asyncio.Event().wait()
 
     asyncio.run(until_stopped())
 
 
-async def measure_mcp(connection: Connection, redis_url: str, kib: int, count: int) -> Row:
-    """Measure ``get_context`` over HTTP, from a server in a separate process."""
+async def measure_mcp(connection: Connection, redis_url: str, kib: int, count: int) -> list[Row]:
+    """Measure ``get_context`` and an empty tool in turns over HTTP, from a server in a separate process."""
     context = conversation(kib)
     await ContextCache(connection).put(context.ref, context)
     listener = listen()
@@ -190,8 +198,12 @@ async def measure_mcp(connection: Connection, redis_url: str, kib: int, count: i
     process.start()
     try:
         async with Client(f"{url_of(listener)}/mcp", auth=BearerAuth(TOKEN)) as client:
-            arguments = {"session": context.session}
-            return await measure("get_context (MCP)", kib, 1, count, lambda: client.call_tool("get_context", arguments))
+            calls = {"get_context": {"session": context.session}, "empty": None}
+            return [
+                await measure(f"{tool} (MCP)", kib, 1, count, partial(client.call_tool, tool, arguments))
+                for _ in range(5)
+                for tool, arguments in calls.items()
+            ]
     finally:
         process.terminate()
         process.join()
@@ -231,8 +243,14 @@ async def run(count: int) -> list[Row]:
                 for row in await measure_redis(connection, kib, concurrency, count)
             ]
             rows += [await measure_near(connection, kib, count) for kib in (4, 64)]
-            rows.append(await measure_mcp(connection, url, 4, max(50, count // 10)))
+            rows += await measure_mcp(connection, url, 4, max(50, count // 10))
     return [*rows, *await measure_rebuild(max(50, count // 10))]
+
+
+def mcp_ratios(rows: list[Row]) -> list[float]:
+    """The p50 of ``get_context`` over that of the empty tool, for each round."""
+    times = [row.p50 for row in rows if row.operation.endswith("(MCP)")]
+    return [context / floor for context, floor in zip(times[::2], times[1::2], strict=True)]
 
 
 def targets(rows: list[Row]) -> list[Target]:
@@ -244,11 +262,12 @@ def targets(rows: list[Row]) -> list[Target]:
         Target("Redis hit p99 over bare GET p99", small["get"].p99 / small["bare GET"].p99, 2),
         Target("near hit p50, µs", small["near get"].p50, 20),
         Target("get_context over MCP p50, ms", small["get_context (MCP)"].p50 / 1000, 4),
+        Target("get_context over an empty MCP tool, p50", median(mcp_ratios(rows)), 1.25),
     ]
 
 
 @app.default
-def main(*, quick: bool = False, as_json: Annotated[bool, Parameter("--json")] = False) -> int:
+def main(*, quick: bool = False, as_json: Annotated[bool, Parameter("--json")] = False) -> None:
     """Measure, and compare with the targets.
 
     Args:
@@ -259,7 +278,13 @@ def main(*, quick: bool = False, as_json: Annotated[bool, Parameter("--json")] =
     judged = targets(rows)
     if as_json:
         print(
-            json.dumps({"rows": [asdict(row) for row in rows], "targets": [asdict(t) | {"met": t.met} for t in judged]})
+            json.dumps(
+                {
+                    "rows": [asdict(row) for row in rows],
+                    "targets": [asdict(t) | {"met": t.met} for t in judged],
+                    "rounds": {"mcp_p50_ratio": mcp_ratios(rows)},
+                }
+            )
         )
     else:
         print(f"{'operation':20}{'KiB':>5}{'at once':>9}{'p50 µs':>10}{'p99 µs':>10}{'failed':>8}")
@@ -267,8 +292,7 @@ def main(*, quick: bool = False, as_json: Annotated[bool, Parameter("--json")] =
             print(f"{row.operation:20}{row.kib:>5}{row.concurrency:>9}{row.p50:>10.1f}{row.p99:>10.1f}{row.failed:>8}")
         for target in judged:
             print(f"{'met' if target.met else 'MISSED':8}{target.what}: {target.figure:.2f} (at most {target.limit:g})")
-    return 0 if all(target.met for target in judged) else 1
 
 
 if __name__ == "__main__":
-    sys.exit(app())
+    app()

@@ -11,7 +11,7 @@ from typing import Annotated, Literal, Protocol
 from fastmcp import FastMCP
 from fastmcp.exceptions import ToolError
 from fastmcp.tools.base import ToolResult
-from pydantic import Field, JsonValue
+from pydantic import Field, JsonValue, WithJsonSchema
 from pydantic_core import to_json
 
 from countermand.cache.context import ContextCache
@@ -76,7 +76,8 @@ class ContextView(Frozen):
     version: Version
     digest: Digest
     source: Source
-    messages: tuple[JsonObject, ...]
+    # Clients check each result against its schema. For every field of every message, that took longer than the read.
+    messages: Annotated[tuple[JsonObject, ...], WithJsonSchema({"type": "array"})]
 
 
 class FeedPage(Frozen):

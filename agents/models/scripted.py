@@ -142,6 +142,12 @@ class ScriptedModel(OfflineModel):
     steps: tuple[ScriptStep, ...]
     source: str = "the script"
 
+    @classmethod
+    def calling(cls, tool: str, *arguments: JsonObject) -> Self:
+        """A model that calls one tool with each of the arguments in turn, and then says "Done."."""
+        calls = (ScriptStep(calls=(ScriptCall(tool=tool, args=args),)) for args in arguments)
+        return cls(steps=(*calls, ScriptStep(say="Done.")))
+
     @override
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
         no = sum(_is_scripted(message) for message in messages) + 1

@@ -49,7 +49,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def test_every_python_block_is_a_file_that_runs() -> None:
-    assert TEXT.count("```python") == len(FILES)
+    assert TEXT.count("```python\n") == len(FILES)
 
 
 def test_the_files_on_the_pages_work(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:

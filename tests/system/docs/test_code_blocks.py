@@ -1,0 +1,51 @@
+"""Runs the documentation's scripts, and follows the tutorial."""
+
+import asyncio
+import os
+import re
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from temporalio.client import Client
+
+from tests.support.own_graphs import settings_for
+from tests.unit.docs.blocks import ROOT, Block, blocks_of, pages
+
+SCRIPTS = [block for page in pages() for block in blocks_of(page) if block.kind == "python" and not block.file_name]
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(temporal_local: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for variable, value in settings_for(temporal_local, tmp_path).environment.items():
+        monkeypatch.setenv(variable, value)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda block: block.place)
+async def test_a_script_runs(script: Block, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    (tmp_path / "script.py").write_text(script.text)
+
+    variables = await asyncio.to_thread(runpy.run_path, "script.py", run_name="__main__")
+    if "sagas" in variables:
+        variables["sagas"].close()
+
+    if script.place.startswith("README.md"):
+        assert f"quickstart.py\n{capsys.readouterr().out}```" in (ROOT / "README.md").read_text("utf-8")
+
+
+def test_the_tutorial_works_to_its_end() -> None:
+    outputs = 0
+    for block in blocks_of(ROOT / "docs/tutorial.md"):
+        if block.file_name:
+            Path(block.file_name).write_text(block.text, "utf-8")
+        for command, shown in re.findall(r"^\$ (.*)\n([^$]*)", block.text, re.MULTILINE):
+            ran = subprocess.run(["/bin/sh", "-c", command], capture_output=True, text=True, check=False)
+            for part in shown.strip().split("…"):
+                assert part in " ".join(ran.stdout.split()), ran
+            outputs += bool(shown)
+
+    assert outputs == 4
