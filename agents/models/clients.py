@@ -23,7 +23,7 @@ WINDOW = "COUNTERMAND_MODEL_WINDOW"
 """The variable for the tokens that a request may have; by default they are read from the model's profile."""
 
 _SECONDS = TypeAdapter[float](Annotated[float, Field(gt=0, le=3_600)])
-_TOKENS = TypeAdapter[int | None](Annotated[int, Field(ge=1_000)] | None)
+_TOKENS = TypeAdapter[int | None](Annotated[int | None, Field(ge=1_000)])
 
 T = TypeVar("T")
 

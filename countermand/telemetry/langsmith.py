@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 from uuid import UUID
 
-from langsmith import RunTree, trace, tracing_context
+from langsmith import RunTree, trace, tracing_context  # pyright: ignore[reportUnknownVariableType]
 from langsmith.run_trees import get_cached_client
 from temporalio import activity, workflow
 from temporalio.api.common.v1 import Payload

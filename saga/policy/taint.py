@@ -85,7 +85,7 @@ def _sensitive_values(tool: AnyTool, args: JsonObject) -> Iterator[tuple[str, st
     """The values of the sensitive arguments, and the links and e-mail addresses in all others."""
     if tool.sensitive is None:
         return
-    for path, value in _leaves(args, keys_in=tool.sensitive):
+    for path, value in _leaves(args, sensitive=tool.sensitive):
         if any(field in tool.sensitive for field in path):
             yield ".".join(path), value
         else:
@@ -111,19 +111,22 @@ def _words(text: str) -> str:
 
 
 def _leaves(
-    value: JsonValue, path: tuple[str, ...] = (), *, keys_in: Collection[str] = ()
+    value: JsonValue, path: tuple[str, ...] = (), *, sensitive: Collection[str] = ()
 ) -> Iterator[tuple[tuple[str, ...], str]]:
     """The texts and numbers in a value, each with the names of the fields around it."""
+    is_sensitive = any(outer in sensitive for outer in path)
     match value:
         case dict():
             for field, inner in value.items():
-                if any(outer in keys_in for outer in path):
+                if is_sensitive:
                     # A key can be the sensitive value, as in {"ada@example.com": "admin"}.
                     yield path, field
-                yield from _leaves(inner, (*path, field), keys_in=keys_in)
+                yield from _leaves(inner, (*path, field), sensitive=sensitive)
         case list():
-            yield from (leaf for item in value for leaf in _leaves(item, path, keys_in=keys_in))
-        case None | bool() | "":
+            yield from (leaf for item in value for leaf in _leaves(item, path, sensitive=sensitive))
+        case None:
+            pass
+        case bool() | "" if not is_sensitive:
             pass
         case float():
             yield path, str(value).removesuffix(".0")

@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from langchain.agents import create_agent
+from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 from langchain_core.load import dumpd
 from langchain_core.messages import (
     AIMessage,
@@ -63,7 +63,8 @@ async def test_the_script_passes_on_the_ids_that_tools_return_now(result: object
         bought.append((offer_id, seats))
 
     recording = Recording.from_messages(MESSAGES)
-    messages = await recording.play(create_agent(recording.model, [search, buy]))
+    agent: Any = create_agent(recording.model, [search, buy])
+    messages = await recording.play(agent)
 
     assert (bought, messages[-1].text) == ([(passed_on, 2)], "Done.")
 
