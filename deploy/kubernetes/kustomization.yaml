@@ -2,4 +2,4 @@
 namespace: countermand
 resources: [settings.yaml, setup.yaml, worker.yaml, web.yaml, mcp.yaml]
 images:
-  - {name: countermand, newName: registry.example/countermand, newTag: "0.1.0"} # your image
+  - {name: countermand, newName: registry.example/countermand, newTag: "0.2.0"} # your image
