@@ -32,7 +32,7 @@ class StateCodec:
         self._context = get_type_hints(graph.context_schema) if graph.context_schema else None
 
     def input(self, messages: Sequence[AnyMessage], state: JsonObject) -> dict[str, Any]:
-        """A run's input. By their ids, its messages are told from the new ones."""
+        """A run's input. Ids distinguish its messages from the new ones."""
         kept = {key: self._adapter(key).validate_python(state[key]) for key in self._channels.keys() & state.keys()}
         return kept | {"messages": [message.model_copy(update={"id": uuid.uuid4().hex}) for message in messages]}
 
