@@ -91,10 +91,10 @@ def row_at(folder: Path, times: list[float]) -> Row:
     last = [each * 1000 for each in times[-SAMPLES:]]
     began = time.perf_counter()
     with read_log(folder / LOG_FILE) as reader:
-        found = verify(reader, read_keyring(folder / KEYRING_FILE), read_heads(folder / HEADS_FILE))
+        verification = verify(reader, read_keyring(folder / KEYRING_FILE), read_heads(folder / HEADS_FILE))
         took = time.perf_counter() - began
-        if not found.ok:
-            raise SystemExit(f"the log does not verify: {found.findings[0].message}")
+        if not verification.ok:
+            raise SystemExit(f"the log does not verify: {verification.findings[0].message}")
         proof = reader.inclusion(size // 3, size)
     return Row(
         receipts=size,

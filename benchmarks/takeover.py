@@ -60,8 +60,8 @@ async def start_testbed() -> AsyncGenerator[Testbed]:
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         folders = [folder, folder / "second"]
-        for one in folders:
-            (one / "logs").mkdir(parents=True)
+        for worker_folder in folders:
+            (worker_folder / "logs").mkdir(parents=True)
         ports, settings = Ports().with_free_ports(), Settings(state_folder=folder)
         endpoints = servers.endpoints_of(settings, ports)
         await stack.enter_async_context(
@@ -69,7 +69,7 @@ async def start_testbed() -> AsyncGenerator[Testbed]:
         )
         await servers.prepare_namespace(endpoints)
         create_development_key(folder)
-        workers = [servers.worker(settings, endpoints, one) for one in folders]
+        workers = [servers.worker(settings, endpoints, worker_folder) for worker_folder in folders]
         await stack.enter_async_context(run_servers(*workers))
         client = await Client.connect(
             endpoints.temporal_host, namespace=endpoints.namespace, plugins=[CountermandPlugin(DEMO)]
@@ -135,7 +135,7 @@ async def _worker_of_call(
     if not workers or not workers[0]:
         raise RuntimeError(f"{activity} of {handle.id} is not held")
     pid = int(workers[0].partition("@")[0])
-    return next((one, one.process) for one in testbed.workers if one.process and one.process.pid == pid)
+    return next((worker, worker.process) for worker in testbed.workers if worker.process and worker.process.pid == pid)
 
 
 async def _taken_over_and_on(
@@ -183,11 +183,11 @@ async def measure(kills: int, seed: int, *, fast_path: bool) -> dict[str, float]
             taken_over.append(taken)
             on.append(went)
             print(f"{number + 1} of {kills}: taken over {taken:.2f} s, on {went:.2f} s", file=sys.stderr)
-    found = {"kills": float(kills)}
+    figures = {"kills": float(kills)}
     for name, values in (("taken_over", taken_over), ("on", on)):
         cut = quantiles(values, n=100, method="inclusive")
-        found |= {f"{name}_p50_s": cut[49], f"{name}_p95_s": cut[94], f"{name}_max_s": max(values)}
-    return {name: round(value, 2) for name, value in found.items()}
+        figures |= {f"{name}_p50_s": cut[49], f"{name}_p95_s": cut[94], f"{name}_max_s": max(values)}
+    return {name: round(value, 2) for name, value in figures.items()}
 
 
 def main() -> None:
@@ -198,11 +198,11 @@ def main() -> None:
     parser.add_argument("--fast-path", action="store_true", help="kill the worker during local calls")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
-    found = asyncio.run(measure(options.kills, options.seed, fast_path=options.fast_path))
+    figures = asyncio.run(measure(options.kills, options.seed, fast_path=options.fast_path))
     if options.json:
-        print(json.dumps(found))
+        print(json.dumps(figures))
     else:
-        for name, value in found.items():
+        for name, value in figures.items():
             print(f"{name:20}{value:>8}")
 
 

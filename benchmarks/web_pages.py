@@ -114,10 +114,10 @@ async def measure(pages: int, conversations: int, rounds: int) -> dict[str, floa
             alone += await round_of_turns(chats)
             async with open_pages(pages_client, [chat.session for chat in chats], pages):
                 with_pages += await round_of_turns(chats)
-    found: dict[str, float] = {}
+    figures: dict[str, float] = {}
     for name, times in (("alone", alone), ("with_pages", with_pages)):
-        found |= {f"{name}_p50_ms": 1000 * median(times), f"{name}_p95_ms": 1000 * _p95(times)}
-    return found | {"p95_ratio": found["with_pages_p95_ms"] / found["alone_p95_ms"]}
+        figures |= {f"{name}_p50_ms": 1000 * median(times), f"{name}_p95_ms": 1000 * _p95(times)}
+    return figures | {"p95_ratio": figures["with_pages_p95_ms"] / figures["alone_p95_ms"]}
 
 
 def _p95(times: list[float]) -> float:
@@ -132,11 +132,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=8, help="turns of each conversation, with pages and without")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
-    found = asyncio.run(measure(options.pages, options.chats, options.rounds))
+    figures = asyncio.run(measure(options.pages, options.chats, options.rounds))
     if options.json:
-        print(json.dumps(found))
+        print(json.dumps(figures))
     else:
-        for name, value in found.items():
+        for name, value in figures.items():
             print(f"{name:20}{value:>12,.2f}")
     sys.stdout.flush()
     os._exit(0)

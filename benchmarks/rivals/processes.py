@@ -86,8 +86,8 @@ def interpreter(script: Path) -> str:
         return sys.executable
     uv = find_uv_bin()
     subprocess.run([uv, "sync", "--quiet", "--script", script], check=True)  # noqa: S603 - our own script
-    found = subprocess.run([uv, "python", "find", "--script", script], check=True, capture_output=True, text=True)  # noqa: S603
-    return found.stdout.strip()
+    lookup = subprocess.run([uv, "python", "find", "--script", script], check=True, capture_output=True, text=True)  # noqa: S603
+    return lookup.stdout.strip()
 
 
 async def start_desk(python: str, script: Path, folder: Path, environment: Mapping[str, str]) -> Desk:

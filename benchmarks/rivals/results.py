@@ -41,14 +41,14 @@ class Result:
 
 def tables(results: Iterable[Result]) -> str:
     """The verdicts by fault, and the totals and speed by contender, in Markdown."""
-    found = list(results)
-    outcomes = [[fault, *(str(result.verdicts[fault] or "n/a") for result in found)] for fault in found[0].verdicts]
+    columns = list(results)
+    outcomes = [[fault, *(str(result.verdicts[fault] or "n/a") for result in columns)] for fault in columns[0].verdicts]
     return (
-        _table(["fault", *(result.title for result in found)], outcomes)
+        _table(["fault", *(result.title for result in columns)], outcomes)
         + "\n"
         + _table(
             ["", "consistent", "effects left", "duplicates", "blocked", "p50, ms", "orders/s", "versions"],
-            [[result.title, *_totals(result), ", ".join(result.versions) or "this repository"] for result in found],
+            [[result.title, *_totals(result), ", ".join(result.versions) or "this repository"] for result in columns],
         )
     )
 

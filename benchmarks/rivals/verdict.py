@@ -35,10 +35,10 @@ class Verdict:
 
     def __str__(self) -> str:
         outcome = "**order lost**" if self.outcome == "lost" else self.outcome
-        found = [f"**{', '.join(self.remaining)} left**" if self.remaining else outcome]
-        found += [f"**{self.duplicates} duplicate**"] if self.duplicates else []
-        found += ["**blocked**"] if self.blocked else []
-        return ", ".join(found)
+        parts = [f"**{', '.join(self.remaining)} left**" if self.remaining else outcome]
+        parts += [f"**{self.duplicates} duplicate**"] if self.duplicates else []
+        parts += ["**blocked**"] if self.blocked else []
+        return ", ".join(parts)
 
 
 def judge(ledger: Sequence[LedgerEntry], *, blocked: bool = False, must_complete: bool = False) -> Verdict:

@@ -94,7 +94,7 @@ class DecisionEntry(EntryBase):
 
 
 class VerdictEntry(EntryBase):
-    """The guard's verdict on a call, before the call becomes a step (I12).
+    """The guard's verdict on a call, before the call becomes a step.
 
     ``step_no`` is None if the call did not become a step: it was refused, or it acts on the saga itself. ``tool`` is
     empty if the model called an unknown tool: a made-up name may quote a user.

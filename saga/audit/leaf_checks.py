@@ -148,7 +148,7 @@ def _ran_unapproved(entries: Sequence[Entry]) -> set[int]:
 
 
 def _steps_without_verdict(entries: Sequence[Entry]) -> Iterator[tuple[int, str]]:
-    """Steps that ran without the guard's permission (I12)."""
+    """Steps that ran without the guard's permission."""
     verdicts: dict[int | None, VerdictEntry] = {}
     unapproved = _ran_unapproved(entries)
     for entry in entries:

@@ -84,7 +84,7 @@ class Plan:
     def script(self) -> tuple[ScriptStep, ...]:
         """The model's script: find the customer and the orders, make the writes one by one, and commit."""
         email = self.cases.shop["users"][self.user_id]["email"]
-        found = ScriptStep(calls=(ScriptCall(tool="find_user_id_by_email", args={"email": email}),))
+        find_user = ScriptStep(calls=(ScriptCall(tool="find_user_id_by_email", args={"email": email}),))
         customer: dict[str, Json] = {"user_id": "{{find_user_id_by_email.user_id}}"}
         looked_up = ScriptStep(calls=(ScriptCall(tool="get_user_details", args=customer),))
         writes = [
@@ -92,7 +92,7 @@ class Plan:
         ]
         last = Expect(last_tool=self.actions[-1]["name"])
         return (
-            found,
+            find_user,
             looked_up,
             *writes,
             ScriptStep(expect=last, calls=(ScriptCall(tool="commit"),)),

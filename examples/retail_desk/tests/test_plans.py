@@ -53,7 +53,7 @@ async def test_a_committed_plan_makes_exactly_the_expected_changes(
 
         results = await play(*(plan.script for plan in batch))
 
-        assert {result.saga.state for result in results} == {SagaState.COMMITTED}, [one.text for one in results]
+        assert {result.saga.state for result in results} == {SagaState.COMMITTED}, [turn.text for turn in results]
         assert await shop.snapshot() == by_row_name(records(cases.after(*batch)))
 
 
@@ -68,11 +68,11 @@ async def test_a_plan_that_fails_at_any_write_leaves_no_change(play: Play, shop:
                     results = await play(*(plan.script for plan in batch))
 
                     ended = [
-                        (one.saga.state, sum(1 for step in one.saga.steps if step.compensation is Compensation.DONE))
-                        for one in results
+                        (turn.saga.state, sum(1 for step in turn.saga.steps if step.compensation is Compensation.DONE))
+                        for turn in results
                     ]
                     undone = [plan.accepted.index(write) for plan in batch]
-                    assert ended == [(SagaState.COMPENSATED, many) for many in undone], [one.text for one in results]
+                    assert ended == [(SagaState.COMPENSATED, many) for many in undone], [turn.text for turn in results]
                     assert await shop.snapshot() == start
 
 
@@ -87,7 +87,7 @@ async def test_a_plan_that_fails_after_its_last_write_leaves_no_change(
         # The script ends before the commit, so the next request to the model fails.
         results = await play(*(plan.script[:-2] for plan in batch))
 
-        assert {result.saga.state for result in results} == {SagaState.COMPENSATED}, [one.text for one in results]
+        assert {result.saga.state for result in results} == {SagaState.COMPENSATED}, [turn.text for turn in results]
         assert await shop.snapshot() == start
 
 

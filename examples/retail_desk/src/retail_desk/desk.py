@@ -32,9 +32,9 @@ def require(condition: bool, otherwise: str) -> None:
 
 def payment_method(rows: Rows, user_id: str, method_id: str) -> PaymentMethod:
     """Read a payment method of this customer."""
-    found = rows.find("payment_methods", user_id=user_id, payment_method_id=method_id)
-    require(bool(found), f"{user_id} has no payment method {method_id}")
-    return found[0].to(PaymentMethod)
+    methods = rows.find("payment_methods", user_id=user_id, payment_method_id=method_id)
+    require(bool(methods), f"{user_id} has no payment method {method_id}")
+    return methods[0].to(PaymentMethod)
 
 
 def pay(rows: Rows, user_id: str, method_id: str, cents: int) -> Payment:

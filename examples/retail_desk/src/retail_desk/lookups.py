@@ -111,9 +111,9 @@ def get_order_details(rows: Rows, args: GetOrder) -> Order:
 @sql_tool(SHOP, effect="read", execution=Execution(parallel=True))
 def get_product_details(rows: Rows, args: GetProduct) -> Product:
     """Look up a product: all variants, with options, price and availability."""
-    found = rows.find("variants", product_id=args.product_id)
-    name = _first(found, f"product {args.product_id} does not exist")["name"]
-    return Product(product_id=args.product_id, name=name, variants=tuple(row.to(Variant) for row in found))
+    matches = rows.find("variants", product_id=args.product_id)
+    name = _first(matches, f"product {args.product_id} does not exist")["name"]
+    return Product(product_id=args.product_id, name=name, variants=tuple(row.to(Variant) for row in matches))
 
 
 @sql_tool(SHOP, effect="read", execution=Execution(parallel=True))
@@ -128,7 +128,7 @@ def list_all_product_types(rows: Rows, _args: ListProducts) -> Products:
     return Products(product_ids={row["name"]: row["product_id"] for row in rows.find("variants")})
 
 
-def _first(found: list[Row], otherwise: str) -> Row:
-    if not found:
+def _first(matches: list[Row], otherwise: str) -> Row:
+    if not matches:
         raise ToolRefused(otherwise)
-    return found[0]
+    return matches[0]
