@@ -59,6 +59,7 @@ FIGURES = (
     ),
     Figure("One hot counter, against separate rows: throughput", "contention.py", "throughput_ratio", 0.8),
     Figure("An uncontended lock, against a step: latency", "contention.py", "lock_ratio", 2),
+    Figure("A chat among 2,000 waiting sagas, against none: p95", "waiting.py", "p95_ratio", 1.2),
     Figure("Context over MCP: latency", "context_cache.py", "mcp_p50_ratio", 1.25),
     Figure("Searching 100,000 orders, against 1,000: latency", "order_list.py", "worst_ratio", 2),
 )

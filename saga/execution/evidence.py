@@ -1,6 +1,7 @@
 """Undoes a call that has no result. An undo by its arguments alone could hit another party's effect."""
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from pydantic import BaseModel
 
@@ -35,7 +36,8 @@ async def undo_on_evidence(
     except StillPending as accepted:
         return await _withdraw(tool, undo, call.model_copy(update={"reference": accepted.pending.reference}), args)
     if probed.answer is ProbeAnswer.LANDED:
-        return await undo(call, args, probed.result)
+        undo_found = partial(_undo_finished, tool, undo) if may_finish_later and not second_check else undo
+        return await undo_found(call, args, probed.result)
     if may_finish_later and not (probed.failure or second_check):
         # A probe may find a pending call only once it has finished.
         return await _withdraw(tool, undo, call, args)
@@ -56,11 +58,25 @@ async def _withdraw(tool: AnyTool, undo: _Undo, call: StepContext, args: BaseMod
     return undone
 
 
+async def _undo_finished(
+    tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel, result: BaseModel | None
+) -> Undone:
+    """Undo a call that was pending, and that the probe has now found."""
+    if result is not None and not tool.undoes_without_result(call):
+        raise ToolUnavailable("the call has just finished, and its saga records that first")
+    undone = await undo(call, args, result)
+    if not undone.effective:
+        # The provider may repeat the answer that it gave to this key while the call was pending.
+        raise ToolUnavailable("the probe finds the effect, but the undo does not")
+    return undone
+
+
 async def _is_pending(tool: AnyTool, call: StepContext, args: BaseModel) -> bool:
     try:
-        await _ask(tool, call, args)
-    except Exception as error:  # noqa: BLE001 - an undo by key does not depend on the probe
-        return isinstance(error, StillPending)
+        if tool.probe is not None:
+            await tool.probe(call.model_copy(update={"key": call.step_key}), args)
+    except StillPending:
+        return True
     return False
 
 

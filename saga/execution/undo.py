@@ -9,7 +9,7 @@ from temporalio import workflow
 from temporalio.exceptions import ActivityError, ApplicationError
 from temporalio.exceptions import TimeoutError as ActivityTimeout
 
-from countermand.saga.execution.activity_calls import call_undo
+from countermand.saga.execution.activity_calls import call_probe, call_undo
 from countermand.saga.execution.healing import Healing
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.metrics import count_undo
@@ -18,7 +18,7 @@ from countermand.saga.model.activity_inputs import UndoOutput
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.pending import Completion
 from countermand.saga.model.sizes import truncated
-from countermand.saga.model.types import Compensation, Residual, SagaState, Undone
+from countermand.saga.model.types import Compensation, Outcome, Residual, SagaState, Undone
 from countermand.saga.model.wording import as_time
 
 
@@ -45,6 +45,7 @@ async def undo_step(
         undone, step.undone = step.undone, None
         if undone is None:
             await _lock_again(ledger, step, heal_for if healing else timedelta())
+            await _find_result(step)
             undone = await call_undo(step, followed_by=followed_by, attempt=attempt)
             for other, result in zip(followed_by, undone.followed_by, strict=False):
                 other.undone = result
@@ -81,6 +82,16 @@ async def await_undo(ledger: Ledger, step: Step) -> None:
         while step.wait is not None and step.compensation is Compensation.PENDING and not stopping():
             await step.wait.until_due(interrupted=stopping)
             await undo_step(ledger, step)
+
+
+async def _find_result(step: Step) -> None:
+    """Record the result of a call that was pending before its undo, after which the probe would find nothing again."""
+    unfinished = step.call.reference and step.outcome is Outcome.UNKNOWN and not (step.wait or step.first_undo)
+    if unfinished and step.tool.probe and not step.tool.undoes_without_result(step.call):
+        await call_probe(step)
+        step.wait = None
+        if step.result is not None:
+            step.outcome = Outcome.DONE
 
 
 def _record_answer(step: Step, undone: Undone) -> None:

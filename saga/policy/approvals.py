@@ -29,6 +29,11 @@ if TYPE_CHECKING:
 
 QUERY_TIMEOUT = timedelta(seconds=5)
 
+_ALWAYS_ASKED = 20
+
+_HAS_ASKED = "countermand.has_asked"
+"""The memo by which a saga with approvals is found among thousands that wait for their providers."""
+
 _NO_ANSWER = {
     RPCStatusCode.NOT_FOUND,
     RPCStatusCode.DEADLINE_EXCEEDED,
@@ -150,6 +155,8 @@ class Approvals:
             expires=workflow.now() + expires_in,
             requester=requester,
         )
+        if not self._requests:
+            workflow.upsert_memo({_HAS_ASKED: True})
         self._requests[request.id] = request
         undecided = ApprovalStatus.WITHDRAWN
         try:
@@ -232,7 +239,13 @@ async def pending_approvals(
     # A turn's dry run has no SagaState, but may have to ask for a larger budget.
     query = "(SagaState = 'open' OR WorkflowType = 'AgentSaga') AND ExecutionStatus = 'Running'"
     query += f" AND {owner_query(owner)}" if owner else ""
-    saga_ids = [execution.id async for execution in client.list_workflows(query, limit=limit)]
+    running = [execution async for execution in client.list_workflows(query)]
+    # The list may not show the memo of a new request yet.
+    saga_ids = [
+        saga.id
+        for place, saga in enumerate(running)
+        if place < _ALWAYS_ASKED or _HAS_ASKED in saga.raw_info.memo.fields
+    ][:limit]
     reports = await bounded_gather(lambda saga_id: _read(client, saga_id), saga_ids)
     return [request for report in reports if report is not None for request in report.pending]
 

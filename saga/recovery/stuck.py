@@ -40,6 +40,9 @@ _OTHER_TYPES = (
 
 _LAST_EVENTS = 20
 
+_QUICK_LOOK = 50
+"""Thousands of sagas may wait for days, and examining one takes a request."""
+
 _TOO_LARGE = {
     WorkflowTaskFailedCause.WORKFLOW_TASK_FAILED_CAUSE_PAYLOADS_TOO_LARGE,
     WorkflowTaskFailedCause.WORKFLOW_TASK_FAILED_CAUSE_GRPC_MESSAGE_TOO_LARGE,
@@ -96,7 +99,7 @@ async def stuck_workflows(
     Args:
         client: Connected with ``CountermandPlugin``.
         everything: Include workflows that may wait for long: sessions, swarms, residuals, limits, audit hand-overs.
-            If false, only sagas, recoveries and revocations that are under way are examined.
+            If false, only the newest sagas, recoveries and revocations that are under way are examined.
         grace_period: How long a workflow may run before it is examined.
     """
     started_before = (datetime.now(UTC) - grace_period).isoformat()
@@ -104,7 +107,7 @@ async def stuck_workflows(
     if everything:
         which = f"(SagaState IS NOT NULL OR WorkflowType IN ({', '.join(map(quoted, _OTHER_TYPES))}))"
     query = f"{which} AND ExecutionStatus = 'Running' AND StartTime <= '{started_before}'"
-    running = [execution async for execution in client.list_workflows(query)]
+    running = [execution async for execution in client.list_workflows(query, limit=None if everything else _QUICK_LOOK)]
     examined = await bounded_gather(lambda execution: _examine(client, execution, grace_period), running)
     return [stuck for stuck in examined if stuck is not None]
 

@@ -18,10 +18,10 @@ from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.adapters.external_tools import ExternalTool, args_model
 from countermand.tools.callbacks import Declaration, arguments_of, complete
-from countermand.tools.functions import Function, hints_of
+from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.application_loop import on_application_loop
-from countermand.tools.langchain.invocation import code_of, error_in, parse, run_detached
+from countermand.tools.langchain.invocation import code_of, error_in, is_async, parse, run_detached
 from countermand.tools.langchain.results import results_for
 from countermand.tools.langchain.saga_tool import Definition, SagaTool, StepParameters
 from countermand.tools.options import Cost, Execution, Guarantees, Trust
@@ -56,7 +56,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
         effect=declared.effect,
         args=_args_model(tool),
         result=results.model,
-        forward=_forward(tool, parameters, results, refusals),
+        forward=_forward(tool, parameters, results, refusals, queued=declared.options.get("outbox", False)),
     )
     step = complete(bare, _with_application_loop(declared), results)
     if step.outbox and (names_from_graph := _filled_by_graph(tool)):
@@ -156,10 +156,11 @@ def _filled_by_graph(tool: BaseTool) -> list[str]:
 
 
 def _forward(
-    tool: BaseTool, parameters: StepParameters, results: Results, refusals: Refusals
+    tool: BaseTool, parameters: StepParameters, results: Results, refusals: Refusals, *, queued: bool
 ) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
-    """The call as a team or a plan makes it: on a worker, without a graph."""
+    """The call as a team, a plan or the outbox makes it: on a worker, without a graph."""
     from_graph = _filled_by_graph(tool)
+    run = on_application_loop(run_detached) if queued and is_async(tool) else run_detached
 
     async def forward(call: StepContext, args: BaseModel) -> BaseModel:
         if from_graph:
@@ -177,7 +178,7 @@ def _forward(
             # The undo would get the recorded value, and not the one that had the effect.
             raise ToolRefused(f"pass {changed[0]} as {arguments[changed[0]]!r}")
         try:
-            result = await run_detached(tool, arguments | parameters.values(call))
+            result = await call_function(run, tool=tool, arguments=arguments | parameters.values(call))
         except Exception as error:
             raise as_tool_error(error, refusals) from error
         return record_result(result, results, refusals)

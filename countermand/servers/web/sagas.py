@@ -11,6 +11,8 @@ from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.agents.turn.graph_turn import GraphTurn
+from countermand.agents.turn.relay import RelayedTurn
+from countermand.agents.turn.request import Relay
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga.history.closed import read_closed, why_gone
 from countermand.saga.history.requests import if_found
@@ -25,8 +27,10 @@ from countermand.servers.web.markdown import as_elements
 from countermand.servers.web.subjects import subjects_of
 from countermand.servers.web.views import SagaView, StepView, as_json, is_final, step_views, total
 
-_TURNS = {AgentSaga.__name__, GraphTurn.__name__}
+_TURNS = {AgentSaga.__name__, GraphTurn.__name__, RelayedTurn.__name__}
 _QUERY_TIMEOUT = timedelta(seconds=1)
+
+_RELAYED_INTERVAL = 0.3
 
 GATHER = 0.1
 """Seconds to collect events before a page is updated: a step is several events."""
@@ -37,6 +41,7 @@ class Said(BaseModel):
 
     text: str = ""
     principal: Principal = Principal()
+    relay: Relay | None = None
 
 
 async def changes(client: Client, workflow_id: str) -> AsyncGenerator[list[HistoryEvent]]:
@@ -63,17 +68,21 @@ async def follow_saga(client: Client, saga_id: str) -> AsyncGenerator[SagaView]:
     Raises:
         RPCError: The saga does not exist, or Temporal does not respond.
     """
-    events: list[HistoryEvent] = []
     async for events in changes(client, saga_id):
+        if _is_relayed(events):
+            # Its steps are in another history.
+            break
         yield await _view(client, saga_id, events)
-    if events[-1].event_type == EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED:
-        return
+        if events[-1].event_type == EventType.EVENT_TYPE_WORKFLOW_EXECUTION_COMPLETED:
+            return
     while True:
         view = await read_view(client, saga_id)
         yield view
         if not view.running:
             return
-        await asyncio.sleep(1)
+        await asyncio.sleep(
+            _RELAYED_INTERVAL if view.transaction and not any(step.pending for step in view.steps) else 1
+        )
 
 
 async def read_view(client: Client, saga_id: str) -> SagaView:
@@ -84,6 +93,8 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
         RPCError: Temporal does not respond.
     """
     history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
+    if history and _is_relayed(history.events):
+        return await _relayed_view(client, saga_id, history.events)
     own = await (_view(client, saga_id, history.events) if history else _recorded_view(client, saga_id))
     detail = await read_saga(client, saga_id)
     # Other workflows may have undone steps since, but only the saga's own report has the reason of a refusal.
@@ -100,6 +111,26 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
             "steps": steps,
         }
     )
+
+
+def _is_relayed(events: Sequence[HistoryEvent]) -> bool:
+    return events[0].workflow_execution_started_event_attributes.workflow_type.name == RelayedTurn.__name__
+
+
+async def _relayed_view(client: Client, turn_id: str, events: Sequence[HistoryEvent]) -> SagaView:
+    """A turn's message and answer, with its saga as that is now."""
+    said = await decode(client.data_converter, events[0].workflow_execution_started_event_attributes.input, Said)
+    saga_id, turn = said.relay.saga if said.relay else "", await _view(client, turn_id, events)
+    lost = events[-1].event_type in {
+        EventType.EVENT_TYPE_WORKFLOW_EXECUTION_FAILED,
+        EventType.EVENT_TYPE_WORKFLOW_EXECUTION_TERMINATED,
+    }
+    try:
+        saga = await read_view(client, saga_id)
+    except SagaNotFound:
+        saga = turn
+    shared = {name: getattr(saga, name) for name in ("state", "cause", "cancelled", "steps", "residuals", "summary")}
+    return turn.model_copy(update={**shared, "transaction": saga_id, "running": turn.running and not lost})
 
 
 async def _recorded_view(client: Client, saga_id: str) -> SagaView:
@@ -135,7 +166,11 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
     steps = await recorded_steps(events, converter, tools_of(client))
     report = result.saga if result else None
     # Pages must not slow down the workers: a saga is asked only for what its history does not have.
-    if report is None and (not running or _waits(events) or any(step.undo_no for step in steps)):
+    if (
+        report is None
+        and not _is_relayed(events)
+        and (not running or _waits(events) or any(step.undo_no for step in steps))
+    ):
         report = await read_report(client, saga_id, within=_QUERY_TIMEOUT)
     given = start.workflow_execution_started_event_attributes.input
     said = await decode(converter, given, Said) if is_turn else Said()

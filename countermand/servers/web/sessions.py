@@ -58,6 +58,7 @@ class SessionReader:
     session: str
     table: Table
     _turns: dict[int, asyncio.Task[None]] = field(default_factory=dict[int, asyncio.Task[None]])
+    _transactions: dict[int, str] = field(default_factory=dict[int, str])
     _committed: list[int] = field(default_factory=list[int])
 
     async def run(self) -> None:
@@ -105,16 +106,21 @@ class SessionReader:
         if state is SagaState.COMMITTED:
             self._committed.append(turn)
             earlier.append(turn)
-        undone = [past for past in earlier if await describe_workflow(self.client, f"{REVOKE}{self._saga_id(past)}")]
-        await asyncio.gather(*map(self._until_settled, [*undone, *([turn] if state in _UNSETTLED else [])]))
+        undone = [
+            past for past in earlier if await describe_workflow(self.client, f"{REVOKE}{self._transactions[past]}")
+        ]
+        await asyncio.gather(
+            *map(self._until_settled, [*undone, *([turn] if state in _UNSETTLED or state is SagaState.OPEN else [])])
+        )
 
     async def _until_settled(self, turn: int) -> None:
-        """Show a saga after its turn has ended, for as long as its rollback continues."""
+        """Show a saga after its turn has ended, for as long as it waits for a message or rolls back."""
         while True:
             with suppress(RPCError):
                 view = await read_view(self.client, self._saga_id(turn))
                 self._put(turn, view)
-                if view.state not in _UNSETTLED:
+                awaits_message = view.state is SagaState.OPEN and self._transactions.get(turn + 1) != view.transaction
+                if view.state not in _UNSETTLED and not awaits_message:
                     return
             await asyncio.sleep(_UNSETTLED_INTERVAL)
 
@@ -148,6 +154,7 @@ class SessionReader:
         return f"{self.session}/t{turn}"
 
     def _put(self, turn: int, view: SagaView) -> None:
+        self._transactions[turn] = view.transaction or view.id
         self.table.put(f"turn/{turn}", as_json(view))
 
     async def _read_words(self) -> None:

@@ -95,6 +95,7 @@ def _status(status: SwarmStatus) -> JsonObject:
         "lines": status.lines,
         "ended": status.ended,
         "running": status.running,
+        "pending": [{"saga": saga, **as_json(wait)} for saga, wait in status.pending.items()],
         "states": states,
         "paused": status.paused,
         "cancelled": status.cancelled,

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from functools import reduce
 
-from pydantic import BaseModel, JsonValue
+from pydantic import BaseModel, Field, JsonValue
 
 from countermand.agents.models.usage import Usage
 from countermand.saga.history.steps import RecordedStep
@@ -23,6 +23,7 @@ from countermand.saga.model.types import (
     JsonObject,
     LockWait,
     Outcome,
+    PendingStep,
     ProbeAnswer,
     Residual,
     SagaReport,
@@ -70,6 +71,8 @@ class StepView(Frozen):
     undo: UndoView
     approval: ApprovalRequest | None = None
     lock_wait: LockWait | None = None
+    pending: PendingStep | None = None
+    queued: bool = False
     subjects: tuple[Subject, ...] = ()
 
 
@@ -86,6 +89,7 @@ class SagaView(Frozen):
     started: datetime | None
     ended: datetime | None
     summary: str = ""
+    transaction: str = Field(default="", description="The id of the turn's saga, if that can span several turns.")
     said: str = ""
     by: str | None = None
     text: str = ""
@@ -141,6 +145,8 @@ def _step_view(
         ended=recorded.ended if recorded else None,
         undo=_undo_view(tool, recorded, report),
         approval=approval,
+        pending=recorded.pending if recorded and not recorded.undo_no and not (report and report.outcome) else None,
+        queued=report is not None and report.queued,
     )
 
 

@@ -7,8 +7,10 @@ from typing import Any
 import pytest
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
+from temporalio.client import Client
 
 from countermand import Countermand, Failed, Limit, Limits, Pending, Policy, SagaRolledBack, compensable, irreversible
+from countermand.operations import Completion, InvalidCompletion, complete
 from countermand.testing.waiting import until
 from tests.support.own_graphs import GO, THREAD, Desk
 
@@ -26,7 +28,7 @@ class Bank:
             )
 
         @irreversible(approval="never", outbox=outbox)
-        def mail(what: str) -> str:
+        async def mail(what: str) -> str:
             self.log.append(f"mail {what}")
             return "sent"
 
@@ -63,6 +65,16 @@ async def test_a_pending_call_that_fails_is_a_refusal(sagas: Countermand, desk: 
     with pytest.raises(SagaRolledBack, match="declined"):
         await agent.ainvoke(Command(resume=True), THREAD)
     assert (desk.booked, bank.log) == ([], ["pay a"])
+
+
+async def test_a_completion_must_fit_the_annotation(sagas: Countermand, desk: Desk, temporal_local: Client) -> None:
+    agent = desk.agent("pay:a", tools=Bank().tools, middleware=[sagas.middleware()], checkpointer=InMemorySaver())
+    key = (await agent.ainvoke(GO, THREAD))["__interrupt__"][0].value["pending"]["key"]
+    with pytest.raises(InvalidCompletion, match="not a result of pay"):
+        await complete(temporal_local, Completion(key=key, status="done", result={"receipt": "seven"}))
+    await complete(temporal_local, Completion(key=key, status="done", result={"receipt": 7}))
+
+    assert (await agent.ainvoke(None, THREAD))["messages"][-2].text == '{"receipt": 7}'
 
 
 def test_without_a_checkpointer_the_call_blocks_and_streams_its_wait(sagas: Countermand, desk: Desk) -> None:

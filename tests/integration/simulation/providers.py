@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from countermand import ToolRefused, ToolUnavailable
 from countermand.demo.world.control import State
@@ -16,6 +16,8 @@ T = TypeVar("T")
 
 STALE_FOR = 4.0
 """Seconds for which a probe may not find a new effect."""
+
+Job = Literal["pending", "finished", "failed", "stopped"]
 
 
 class Providers:
@@ -28,6 +30,7 @@ class Providers:
         self._tombstones: set[str] = set()
         self._visible_at: dict[str, float] = {}
         self._undo_answers: dict[str, bool] = {}
+        self.jobs: dict[str, Job] = {}
         self.harmed: list[str] = []
         self._ledger: list[LedgerEntry] = []
 
@@ -57,6 +60,20 @@ class Providers:
             0, self._faults.within(2 * STALE_FOR) - STALE_FOR
         )
         return self._made[key]
+
+    def accept(self, key: str, work: Callable[[], object], *, within: float, fails: float = 0) -> Job:
+        """Accept a request, once for its key, and do its work later; the share ``fails`` of them fails instead."""
+
+        def finish() -> None:
+            if self.jobs[key] == "pending":
+                self.jobs[key] = "failed" if self._faults.within(1) < fails else "finished"
+                if self.jobs[key] == "finished":
+                    work()
+
+        if key not in self.jobs:
+            self.jobs[key] = "pending"
+            asyncio.get_running_loop().call_later(self._faults.within(within), finish)
+        return self.jobs[key]
 
     def once(self, undo_key: str, undo: Callable[[], bool]) -> bool:
         """Repeat the first answer to an undo's key, as a provider with an idempotency cache does."""

@@ -70,7 +70,7 @@ def simulate(seed: int) -> SagaReport:
     draw = Random(seed)  # noqa: S311 - not a secret
     plan = random_plan(draw)
     requests, workers = (draw.choice((0.0, 0.1, 0.4)) for _ in range(2))
-    cancelled_after = draw.uniform(0, draw.choice((0.1, 1, 10))) if draw.random() < 0.3 else None
+    cancelled_after = draw.uniform(0, draw.choice((0.1, 1, 10, 60))) if draw.random() < 0.3 else None
     outage = (draw.uniform(0, 1), draw.choice((10, 60, 600))) if draw.random() < 0.15 else (0, 0)
     try:
         return run(
@@ -96,6 +96,8 @@ async def _run_and_check(plan: Plan, faults: Faults, cancelled_after: float | No
         for tool in map(TOOLS.named, left_to_a_person(judge.report)):
             decidable = tool.undo and (tool.probe or tool.idempotent) and tool.name != REFUSES_UNDOS
             assert not decidable, f"{tool.name} needs a person, although its provider is back"
+        if judge.report.state is SagaState.COMMITTED:
+            assert {step.no for step in judge.report.steps if TOOLS[step.tool].outbox} <= judge.active_steps
         checked = await check_history(history, CONVERTER, TOOLS)
         assert not checked.message, f"event {checked.event}: {checked.message}"
     except AssertionError as error:

@@ -153,7 +153,7 @@ class Server:
         if not task.cancelled() and (error := task.exception()) is not None and not self.result.done():
             self.result.set_exception(error)
 
-    def _carry_out(self, command: WorkflowCommand) -> None:
+    def _carry_out(self, command: WorkflowCommand) -> None:  # noqa: C901 - a case for each command
         match command.WhichOneof("variant"):
             case "schedule_activity":
                 self._schedule_activity(command.schedule_activity)
@@ -170,6 +170,8 @@ class Server:
                 self._write(EventType.EVENT_TYPE_UPSERT_WORKFLOW_SEARCH_ATTRIBUTES)
             case "upsert_workflow_search_attributes":
                 self._publish(command.upsert_workflow_search_attributes.search_attributes)
+            case "modify_workflow_properties":
+                self._write(EventType.EVENT_TYPE_WORKFLOW_PROPERTIES_MODIFIED)
             case "start_child_workflow_execution":
                 self.child = command.start_child_workflow_execution
                 self._start_child(self.child.seq)

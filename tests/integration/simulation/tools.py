@@ -5,7 +5,8 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
-from countermand import ProbeAnswer, Probed, StepContext, ToolUnavailable, Undone
+from countermand import ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.retries import FORWARD_POLICY
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.toolset import Toolset
@@ -94,6 +95,61 @@ def _tool(
     )
 
 
+def _pending(reference: str, seconds: float) -> StillPending:
+    return StillPending(
+        Pending(reference=reference, deadline=timedelta(seconds=seconds), poll_after=timedelta(seconds=20))
+    )
+
+
+def _finishing_later(tool: Tool[Given, Made]) -> Tool[Given, Made]:  # noqa: C901 - three functions
+    """Its calls fail or finish, some after their deadline; its undos finish later. Only a fence stops a call."""
+
+    async def forward(call: StepContext, _args: Given) -> Made:
+        provider = providers.get()
+        work = partial(provider.do, call.key, keyed=True, remembered=True)
+        accept = partial(provider.accept, call.key, work, within=75, fails=0.15)
+        if await provider.request(call.key, accept, latest=10) == "stopped":
+            raise ToolRefused("it was undone before")
+        raise _pending("call", 60)
+
+    async def probe(call: StepContext, _args: Given) -> Probed[Made]:
+        provider, key = providers.get(), call.step_key
+        job, made = await provider.request(
+            key, lambda: (provider.jobs.get(key), provider.find(key)), latest=10, refusable=False
+        )
+        if job == "pending":
+            raise _pending("call", 60)
+        if made is None:
+            return Probed(ProbeAnswer.NOT_LANDED, failure="declined" if job == "failed" else "")
+        return Probed(ProbeAnswer.LANDED, Made(id=made))
+
+    async def undo(call: StepContext, _args: Given, _result: Made | None) -> Undone:
+        provider, key = providers.get(), call.step_key
+
+        def work() -> str:
+            if provider.jobs.get(key) == "finished" or not tool.idempotent:
+                refund = partial(provider.undo, key, keyed=tool.idempotent, tombstone=False)
+                return provider.accept(f"{key}:undo", refund, within=40)
+            if tool.fenced:
+                provider.jobs[key] = "stopped"
+            return "nothing"
+
+        if (job := await provider.request(call.key, work, latest=10, refusable=False)) == "pending":
+            raise _pending("undo", 3600)
+        return Undone(effective=job == "finished")
+
+    return replace(tool, forward=forward, probe=probe, undo=undo if tool.undo else None)
+
+
+PENDING = (
+    _finishing_later(_tool("sim_authorize")),
+    _finishing_later(_tool("sim_build", fenced=False)),
+    _finishing_later(_tool("sim_transfer", keyed=False, fenced=False)),
+)
+OUTBOX = (
+    replace(_tool("sim_mail", Effect.IRREVERSIBLE), outbox=True),
+    replace(_finishing_later(_tool("sim_post", Effect.IRREVERSIBLE)), outbox=True),
+)
 REVERSIBLE = (
     _tool("sim_reserve"),
     _tool("sim_provision", slow=True),
@@ -106,9 +162,10 @@ REVERSIBLE = (
     _tool("sim_write", keyed=False, probed=False, fenced=False),
     _tool("sim_look_up", Effect.READ),
     _tool("sim_search", Effect.READ, slow=True),
+    *PENDING,
 )
 NOTIFY = _tool("sim_notify", Effect.IRREVERSIBLE)
-TOOLS = Toolset(*REVERSIBLE, NOTIFY)
+TOOLS = Toolset(*REVERSIBLE, *OUTBOX, NOTIFY)
 
 
 def kind_of(name: str) -> str:
@@ -116,5 +173,5 @@ def kind_of(name: str) -> str:
     tool = TOOLS[name]
     if tool.undo is None or name == REFUSES_UNDOS:
         return "may refuse the undo" if tool.undo else tool.effect.value
-    offers = {"key": tool.idempotent, "probe": tool.probe, "fence": tool.fenced}
+    offers = {"key": tool.idempotent, "probe": tool.probe, "fence": tool.fenced, "pending": tool in PENDING}
     return ", ".join(what for what, offered in offers.items() if offered) or "no key, no probe"

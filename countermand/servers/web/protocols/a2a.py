@@ -61,6 +61,7 @@ from countermand.servers.web.site import Call, Site
 from countermand.servers.web.views import SagaView
 
 _STATES = {
+    SagaState.OPEN: TaskState.TASK_STATE_INPUT_REQUIRED,
     SagaState.COMMITTED: TaskState.TASK_STATE_COMPLETED,
     SagaState.COMPENSATING: TaskState.TASK_STATE_FAILED,
     SagaState.COMPENSATED: TaskState.TASK_STATE_FAILED,
@@ -186,13 +187,13 @@ class Tasks(RequestHandler):
             yield TaskStatusUpdateEvent(
                 task_id=ticket.saga_id, context_id=self._context(ticket), status=_status(update)
             )
-            if waiting(update):
+            if _needs_person(update):
                 return
 
     async def _until_settled(self, ticket: TurnTicket) -> Task:
         """The task when it has ended, or when it waits for a person."""
         async for update in follow(self.call, ticket):
-            if isinstance(update, SagaView) and (not update.running or waiting(update)):
+            if isinstance(update, SagaView) and (not update.running or _needs_person(update)):
                 return self._task(ticket, update)
         raise TaskNotFoundError
 
@@ -219,10 +220,16 @@ class Tasks(RequestHandler):
         return task
 
 
+def _needs_person(saga: SagaView) -> bool:
+    return _status(saga).state == TaskState.TASK_STATE_AUTH_REQUIRED
+
+
 def _status(saga: SagaView) -> TaskStatus:
     if requests := waiting(saga):
         words = f"Waits for a person's approval of {', '.join(request.tool for request in requests)}"
         return TaskStatus(state=TaskState.TASK_STATE_AUTH_REQUIRED, message=new_text_message(words))
+    if actions := [str(step.pending) for step in saga.steps if step.pending and step.pending.url]:
+        return TaskStatus(state=TaskState.TASK_STATE_AUTH_REQUIRED, message=new_text_message("\n".join(actions)))
     if saga.running or saga.state is None:
         return TaskStatus(state=TaskState.TASK_STATE_WORKING)
     state = _STATES.get(saga.state, TaskState.TASK_STATE_WORKING)

@@ -15,7 +15,7 @@ from countermand.servers.web.views import SagaView
 
 async def follow(call: Call, ticket: TurnTicket) -> AsyncGenerator[SagaView | str]:
     """Yield the turn's saga whenever it changes, and the words of its answer. The last item is the ended saga."""
-    said = ""
+    said, announced = "", set[str]()
     async for change in call.site.topics.follow({"turns": await open_topic(call, f"session:{session_of(ticket)}")}):
         value = json.loads(change.value)
         if change.key == f"words/{ticket.saga_id}":
@@ -25,6 +25,9 @@ async def follow(call: Call, ticket: TurnTicket) -> AsyncGenerator[SagaView | st
                 said = value
         elif change.key == f"turn/{ticket.turn}":
             view = SagaView.model_validate(value)
+            for action in {str(step.pending) for step in view.steps if step.pending and step.pending.url} - announced:
+                announced.add(action)
+                yield f"{action}\n\n"
             if not view.running and (rest := _rest(view.text, said)):
                 yield rest
             yield view

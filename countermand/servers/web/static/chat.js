@@ -42,7 +42,7 @@ function conversation(id) {
       : h(
           "div",
           { class: "turns", "data-key": "turns" },
-          turns.map((saga) => turnView(saga, table[`words/${saga.id}`])),
+          turns.map((saga, place) => turnView(saga, table[`words/${saga.id}`], turns[place + 1])),
           local.sent
             ? h("section", { class: "turn-view", "data-key": "sent" }, h("p", { class: "said" }, local.sent.text))
             : own && newest && !running && suggestedReply(id, newest),
@@ -99,17 +99,23 @@ function recent() {
   );
 }
 
-function turnView(saga, words) {
+function turnView(saga, words, next) {
+  // A saga over several messages is shown once, at the newest.
+  const continued = saga.transaction && saga.transaction === next?.transaction;
   const acted = saga.steps.some((step) => step.effect !== "read");
   const text = saga.text ? elements(saga.answer) : words;
   return h(
     "section",
     { class: "turn-view", "data-key": saga.id },
     saga.said && h("p", { class: "said" }, saga.said),
-    saga.steps.length > 0 && (acted ? sagaCard(saga) : reads(saga)),
+    saga.steps.length > 0 && !continued && (acted ? sagaCard(saga) : reads(saga)),
     text
       ? h("div", { class: "answer" }, text)
       : saga.running && !saga.steps.length && h("p", { class: "answer thinking" }, "Thinking …"),
+    saga.ending === "open" &&
+      !continued &&
+      saga.cause &&
+      h("p", { class: "answer" }, `Since then, it was turned back: ${saga.cause.message}.`),
     // The answer was given before the rollback had ended.
     ["compensating", "needs_attention"].includes(saga.ending) &&
       saga.state === "compensated" &&
@@ -134,7 +140,7 @@ function sagaCard(saga) {
       null,
       badge(stateOf(saga)),
       h("span", { class: "soft" }, summary(saga)),
-      h("a", { href: `/sagas/${saga.id}` }, "Details"),
+      h("a", { href: `/sagas/${saga.transaction || saga.id}` }, "Details"),
     ),
     track(saga),
     saga.state === "compensating" &&

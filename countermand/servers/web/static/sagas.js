@@ -65,7 +65,7 @@ function remains(shown) {
 }
 
 function links(shown) {
-  const chat = shown.id.match(/^([^/]+)\/t\d+$/);
+  const chat = shown.id.match(/^([^/]+)\/[ts]\d+$/);
   return [
     chat && [" · ", h("a", { href: `/chat/${chat[1]}` }, "Conversation")],
     app.me.temporal && [

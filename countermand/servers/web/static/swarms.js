@@ -5,7 +5,7 @@ import { act, may } from "./app.js";
 import { empty } from "./approvals.js";
 import { h } from "./dom.js";
 import { upload } from "./upload.js";
-import { STATES, badge, count, title } from "./words.js";
+import { STATES, badge, count, moment, title } from "./words.js";
 
 const ORDER = ["committed", "no_effect", "compensating", "compensated", "needs_attention"];
 
@@ -87,6 +87,12 @@ function progress(status) {
   ];
 }
 
+function waitingLines(pending) {
+  const item = ({ saga, message, deadline }) =>
+    h("li", { "data-key": saga }, h("a", { href: `/sagas/${saga}` }, saga), `: ${message}, until ${moment(deadline)}`);
+  return h("section", { class: "card" }, h("h2", null, "Lines that wait"), h("ul", null, pending.map(item)));
+}
+
 export const swarm = {
   title: (id) => id,
   topics: (id) => [`swarm:${id}`],
@@ -101,6 +107,7 @@ export const swarm = {
       h("p", { class: "crumbs" }, h("a", { href: "/swarms" }, "Batches")),
       h("div", { class: "head" }, h("h1", null, name(id)), status && h("span", { class: "badge calm" }, phase(status))),
       status && [progress(status), controls(id, status), figures(status)],
+      status?.pending.length > 0 && waitingLines(status.pending),
       failures?.length > 0 &&
         h(
           "section",

@@ -2,7 +2,7 @@
 
 import { h, icon } from "./dom.js";
 import { approvalForm } from "./approvals.js";
-import { between, count, duration, fields, ordinal, title } from "./words.js";
+import { between, count, duration, fields, moment, ordinal, title } from "./words.js";
 
 const PROBED = {
   landed: "a probe found its effect",
@@ -13,6 +13,7 @@ const PROBED = {
 // Why an effect is not known to be gone.
 const REMAINS = {
   retrying: ["pending", "Trying again"],
+  pending: ["pending", "Waits for the provider"],
   waiting: ["pending", "Waits for a later undo"],
   second_check: ["pending", "Will be checked again"],
   in_doubt: ["failed", "In doubt"],
@@ -66,6 +67,16 @@ function row(step, back, reached, saga) {
       more(step),
     ),
     step.approval && approvalForm(step.approval, step.subjects),
+    step.pending && saga.state === "open" && awaited(step.pending),
+  );
+}
+
+function awaited({ message, reference, deadline, url }) {
+  return h(
+    "p",
+    { class: "awaited" },
+    `Waits for ${message || reference}, until ${moment(deadline)}. `,
+    URL.canParse(url) && h("a", { href: url, target: "_blank", rel: "noreferrer" }, `Continue at ${new URL(url).host}`),
   );
 }
 
@@ -86,6 +97,8 @@ function nodes(step) {
 /** A step's outcome in words, and its tone. */
 function doing(step) {
   if (step.approval) return ["Waits for approval", "waiting"];
+  if (step.pending) return ["Pending", "waiting"];
+  if (step.queued) return ["Queued until the commit", "waiting"];
   if (step.lock_wait) return [`Waits for ${step.lock_wait.lock}, held by ${step.lock_wait.holder}`, "waiting"];
   if (step.outcome === "done") return ["Done", "finished"];
   if (step.outcome === "refused") return ["Refused", "failed"];

@@ -11,14 +11,17 @@ export const STATES = {
   needs_attention: ["Needs attention", "bad", "alert"],
 };
 
+const OF_TURNS = { kept_open: ["Not final yet", "do", "arrow"] };
+
 /** A saga's state, where "committed" means that it had an effect. */
 export function stateOf(saga) {
+  if (saga.state === "open" && saga.ending === "open") return "kept_open";
   return saga.state === "committed" && saga.ending === "no_effect" ? "no_effect" : saga.state;
 }
 
 /** A saga's state as a small label. */
 export function badge(state) {
-  const [text, tone, sign] = STATES[state] ?? ["Starting", "calm", "arrow"];
+  const [text, tone, sign] = STATES[state] ?? OF_TURNS[state] ?? ["Starting", "calm", "arrow"];
   return h("span", { class: ["badge", tone] }, icon(sign), text);
 }
 

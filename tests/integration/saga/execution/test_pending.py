@@ -1,6 +1,7 @@
 """Calls and undos that finish later, and completions that come twice, out of order, late or never."""
 
 import asyncio
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -9,6 +10,7 @@ from temporalio import activity
 from temporalio.client import WorkflowHandle
 
 from countermand import (
+    Agent,
     CauseKind,
     Pending,
     PendingStep,
@@ -17,6 +19,7 @@ from countermand import (
     SagaReport,
     SagaState,
     StepContext,
+    Team,
     Toolset,
     compensable,
 )
@@ -26,6 +29,7 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
+from tests.support.chat_orders import BYE, COMMIT, calls
 from tests.support.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer, awaited
 
 
@@ -180,3 +184,15 @@ async def test_an_undo_is_sent_once_may_finish_late_and_may_fail_afterwards(saga
     assert await order.report(key, status="done", by="another") == "ignored"
     await order.reaches(SagaState.NEEDS_ATTENTION)
     assert (order.books.refunds, order.books.booked) == (["receipt 7"], [])
+
+
+async def test_going_back_waits_for_a_pending_undo(saga_env: SagaEnv, script: Callable[..., str]) -> None:
+    model = script(
+        calls(("blind_transfer", {"refund_within": "PT1H"})), calls(("undo_to", {"step_no": 0})), COMMIT, BYE
+    )
+    team = Team(agents=(Agent(name="desk", instructions="Go.", tools=("blind_transfer",)),))
+    turn = await saga_env.start_turn("Go.", model=model, team=team)
+    await complete(saga_env.client, Completion(key=(await awaited(saga_env.client, turn.id)).key, **PAID))
+    await complete(saga_env.client, Completion(key=(await awaited(saga_env.client, turn.id)).key, status="done"))
+
+    assert ((await turn.result()).ending, BOOKS[turn.id].refunds) == ("no_effect", ["receipt 7"])

@@ -5,6 +5,7 @@ from operator import attrgetter
 
 import pytest
 
+from countermand.testing.proofs import waits
 from countermand.testing.proofs.attempts import PROVIDERS, Mistake, Provider, violations
 from countermand.testing.proofs.rules import Rule
 from countermand.testing.proofs.search import Bounds
@@ -33,3 +34,8 @@ def test_with_any_provider_the_report_is_true_and_nobody_is_harmed(provider: Pro
 @pytest.mark.parametrize("mistake", Mistake, ids=attrgetter("name"))
 def test_each_mistake_with_weak_providers_is_found(mistake: Mistake) -> None:
     assert any(violations(provider, mistake) for provider in PROVIDERS)
+
+
+@pytest.mark.parametrize("mistake", [None, *waits.Mistake], ids=str)
+def test_waits_and_the_outbox_are_safe_without_a_mistake(mistake: waits.Mistake | None) -> None:
+    assert any(waits.violations(provider, mistake) for provider in waits.PROVIDERS) == (mistake is not None)

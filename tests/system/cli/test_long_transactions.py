@@ -1,0 +1,79 @@
+"""Sagas that wait, as in ``make chat-real``, while every process is killed and Redis loses everything."""
+
+import asyncio
+import json
+import os
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import httpx2
+from temporalio.client import Client
+
+from countermand import PendingStep
+from countermand.demo.testing import WorldUnderTest
+from tests.support.commands import Commands
+from tests.support.own_graphs import settings_for
+from tests.system.cli.trip_files import booked
+
+REAL = "countermand.demo.order_real:PACK,countermand.demo.simulated_accounts:ACCOUNTS"
+ORDER = "a small environment in eu-west for ada@example.com at {}.example.dev, pay with pm_card_threeDSecure2Required"
+
+
+async def _challenge(commands: Commands, session: str) -> PendingStep:
+    order = ("--team", "order-real", "--yes", "--json", "-m", ORDER.format(session))
+    chat = await commands.start("chat", "--session", session, *order)
+    assert chat.stdout is not None
+    line = await chat.stdout.readline()
+    chat.kill()
+    _, problem = await chat.communicate()
+    assert line.startswith(b'{"pending"'), (line, problem)
+    return PendingStep.model_validate(json.loads(line)["pending"])
+
+
+async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp_path: Path) -> None:
+    tools = {
+        "COUNTERMAND_TOOLS": f"{REAL},tests.system.cli.trip_files:PACK",
+        "PYTHONPATH": str(Path(__file__).parents[3]),
+    }
+    commands = Commands(tmp_path / "state", {**tools, "TRIP_FOLDER": str(tmp_path)})
+    trip = ("chat", "--team", "trip", "--session", "trip", "-m")
+    async with commands.up() as running:
+        challenges = {answer: await _challenge(commands, answer) for answer in ("approve", "decline")}
+        assert (await commands.run(*trip, "book:flight", "-m", "book:hotel")).code == 7
+        for pid in (running.answer.pid, *running.servers()):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+    assert booked(tmp_path) == ["flight", "hotel"]
+
+    async with commands.up() as running, httpx2.AsyncClient() as browser:
+        for answer, challenge in challenges.items():
+            # The simulator has another port now, which the saga shows after its next check.
+            page = httpx2.URL(challenge.url or "").copy_with(port=httpx2.URL(running.endpoints.world_url).port)
+            (await browser.post(page, data={"answer": answer})).raise_for_status()
+        assert (await commands.run("saga", "complete", challenges["decline"].key, "changed")).code == 0
+        no_car = await commands.run(*trip, "book:car")
+        assert (no_car.code, booked(tmp_path)) == (3, []), no_car
+
+        for answer, state in (("approve", "committed"), ("decline", "compensated")):
+            # The next message is answered when the order's turn has ended.
+            await commands.run("chat", "--session", answer, "-m", "hello")
+            assert json.loads((await commands.run("saga", "show", f"{answer}/t1", "--json")).out)["state"] == state
+        for check in (("audit", "verify"), ("reconcile",)):
+            assert (checked := await commands.run(*check)).code == 0, checked
+        effects = await WorldUnderTest(running.endpoints.world_url).active_effects()
+    assert sorted(effect.kind for effect in effects if effect.provider in {"stripe", "ec2", "smtp"}) == [
+        "charge",
+        "instance",
+        "message",
+    ]
+
+
+async def test_each_message_of_an_own_agent_can_have_its_own_process(temporal_local: Client, tmp_path: Path) -> None:
+    environment = os.environ | settings_for(temporal_local, tmp_path).environment | {"TRIP_FOLDER": str(tmp_path)}
+    for what, left in (("flight", ["flight"]), ("hotel", ["flight", "hotel"]), ("car", [])):
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "tests.system.cli.trip_files", what, env=environment, cwd=Path(__file__).parents[3]
+        )
+        assert (await process.wait(), booked(tmp_path)) == (-signal.SIGKILL, left)

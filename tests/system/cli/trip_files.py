@@ -1,0 +1,44 @@
+"""Bookings as files, for a team; as a program, an own agent that answers one message and is then killed."""
+
+import os
+import signal
+import sys
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+
+from langchain.agents import create_agent
+from langgraph.checkpoint.sqlite import SqliteSaver
+
+from countermand import Countermand, Pack, SagaRolledBack, Team, ToolRefused, compensable
+from tests.support.own_graphs import GO, THREAD, Scripted
+from tests.support.travel import DESK
+
+HOUR = timedelta(hours=1)
+
+
+def booked(folder: Path) -> list[str]:
+    return sorted(path.stem for path in folder.glob("*.booked"))
+
+
+def _cancel(what: str) -> None:
+    Path(os.environ["TRIP_FOLDER"], f"{what}.booked").unlink(missing_ok=True)
+
+
+@compensable(undo=_cancel)
+def book(what: str) -> str:
+    if what == "car":
+        raise ToolRefused("no cars left")
+    Path(os.environ["TRIP_FOLDER"], f"{what}.booked").touch()
+    return "booked"
+
+
+PACK = Pack(book, teams={"trip": Team(agents=(DESK.model_copy(update={"tools": ("book",)}),), keep_open=HOUR)})
+
+if __name__ == "__main__":
+    with SqliteSaver.from_conn_string(f"{os.environ['TRIP_FOLDER']}/threads.db") as saver, suppress(SagaRolledBack):
+        middleware = [Countermand().middleware(keep_open=HOUR)]
+        create_agent(
+            Scripted(script=[f"book:{sys.argv[1]}"]), [book], middleware=middleware, checkpointer=saver
+        ).invoke(GO, THREAD)
+    os.kill(os.getpid(), signal.SIGKILL)
