@@ -21,6 +21,7 @@ LABEL = {
     "before": {"tool": "read_label", "args": {"item": "$.args.item"}},
     "undo": {"tool": "write_label", "args": {"item": "$.args.item", "text": "$.before_text"}},
 }
+QUEUED = {"do": "write_label", "outbox": True, "approval": "never"}
 KEYED = RESERVE | {
     "key": "idempotency_key",
     "rejects_late_calls": True,
@@ -41,7 +42,12 @@ async def gateway(
     (_, one), (_, two) = stores
     config: dict[str, object] = {
         "servers": {
-            "one": {"url": one, "prefix": "one_", "tools": [RESERVE | {"locks": ["item:{item}"]}], "errors": "refused"},
+            "one": {
+                "url": one,
+                "prefix": "one_",
+                "tools": [RESERVE | {"locks": ["item:{item}"]}, QUEUED],
+                "errors": "refused",
+            },
             "two": {"url": two, "prefix": "two_", "tools": [KEYED, LABEL]},
         }
     }
@@ -267,3 +273,13 @@ async def test_the_page_finds_the_gateways_tools_and_can_revoke(gateway: Gateway
     await revoke(page, saga_id, by="page", actor="operator:ada", reason="test")
 
     assert (step.effect, step.undo.how, one.items()) == ("compensable", "Call release.", [])
+
+
+async def test_a_call_in_the_outbox_waits_for_the_commit(client: Mcp, one: Store) -> None:
+    for ending in ("abort", "commit"):
+        await call(client, "begin")
+        assert "Not done yet" in text_of(await call(client, "one_write_label", item=ending, text="new"))
+        await call(client, ending)
+
+    assert text_of(await call(client, "one_write_label", item="alone", text="new")) == "written"
+    assert sorted(label.name for label in one.labels.iterdir()) == ["alone", "commit"]
