@@ -1,7 +1,6 @@
 """How the value that a function returns is recorded, and restored for its undo."""
 
 from functools import reduce
-from operator import or_
 from types import UnionType
 from typing import Any, Union, get_args, get_origin
 
@@ -44,4 +43,4 @@ def result_type(annotation: object) -> object:
     """A function's return annotation without ``Pending`` and ``Failed``."""
     members = get_args(annotation) if get_origin(annotation) in {Union, UnionType} else (annotation,)
     results: list[Any] = [member for member in members if member is not Pending and member is not Failed]
-    return reduce(or_, results) if results else Any
+    return reduce(lambda union, member: union | member, results) if results else Any

@@ -8,7 +8,7 @@ from temporalio.exceptions import ApplicationError
 from countermand.saga.audit.signatures import NOT_SIGNED, is_signed
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.wait import Wait
-from countermand.saga.model.pending import COMPLETE, Completion, Delivery
+from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of
 from countermand.saga.model.types import Compensation
 
 NOT_YET, NOT_AWAITED, INVALID = "NotYet", "NotAwaited", "InvalidCompletion"
@@ -58,7 +58,7 @@ class CompletionHandler:
         check_reference(delivery.completion, self._awaiting(delivery.completion)[1].pending.reference)
 
     def _awaiting(self, completion: Completion) -> tuple[Step, Wait]:
-        step = next((step for step in self._steps() if step.call.step_key == str(completion.step)), None)
+        step = next((step for step in self._steps() if step.call.step_key == str(step_of(completion))), None)
         if step is not None and (completion.status != "changed" or self._hints < _MAX_HINTS):
             if step.wait and step.wait.listening and step.wait.pending.key == completion.key:
                 return step, step.wait

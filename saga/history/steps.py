@@ -24,7 +24,7 @@ from countermand.saga.model.activity_inputs import (
     UndoInput,
     UndoOutput,
 )
-from countermand.saga.model.pending import COMPLETE, Delivery, Pending
+from countermand.saga.model.pending import COMPLETE, Delivery, Pending, step_of
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import (
@@ -331,10 +331,10 @@ def _finished(step: RecordedStep, result: JsonObject | None, failure: str, when:
 async def _add_completion(
     steps: dict[int, RecordedStep], event: HistoryEvent, converter: DataConverter, when: datetime
 ) -> None:
-    if (delivery := await delivery_in(event, converter)) is None or delivery.completion.step.step_no not in steps:
+    if (delivery := await delivery_in(event, converter)) is None or step_of(delivery.completion).step_no not in steps:
         return
     completion = delivery.completion
-    step = steps[completion.step.step_no]
+    step = steps[step_of(completion).step_no]
     if completion.undo:
         state = Compensation.FAILED if completion.failure else Compensation.DONE
         steps[step.no] = _change(step, compensation=state, message=completion.failure, pending=None, undo_ended=when)

@@ -116,7 +116,7 @@ class Completion(Frozen):
 
     @model_validator(mode="after")
     def _check(self) -> Self:
-        if not self.step.execution:
+        if not step_of(self).execution:
             raise ValueError(f"{self.key!r} is not the whole key of a step: 'countermand saga show' lists it")
         if (self.result is not None) != (self.status == "done" and not self.undo):
             raise ValueError("a call that is done needs its result, and nothing else takes one")
@@ -127,15 +127,9 @@ class Completion(Frozen):
         return self
 
     @property
-    def step(self) -> StepKey:
-        """The step that it is about."""
-        keys = filter(None, map(parse_key, (self.key, self.key.rpartition(":undo")[0])))
-        return next((key for key in keys if key.execution), StepKey("", "", 0))
-
-    @property
     def undo(self) -> bool:
         """Whether it is about the step's undo."""
-        return self.key != str(self.step)
+        return self.key != str(step_of(self))
 
     @property
     def failure(self) -> str:
@@ -152,3 +146,9 @@ class Delivery(Frozen):
 
     completion: Completion
     result: JsonObject | None = None
+
+
+def step_of(completion: Completion) -> StepKey:
+    """The step that a completion is about."""
+    keys = filter(None, map(parse_key, (completion.key, completion.key.rpartition(":undo")[0])))
+    return next((key for key in keys if key.execution), StepKey("", "", 0))

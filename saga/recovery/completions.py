@@ -27,7 +27,7 @@ from countermand.saga.history.ledgers import inherited_options
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.pending import COMPLETE, Completion, Delivery
+from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import UNFINISHED, Compensation, Effect, JsonObject, Outcome, SagaOptions, SagaState
@@ -151,8 +151,8 @@ async def _deliver(client: Client, completion: Completion) -> Receipt:
 
 
 async def _find_step(client: Client, completion: Completion) -> tuple[RecordedSaga, RecordedStep]:
-    saga = await read_recorded_saga(client, completion.step.saga_id)
-    step = next((step for step in saga.steps if step.call.step_key == str(completion.step)), None) if saga else None
+    saga = await read_recorded_saga(client, step_of(completion).saga_id)
+    step = next((step for step in saga.steps if step.call.step_key == str(step_of(completion))), None) if saga else None
     if saga is None or step is None:
         raise InvalidCompletion(f"no saga has a step with the key {completion.key!r}")
     if completion.undo and step.compensation is Compensation.NONE:
@@ -174,7 +174,7 @@ def _validated(tool: AnyTool, result: JsonObject | None) -> JsonObject | None:
 
 async def _offer(client: Client, delivery: Delivery) -> bool:
     """Whether one of the saga's workflows waited for it. Each starts the next before it ends, so none is missed."""
-    for workflow_id in workflow_ids_of(delivery.completion.step.saga_id):
+    for workflow_id in workflow_ids_of(step_of(delivery.completion).saga_id):
         try:
             if await if_found(client.get_workflow_handle(workflow_id).execute_update(COMPLETE, delivery)):
                 return True

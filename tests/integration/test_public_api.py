@@ -15,9 +15,8 @@ PUBLIC = {
         Agent ApprovalRequest AuditLog BatchRecord Budget CallPolicy Cause CauseKind ChatModel Cipher Compaction
         Compensation Connection ContextCache Conversation Cost Countermand CountermandError CountermandPlugin Declared
         Decorator Effect EffectStatus Ending Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit
-        Limits LineReport ListedEffect LockWait
-        ModelBudgets ModelCost ModelPrice Money Monitoring NoTransaction Outcome Pack
-        Pending PendingStep Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed
+        Limits LineReport ListedEffect LockWait ModelBudgets ModelCost ModelPrice Money Monitoring NoTransaction Outcome
+        Pack Pending PendingStep Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed
         Queued Residual ResidualStatus Saga SagaFailed SagaMiddleware SagaOptions SagaReport SagaRolledBack SagaState
         SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
         ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust

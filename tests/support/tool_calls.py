@@ -2,6 +2,7 @@
 
 import uuid
 
+from countermand import Pending, Undone
 from countermand.saga.model.types import StepContext
 
 
@@ -14,6 +15,12 @@ def a_call() -> StepContext:
 def undo_of(call: StepContext) -> StepContext:
     """The first attempt at a step's undo."""
     return call.model_copy(update={"key": f"{call.step_key}:undo", "attempt": 1})
+
+
+def finished(answer: Undone | Pending) -> Undone:
+    """An undo's answer, which must not be pending."""
+    assert isinstance(answer, Undone)
+    return answer
 
 
 def again(call: StepContext) -> StepContext:

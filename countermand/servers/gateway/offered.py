@@ -32,10 +32,8 @@ class OfferedTool(Tool):
     @classmethod
     def of(cls, served: ServedTool, run: Run) -> "OfferedTool":
         """The tool; its calls go to ``run``."""
-        listed = served.listed
-        # A queued call has no result yet.
-        output_schema = None if served.rule.outbox else listed.output_schema
-        tool = cls(name=served.name, parameters=listed.input_schema, output_schema=output_schema)
+        listed = _listing(served)
+        tool = cls(name=served.name, parameters=listed.input_schema, output_schema=listed.output_schema)
         tool._served, tool._run_call = served, run
         return tool
 
@@ -62,7 +60,7 @@ class OfferedTool(Tool):
 
     @override
     def to_mcp_tool(self, **_overrides: object) -> mcp_types.Tool:
-        return self._served.listed
+        return _listing(self._served)
 
 
 class OfferedTools(Provider):
@@ -80,6 +78,11 @@ class OfferedTools(Provider):
     async def get_tasks(self) -> Sequence[FastMCPComponent]:
         # FastMCP asks before it serves the first client; these tools never run as its background tasks.
         return ()
+
+
+def _listing(served: ServedTool) -> mcp_types.Tool:
+    # A queued call has no result yet, so none is promised.
+    return served.listed.model_copy(update={"output_schema": None}) if served.rule.outbox else served.listed
 
 
 @lru_cache(maxsize=1000)

@@ -18,6 +18,7 @@ from countermand.saga.history.steps import RecordedStep, decode, delivery_in, re
 from countermand.saga.history.unrecorded import STEP_ID
 from countermand.saga.locks.table import Answer
 from countermand.saga.model.activity_inputs import REFUSED, ProbeOutput, StepInput, StepOutput, UndoInput, UndoOutput
+from countermand.saga.model.pending import step_of
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Compensation, Effect, Frozen, Outcome, ProbeAnswer, SagaState
@@ -225,7 +226,7 @@ class _Reader:
 
     async def _read_completion(self, event: HistoryEvent) -> None:
         if delivery := await delivery_in(event, self._converter):
-            no, success = delivery.completion.step.step_no - 1, not delivery.completion.failure
+            no, success = step_of(delivery.completion).step_no - 1, not delivery.completion.failure
             if delivery.completion.undo:
                 self._trace.undoes(no)
                 self._trace.undone(no, success=success)

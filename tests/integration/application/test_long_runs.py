@@ -103,7 +103,8 @@ class Trip:
     """Each message is answered by a new agent, as another process would."""
 
     def __init__(self, sagas: Countermand, desk: Desk, **terms: Any) -> None:
-        self.desk, middleware = desk, sagas.middleware(**{"keep_open": timedelta(hours=1), **terms})
+        terms.setdefault("keep_open", timedelta(hours=1))
+        self.desk, middleware = desk, sagas.middleware(**terms)
         self.options: dict[str, Any] = {"middleware": [middleware], "checkpointer": InMemorySaver()}
 
     async def say(self, *script: str) -> dict[str, Any]:

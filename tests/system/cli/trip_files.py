@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
-from langchain.agents import create_agent
+from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 from langgraph.checkpoint.sqlite import SqliteSaver
 
 from countermand import Countermand, Pack, SagaRolledBack, Team, ToolRefused, compensable

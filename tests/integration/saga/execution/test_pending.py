@@ -52,7 +52,7 @@ class Order:
 
     @classmethod
     async def start(cls, env: SagaEnv, tool: str, *then: PlannedStep, **args: float) -> "Order":
-        return cls(env, await env.start_plan(ROOM, PlannedStep(tool=tool, args=args), *then))
+        return cls(env, await env.start_plan(ROOM, PlannedStep(tool=tool, args={**args}), *then))
 
     @property
     def books(self) -> Books:

@@ -17,7 +17,7 @@ from countermand.tools.providers.stripe.tools import (
     refund_card_payment,
     release_card_payment,
 )
-from tests.support.tool_calls import a_call, again, undo_of
+from tests.support.tool_calls import a_call, again, finished, undo_of
 from tests.support.wires import WiresUnderTest
 
 DAY = 24 * 60 * 60
@@ -51,8 +51,8 @@ async def test_a_charge_whose_answer_was_lost_is_refunded_once(kind: str, world:
     await world.fault(CAPTURE, kind, effect="after", nth=1)
     with pytest.raises(ToolUnavailable):
         await capture_card_payment.forward(call, args)
-    assert (await refund_card_payment(undo_of(call), args, None)).effective
-    assert (await refund_card_payment(again(undo_of(call)), args, None)).effective
+    assert finished(await refund_card_payment(undo_of(call), args, None)).effective
+    assert finished(await refund_card_payment(again(undo_of(call)), args, None)).effective
     assert await refunded(world) == [18_500]
 
 
@@ -64,7 +64,7 @@ async def test_a_refund_is_not_repeated_after_its_key_expired(world: WorldUnderT
     with pytest.raises(ToolUnavailable):
         await refund_card_payment(undo_of(call), args, captured)
     await world.advance_clock(3 * DAY)
-    undone = await refund_card_payment(again(undo_of(call)), args, captured)
+    undone = finished(await refund_card_payment(again(undo_of(call)), args, captured))
     assert undone.effective
     assert await refunded(world) == [10_000]
 
@@ -75,7 +75,7 @@ async def test_a_hold_without_a_result_is_found_after_its_key_expired(world: Wor
     await world.advance_clock(2 * DAY)
     # An older payment is not in the list of recent ones, only in the search index.
     await world.fault("stripe.list_payment_intents", "stale", delay_s=3600)
-    assert (await release_card_payment(undo_of(call), args, None)).effective
+    assert finished(await release_card_payment(undo_of(call), args, None)).effective
     assert await world.active_effects() == []
 
 
@@ -88,7 +88,7 @@ async def test_a_stored_server_error_without_an_effect_is_retried_with_the_next_
     assert await hold_card_payment.forward(again(again(call)), args) == held
     assert await world.fired(fault) == 1
     assert [one.key for one in await world.ledger()] == [f"{call.key}:2"]
-    assert (await release_card_payment(undo_of(call), args, None)).effective
+    assert finished(await release_card_payment(undo_of(call), args, None)).effective
 
 
 async def test_an_undo_waits_for_a_charge_that_is_still_in_progress(world: WorldUnderTest) -> None:
@@ -100,7 +100,7 @@ async def test_an_undo_waits_for_a_charge_that_is_still_in_progress(world: World
         await release_card_payment(undo_of(call), args, None)
     assert waiting.value.retry_after
     await late
-    assert (await release_card_payment(again(undo_of(call)), args, None)).effective
+    assert finished(await release_card_payment(again(undo_of(call)), args, None)).effective
     assert await world.active_effects() == []
 
 
@@ -108,7 +108,7 @@ async def test_a_declined_card_is_refused_and_leaves_nothing(world: WorldUnderTe
     args, call = await a_hold("pm_card_visa_chargeDeclinedInsufficientFunds"), a_call()
     with pytest.raises(ToolRefused, match="declined"):
         await hold_card_payment.forward(call, args)
-    assert not (await release_card_payment(undo_of(call), args, None)).effective
+    assert not finished(await release_card_payment(undo_of(call), args, None)).effective
     assert await world.ledger() == []
 
 
@@ -122,7 +122,7 @@ async def test_disputed_and_refunded_payments_are_told_apart() -> None:
     captured = await capture_card_payment.forward(first, args)
     await refund_card_payment(undo_of(first), args, captured)
     by_hand = first.model_copy(update={"key": f"{first.step_key}:undo:by-hand"})
-    undone = await refund_card_payment(by_hand, args, captured)
+    undone = finished(await refund_card_payment(by_hand, args, captured))
     assert (undone.effective, undone.detail) == (False, "it was already refunded")
 
 

@@ -35,7 +35,7 @@ from countermand.tools.providers.aws.tools import (
     terminate_instances,
 )
 from tests.support.redis_servers import free_port
-from tests.support.tool_calls import a_call, undo_of
+from tests.support.tool_calls import a_call, finished, undo_of
 
 HOST = "ada.example.dev"
 IMAGE = "ami-12c6146b"
@@ -94,6 +94,6 @@ async def test_moto_accepts_every_request_and_its_responses_are_understood(moto:
     ]
 
     assert (await restore_host_name(undo_of(routing), route, routed)).effective
-    assert (await delete_balancer(undo_of(balancing), balance, balancer)).effective
-    assert (await terminate_instances(undo_of(launching), launch, instances)).effective
+    assert finished(await delete_balancer(undo_of(balancing), balance, balancer)).effective
+    assert finished(await terminate_instances(undo_of(launching), launch, instances)).effective
     assert [await tool.list_effects() for tool in tools if tool.list_effects is not None] == [[], [], []]
