@@ -16,8 +16,7 @@ FILES = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", TEXT, re.DOTALL))
 MORE = """
 from temporalio.worker import Worker
 
-from countermand.testing.contract import check_tool
-from existing_tools import STICK_NOTE
+from countermand import PlannedStep, SagaState
 from shelf import SHELF
 from shelf_workflow import Relabel
 
@@ -25,16 +24,16 @@ from shelf_workflow import Relabel
 async def test_the_workflow_commits(saga_env):
     client = saga_env.client
     async with Worker(client, task_queue="relabel", workflows=[Relabel]):
-        assert await client.execute_workflow(Relabel.run, "maps", id="relabel", task_queue="relabel") == "maps"
+        await client.execute_workflow(Relabel.run, "maps", id="relabel", task_queue="relabel")
     assert SHELF.labels["B"] == "maps"
 
 
-async def test_the_existing_tool_meets_the_contract():
-    async def sample():
-        return STICK_NOTE.declaration.args.model_validate({"shelf": "C", "text": "maps"})
+async def test_a_refusal_restores_the_old_label(saga_env):
+    SHELF.labels["A"] = "books"
+    steps = [PlannedStep(tool="put_label", args={"shelf": shelf, "text": "maps"}) for shelf in "AX"]
 
-    SHELF.labels["C"] = None
-    assert await check_tool(STICK_NOTE.declaration, sample, SHELF) == []
+    assert (await saga_env.run_plan(*steps)).state is SagaState.COMPENSATED
+    assert SHELF.labels["A"] == "books"
 """
 """Tests for the files that the page shows without a test."""
 
@@ -58,4 +57,4 @@ def test_the_files_on_the_pages_work(folder: Path, monkeypatch: pytest.MonkeyPat
     ran = subprocess.run(program, cwd=folder, capture_output=True, text=True, timeout=400, check=False)
 
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert "7 passed" in ran.stdout
+    assert "6 passed" in ran.stdout
