@@ -3,13 +3,13 @@
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from countermand.saga.audit.append_workflow import AuditSaga
 
 from countermand import CountermandPlugin, Frozen, PlannedStep, StepContext, Toolset, irreversible
 from countermand.demo.testing import DemoEnv
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.entries import RevokeEntry, SagaEntries
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.records.append_workflow import AuditSaga
 from countermand.saga.recovery.backlog import read_backlog
 from countermand.saga.recovery.stuck import StuckCause, stuck_workflows
 from countermand.testing import servers
