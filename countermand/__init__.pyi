@@ -34,6 +34,8 @@ from countermand.saga.model.errors import ToolDeclarationError as ToolDeclaratio
 from countermand.saga.model.errors import ToolMissing as ToolMissing
 from countermand.saga.model.errors import ToolRefused as ToolRefused
 from countermand.saga.model.errors import ToolUnavailable as ToolUnavailable
+from countermand.saga.model.listed_effects import EffectStatus as EffectStatus
+from countermand.saga.model.listed_effects import ListedEffect as ListedEffect
 from countermand.saga.model.pending import Failed as Failed
 from countermand.saga.model.pending import Pending as Pending
 from countermand.saga.model.pending import Queued as Queued
@@ -51,11 +53,9 @@ from countermand.saga.model.types import Cause as Cause
 from countermand.saga.model.types import CauseKind as CauseKind
 from countermand.saga.model.types import Compensation as Compensation
 from countermand.saga.model.types import Effect as Effect
-from countermand.saga.model.types import EffectStatus as EffectStatus
 from countermand.saga.model.types import Frozen as Frozen
 from countermand.saga.model.types import JsonObject as JsonObject
 from countermand.saga.model.types import Limit as Limit
-from countermand.saga.model.types import ListedEffect as ListedEffect
 from countermand.saga.model.types import LockWait as LockWait
 from countermand.saga.model.types import Money as Money
 from countermand.saga.model.types import Outcome as Outcome

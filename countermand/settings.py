@@ -151,7 +151,17 @@ def _with_profile(given: dict[str, object]) -> dict[str, object]:
 
 
 class Settings(BaseSettings):
-    """Settings of all commands. Without ``temporal_host``, commands start and use embedded servers."""
+    """Settings from arguments, ``COUNTERMAND_*`` variables or ``.env``; docs/reference/settings.md lists them.
+
+    Without ``temporal_host`` or ``temporal_profile``, embedded servers are started and used.
+
+    Raises:
+        pydantic.ValidationError: A value is invalid.
+
+    Example::
+
+        sagas = Countermand(name="travel", settings=Settings(temporal_host="temporal.internal:7233"))
+    """
 
     model_config = SettingsConfigDict(
         env_prefix=PREFIX, env_file=".env", env_ignore_empty=True, extra="ignore", frozen=True

@@ -30,7 +30,12 @@ from countermand.saga.transaction import current_guard, transaction
 
 @workflow.defn(name=PLANNED_SAGA)
 class PlannedSaga:
-    """Runs a plan; a step that is refused or fails rolls everything back. Always returns the saga's report."""
+    """Runs a plan; a step that is refused or fails rolls everything back. Always returns the saga's report.
+
+    Example::
+
+        report = await client.execute_workflow(PlannedSaga.run, plan, id="loan-7", task_queue="orders")
+    """
 
     @workflow.run
     async def run(self, plan: Plan) -> SagaReport:
@@ -55,10 +60,6 @@ async def execute_plan(client: Client, plan: Plan, *, saga_id: str, task_queue: 
 
     Raises:
         WorkflowAlreadyStartedError: The id was used for other steps, or for another principal.
-
-    Example::
-
-        report = await execute_plan(client, plan, saga_id="order-7", task_queue="orders")
     """
     once = WorkflowIDReusePolicy.REJECT_DUPLICATE
     try:

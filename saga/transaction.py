@@ -69,6 +69,10 @@ class Saga:
             ToolRefused: The call had no effect, and the saga can continue. ``PolicyRefused`` if it was not even made.
             ToolUnavailable: A call that is allowed to fail could not be made; the saga can continue.
             SagaFailed: The saga can only be rolled back now.
+
+        Example::
+
+            payment = await saga.run(charge, Charge(amount=500))
         """
 
         async def admit() -> Admitted:
@@ -83,6 +87,10 @@ class Saga:
         Raises:
             ToolRefused: There is no such step, or an irreversible step has run.
             SagaFailed: The saga can only be rolled back now.
+
+        Example::
+
+            await saga.undo_to(1)  # keeps the flight, and cancels the hotel and the car
         """
         await self._guard.saga.undo_to(step_no)
 
@@ -115,11 +123,10 @@ async def transaction(
             workflow can complete normally and return what was undone.
         ApplicationError: The workflow already had a saga.
 
-    Example:
-        ::
+    Example::
 
-            async with transaction(policy=Policy(four_eyes=True), principal=Principal(user="ada")) as saga:
-                await saga.run(charge, Charge(amount=500))
+        async with transaction(policy=Policy(four_eyes=True), principal=Principal(user="ada")) as saga:
+            await saga.run(charge, Charge(amount=500))
     """
     executor = Executor(options, principal=principal, session=session)
     executor.expect_irreversible(None)

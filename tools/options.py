@@ -6,10 +6,11 @@ from datetime import timedelta
 from typing import TypedDict
 
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.listed_effects import ListedEffect
 from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT
 from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool import Approval, Canary, MoneyMove, OnFailure
-from countermand.saga.model.types import ListedEffect, Money
+from countermand.saga.model.types import Money
 
 
 @dataclass(frozen=True)
@@ -171,13 +172,21 @@ class Monitoring:
 
 
 class ToolOptions(TypedDict, total=False):
-    """Keywords of all declarations.
+    """The keyword arguments that all tool decorators accept.
 
     Attributes:
-        approval: A person approves a call ``always``, ``never`` or if it is ``irreversible``.
+        approval: When a person must approve a call: ``always``, ``never``, or by default if it is ``irreversible``.
         locks: Business keys that no other saga may change until this one has committed or the step is undone, as
             templates over the arguments: ``["account:{source}", "sku:{items.sku}"]``.
-        outbox: For an irreversible tool: its call is queued, and runs when the saga commits, or never.
+        outbox: For an irreversible tool: its call is queued, and runs only if the saga commits.
+        execution: Timeouts, retries and concurrency.
+        trust: Ids, their owners, and untrusted text.
+        monitoring: What drills, reconciliation and reports need.
+
+    Example::
+
+        @compensable(undo=restore_plan, approval="always", locks="subscription:{customer}")
+        def change_plan(customer: str, plan: str) -> dict: ...
     """
 
     approval: Approval

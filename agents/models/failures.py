@@ -8,10 +8,8 @@ from langchain_core.exceptions import ContextOverflowError
 from temporalio.exceptions import ApplicationError
 
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.retries import parse_retry_after
 from countermand.saga.model.wording import as_one_line
-
-MAX_WAIT = timedelta(minutes=1)
-"""The longest delay that a provider can request with Retry-After (RFC 9110, section 10.2.3)."""
 
 
 class ModelUnavailable(CountermandError):
@@ -50,5 +48,4 @@ def _status(error: Exception) -> int:
 
 def _retry_after(error: Exception) -> timedelta | None:
     headers: Mapping[str, str] = getattr(getattr(error, "response", None), "headers", {})
-    seconds = headers.get("Retry-After", "")
-    return min(timedelta(seconds=int(seconds)), MAX_WAIT) if seconds.isdecimal() else None
+    return parse_retry_after(headers.get("Retry-After", ""))

@@ -15,7 +15,12 @@ from countermand.saga.model.types import Frozen
 
 
 class ModelPrice(Frozen):
-    """The price of a million tokens in major units. Cached tokens cost as much as ``input`` unless they are listed."""
+    """The price of a million tokens in major units. Cached tokens cost as much as ``input`` unless they are listed.
+
+    Example::
+
+        CountermandPlugin(tools, prices={"openai:gpt-5": ModelPrice(input=Decimal("1.25"), output=Decimal(10))})
+    """
 
     input: Decimal = Field(ge=0)
     output: Decimal = Field(ge=0)

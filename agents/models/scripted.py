@@ -46,10 +46,17 @@ class ScriptMismatch(ApplicationError):
 
 
 class Expect(Frozen):
-    """What the model expects when it is called.
+    """What must be true when a scripted model is called for a step.
 
-    ``said``: the last human message contains this text, in any case. ``last_tool``: the last message is a result of
-    this tool. ``offered``: the agent has these tools. ``agent``: the model is called for this agent.
+    Attributes:
+        said: The last user message contains this text, ignoring case.
+        last_tool: The last message is a result of this tool.
+        offered: The agent has these tools.
+        agent: The model is called for this agent.
+
+    Example::
+
+        ScriptStep(expect=Expect(last_tool="lend_book"), say="Enjoy the book.")
     """
 
     said: str | None = None
@@ -59,7 +66,12 @@ class Expect(Frozen):
 
 
 class ScriptCall(Frozen):
-    """A call whose arguments can refer to earlier results."""
+    """A call whose arguments can refer to earlier results, as ``{{tool.field}}``.
+
+    Example::
+
+        ScriptCall(tool="lend_book", args={"book_id": "{{find_book.id}}"})
+    """
 
     tool: str
     args: JsonObject = Field(default_factory=dict)
@@ -67,7 +79,12 @@ class ScriptCall(Frozen):
 
 
 class RawCall(Frozen):
-    """A call whose arguments are sent as written, even if they are not valid JSON."""
+    """A call whose arguments are sent as written, even if they are not valid JSON.
+
+    Example::
+
+        ScriptStep(raw_calls=(RawCall(tool="find_book", args='{"title": '),))
+    """
 
     tool: str
     args: str
@@ -75,10 +92,16 @@ class RawCall(Frozen):
 
 
 class ScriptStep(Frozen):
-    """One answer of the model.
+    """One answer of a scripted model.
 
-    ``finish`` is the provider's finish reason, and ``refusal`` is the text of a model that declines to answer; a step
-    with one of them can be otherwise empty. With ``if_offered``, it is skipped for an agent without its tools.
+    Attributes:
+        expect: What must be true when the model is called.
+        say: The answer's text.
+        calls: Its tool calls.
+        raw_calls: Tool calls whose arguments may be malformed.
+        finish: The provider's finish reason, such as ``length``.
+        refusal: The text of a model that declines to answer.
+        if_offered: Skip this step if the agent does not have its tools.
 
     Example::
 
@@ -144,7 +167,12 @@ class ScriptedModel(OfflineModel):
 
     @classmethod
     def calling(cls, tool: str, *arguments: JsonObject) -> Self:
-        """A model that calls one tool with each of the arguments in turn, and then says "Done."."""
+        """Create a model that calls one tool with each of the arguments in turn, and then says that it is done.
+
+        Example::
+
+            model = ScriptedModel.calling("book", {"item": "flight"}, {"item": "hotel"})
+        """
         calls = (ScriptStep(calls=(ScriptCall(tool=tool, args=args),)) for args in arguments)
         return cls(steps=(*calls, ScriptStep(say="Done.")))
 

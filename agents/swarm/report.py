@@ -22,7 +22,15 @@ from countermand.saga.recovery.sagas import read_saga
 
 
 class LineReport(Frozen):
-    """A line that ended, as ``countermand swarm run --json`` prints it; ``saga`` has the same form as in ``chat``."""
+    """The result of one line of a batch, as ``countermand swarm run --json`` prints it.
+
+    Attributes:
+        number: The line's number in its file.
+        id: The id that the line gave, or one derived from its text.
+        text: The answer to the line's request.
+        ending: How the line ended.
+        saga: The report of its saga.
+    """
 
     number: int
     id: str

@@ -31,7 +31,7 @@ AgentName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,48}$")]
 
 
 class ChatModel(Protocol):
-    """A chat model of LangChain, optionally with fallbacks and callbacks. Its base class takes a second to load."""
+    """A LangChain chat model, optionally with fallbacks. This protocol avoids the slow import of its base class."""
 
     def get_name(self) -> str:
         """The name of its class."""
@@ -59,10 +59,17 @@ OpenFor = Annotated[
 
 
 class Agent(Frozen):
-    """One agent: its instructions, its model, its tools, and the agents that it may hand over to.
+    """One agent of a team.
 
-    ``model`` is a name such as ``openai:gpt-5``, or a configured chat model. Such an object stays in its process, so
-    the worker needs the team too: ``Pack(..., teams={...})``.
+    Attributes:
+        name: Unique within the team.
+        instructions: Its system prompt. Tell it to call ``commit``, since uncommitted effects are undone.
+        tools: The names of the tools that it may call.
+        handoffs: The agents that it may hand over to; each becomes a tool ``transfer_to_<name>``.
+        model: A name such as ``openai:gpt-5``, or a configured chat model; by default the turn's model. A model object
+            stays in its process, so the worker needs the team too: ``Pack(..., teams={...})``.
+        limits: Limits on this agent's calls in one saga, by tool.
+        keep_open: Gives it the tool ``keep_open``, which keeps the saga open this long for the next message.
 
     Example::
 
@@ -91,7 +98,16 @@ class Agent(Frozen):
 
 
 class ModelBudgets(Frozen):
-    """What model calls may use until a person is asked."""
+    """How much a team's model calls may use before a person must approve more.
+
+    Attributes:
+        session: The budget of one conversation.
+        day: The budget of all conversations and batches of a tenant in a UTC day.
+
+    Example::
+
+        ModelBudgets(session=Budget(tokens=500_000), day=Budget(money=Money(amount=20_00, currency="usd")))
+    """
 
     session: Budget = Budget()
     day: Budget = Field(default=Budget(), description="For all sessions and batches of the tenant in a UTC day.")
@@ -113,9 +129,17 @@ class ServedGraph(Frozen):
 class Team(Frozen):
     """A group of agents that share one saga. The first agent receives the user's message.
 
+    Attributes:
+        agents: Up to 20 agents.
+        graph: Your own graph in place of agents; set by ``Countermand.serve``.
+        policy: The limits and approvals for all its calls.
+        keep_open: How long uncommitted effects wait for the next message. By default they are undone with their turn.
+        model_budgets: How many tokens and how much money its model calls may use.
+        max_model_calls: A turn that needs more model calls is rolled back.
+
     Example::
 
-        Team(agents=(reception, billing))
+        Team(agents=(reception, billing), policy=Policy(approvals={"charge": "always"}))
     """
 
     agents: tuple[Agent, ...] = Field(max_length=20)

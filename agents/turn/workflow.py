@@ -37,10 +37,17 @@ ANSWERED = "countermand.answered"
 
 
 class TurnResult(Frozen):
-    """The result of a turn.
+    """The result of one user message. Read ``ending`` for the outcome, and ``text`` for the answer.
 
-    ``messages`` follow the user's message, in a form that the next model call accepts. ``verdicts`` are the
-    guard's, in order; ``session_state``, ``budget_used`` and ``compaction`` are for the session's next turn.
+    Attributes:
+        session: The conversation's id, if there is one.
+        turn: The turn's number in the conversation.
+        saga: The report of its saga.
+        verdicts: The policy's decision about each call, in order.
+        usage: Requests, tokens and cost, by model.
+        plan: What a dry run would do.
+        open_until: Until when the saga waits for the next message, if it is still open.
+        messages: The messages that followed the user's, in a form that the next model call accepts.
     """
 
     session: str | None

@@ -44,6 +44,10 @@ class Conversation:
 
         Raises:
             CountermandError: The session is closed or busy, its tools are not served, or the turn was terminated.
+
+        Example::
+
+            turn = await conversation.asay("Refund this receipt", files=[Path("receipt.png")], turn_id="request-17")
         """
         chat = await self._connect()
         attachments = tuple([await chat.attach(file.name, file.read_bytes()) for file in files])

@@ -158,6 +158,9 @@ class Countermand:
             name: The same in all processes that serve this graph.
             policy: By default that of its middleware.
 
+        Returns:
+            A team that stands for the graph; pass it to ``chat`` or ``run_batch``.
+
         Example::
 
             sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
@@ -245,7 +248,7 @@ class Countermand:
             batch_id: Repeating the call resumes the batch: no line takes effect twice.
             team: As in ``chat``.
             model: As in ``chat``.
-            concurrency: Sagas at a time.
+            concurrency: How many sagas run at once.
             principal: On whose behalf they run.
 
         Raises:
@@ -284,7 +287,7 @@ class Countermand:
         Args:
             saga_id: The saga. Check first that your user may revoke it.
             by: Who decided, for the audit log.
-            reason: Why.
+            reason: The reason, for the audit log.
 
         Raises:
             NotRevocable: It did not commit, or did nothing that can be undone.

@@ -25,6 +25,7 @@ from countermand.demo.world.models import common
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.embedded.state_folder import supervisor_pid
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.retries import parse_retry_after
 from countermand.saga.model.scope import bound
 from countermand.saga.model.types import ProbeAnswer, Probed, StepContext, Undone
 from countermand.settings import Settings
@@ -36,8 +37,6 @@ ItemT = TypeVar("ItemT", bound=BaseModel)
 RESPONSE_TIMEOUT = timedelta(seconds=5)
 """Timeout of one request; shorter than a tool's start-to-close, so that the tool can still report it."""
 
-MAX_RETRY_DELAY = timedelta(minutes=1)
-"""Upper bound for a retry delay requested by a provider, because a waiting undo can't be interrupted."""
 
 _IN_USE_DELAY = timedelta(seconds=3)
 """Delay before a key that is in use is retried; the provider does not send one.
@@ -221,11 +220,5 @@ def _parsed(operation: str, response: httpx2.Response, model: type[ResponseT]) -
     # A key that was already used with other arguments may have had an effect with those.
     if response.is_server_error or busy or detail.code == "idempotency_key_reused":
         message = f"{operation}: {detail.message.removesuffix('.')}"
-        raise ToolUnavailable(message, retry_after=_retry_after(response))
+        raise ToolUnavailable(message, retry_after=parse_retry_after(response.headers.get("Retry-After", "")))
     raise Refused(detail)
-
-
-def _retry_after(response: httpx2.Response) -> timedelta | None:
-    """The retry delay the provider requested, in seconds and bounded. Source: RFC 9110, section 10.2.3."""
-    seconds = response.headers.get("Retry-After", "")
-    return min(timedelta(seconds=int(seconds[:9])), MAX_RETRY_DELAY) if seconds.isdecimal() else None

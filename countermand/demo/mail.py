@@ -7,7 +7,8 @@ from countermand.demo.fields import Identifier
 from countermand.demo.inventory import Quote, find_quote
 from countermand.demo.world.models import mail as wire
 from countermand.demo.world.models.common import Page
-from countermand.saga.model.types import Frozen, ListedEffect, Probed, StepContext
+from countermand.saga.model.listed_effects import ListedEffect
+from countermand.saga.model.types import Frozen, Probed, StepContext
 from countermand.tools.decorator import irreversible, read_only
 from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
 

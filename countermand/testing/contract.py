@@ -21,7 +21,12 @@ ResultT = TypeVar("ResultT", bound=BaseModel)
 
 
 class Happened(NamedTuple):
-    """One effect in a downstream's ledger: the idempotency key it was sent with, and its direction."""
+    """One effect in a downstream's ledger: the idempotency key it was sent with, and its direction.
+
+    Example::
+
+        [Happened(entry.key, "undo" if entry.is_refund else "do") for entry in bank.ledger]
+    """
 
     key: str | None
     direction: Literal["do", "undo"]

@@ -16,7 +16,12 @@ from countermand.tools.sql.rows import Rows
 
 @dataclass(frozen=True)
 class DatabaseUnderTest:
-    """A downstream for ``check_tool``; its ``snapshot`` is also one for ``prove_rollback``."""
+    """Lets ``check_tool`` and ``prove_rollback`` inspect the database of SQL tools.
+
+    Example::
+
+        await prove_rollback(saga_env, plan, snapshot=DatabaseUnderTest(SHOP).snapshot)
+    """
 
     database: Database
 

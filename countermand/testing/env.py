@@ -79,7 +79,13 @@ class SagaEnv:
     async def start_turn(
         self, text: str, *, model: str = "stub", team: Team | None = None, tenant: str = "default"
     ) -> WorkflowHandle[AgentSaga, TurnResult]:
-        """Start one turn without a session, confirmed in advance."""
+        """Start one turn without a session, confirmed in advance. The keywords are those of ``chat``.
+
+        Example::
+
+            handle = await saga_env.start_turn("Lend me Dune", model="script:loan.yaml")
+            turn = await handle.result()
+        """
         turn = TurnInput(
             text=text,
             model=model,
@@ -91,7 +97,17 @@ class SagaEnv:
         return await self.client.start_workflow(AgentSaga.run, turn, id=self.new_id(), task_queue=self.task_queue)
 
     def chat(self, *, model: str = "stub", team: Team | None = None, tenant: str = "default") -> "Talk":
-        """A new conversation."""
+        """Begin a conversation.
+
+        Args:
+            model: A name that ``--model`` accepts.
+            team: By default the first team of the loaded packs.
+            tenant: The tenant that it belongs to.
+
+        Example::
+
+            turn = await saga_env.chat(model="script:loan.yaml").say("Lend me Dune")
+        """
         session = self.new_id("session")
         return Talk(
             Chat(

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from pydantic import BaseModel
 
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.listed_effects import EffectStatus
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import EffectStatus, StepContext
+from countermand.saga.model.types import StepContext
 from countermand.testing.contract import Happened
 
 

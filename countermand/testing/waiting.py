@@ -14,12 +14,16 @@ FIRST_INTERVAL, LONGEST_INTERVAL = 0.01, 0.25
 async def until(condition: Callable[[], Awaitable[object]], *, within: timedelta = timedelta(seconds=DEADLINE)) -> None:
     """Wait until the condition is truthy.
 
+    Args:
+        condition: An async function, which is called repeatedly.
+        within: How long to wait at most.
+
     Raises:
         AssertionError: The deadline passed.
 
     Example::
 
-        await until(lambda: revocable(client, "trip-7"), within=timedelta(seconds=10))
+        await until(lambda: airline.has_booking("Oslo"), within=timedelta(seconds=10))
     """
     loop = asyncio.get_running_loop()
     end, interval = loop.time() + within.total_seconds(), FIRST_INTERVAL

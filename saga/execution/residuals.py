@@ -47,7 +47,18 @@ class Choice(StrEnum):
 
 
 class Decision(Frozen):
-    """An operator's decision about one step."""
+    """An operator's decision about one residual; pass it to ``decide``.
+
+    Attributes:
+        step_no: The residual's step.
+        choice: Retry the undo, record that it was done by hand, or give up.
+        by: The operator's account.
+        reason: Required to give up.
+
+    Example::
+
+        Decision(step_no=2, choice=Choice.GIVE_UP, by="grace", reason="the customer keeps the parcel")
+    """
 
     step_no: int = Field(ge=1)
     choice: Choice

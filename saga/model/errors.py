@@ -115,9 +115,19 @@ class SagaFailed(CountermandError):
 
 
 class SagaRolledBack(ApplicationError):
-    """The saga was rolled back.
+    """The saga did not commit. Effects may remain unless ``report.state`` is ``COMPENSATED``.
 
     It is a Temporal failure: a workflow that does not catch it fails, instead of retrying its task forever.
+
+    Attributes:
+        report: The cause, the steps, and the effects that are not known to be gone.
+
+    Example::
+
+        try:
+            agent.invoke({"messages": ["A flight and a hotel in Oslo"]})
+        except SagaRolledBack as rolled_back:
+            print(rolled_back.report.state, rolled_back.report.residuals)
     """
 
     def __init__(self, report: SagaReport) -> None:

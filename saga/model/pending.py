@@ -91,12 +91,12 @@ class Queued(Frozen):
 
 
 class Completion(Frozen):
-    """News about a pending call or undo.
+    """A report that a pending call or undo has finished or changed.
 
     Attributes:
         key: The idempotency key that the call or the undo was given.
         status: ``done``, ``failed`` (for good, without an effect), or ``changed``: only a hint to check now.
-        result: Of a call that is done. A value that is no JSON object is given as ``{"result": value}``.
+        result: The result of a call that is done. Wrap anything but a JSON object as ``{"result": value}``.
         reason: Why it failed.
         reference: If given, it must be that of the ``Pending``.
         by: Who reports it, for the audit log.

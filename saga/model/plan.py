@@ -18,9 +18,15 @@ PLANNED_SAGA = "PlannedSaga"
 class PlannedStep(Frozen):
     """One tool call of a plan.
 
-    ``args`` are literal values. ``results`` fill an argument from an earlier step's result, by that step's number and
-    the result's field: ``{"payment_id": (2, "payment_id")}``. A list of such pairs fills a list.
-    ``waive_approval`` is the reason why the call runs without an approval that it would need; the audit log records it.
+    Attributes:
+        tool: The tool's name.
+        args: Literal arguments, as JSON values.
+        results: Arguments taken from earlier results, as ``(step number, field)``. A list of pairs fills a list.
+        waive_approval: Why the call may run without an approval that it would need; the audit log records it.
+
+    Example::
+
+        PlannedStep(tool="capture_payment", results={"payment_id": (2, "payment_id")})
     """
 
     tool: str
@@ -35,13 +41,19 @@ class PlannedStep(Frozen):
 
 
 class Plan(Frozen):
-    """Steps in order, numbered from 1; the steps of an inner tuple run in parallel.
+    """A fixed sequence of tool calls that runs as one saga, without a model. A refused call rolls it back.
+
+    Attributes:
+        steps: The calls in order, numbered from 1. Those in an inner tuple run in parallel.
+        policy: Its limits and approvals. To pass literal ids, set ``check_ownership=False``.
+        principal: On whose behalf it runs.
+        options: How its saga runs.
 
     Example::
 
         find = PlannedStep(tool="find_book", args={"title": "Dune"})
         plan = Plan(steps=(find, PlannedStep(tool="lend_book", results={"book_id": (1, "book_id")})))
-        report = await execute_plan(client, plan, saga_id="loan-1", task_queue="countermand")
+        report = Countermand(find_book, lend_book).run_plan(plan, saga_id="loan-1")
     """
 
     steps: tuple[PlannedStep | tuple[PlannedStep, ...], ...] = Field(min_length=1)

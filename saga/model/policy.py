@@ -19,6 +19,10 @@ class Limits(Frozen):
         saga: The purchases of one saga. A purchase is a call with a price, or several that serve the same purchase.
         session: The purchases of all sagas of a conversation, or of a gateway's client.
         day: The purchases of all sagas of a tenant in a UTC day.
+
+    Example::
+
+        Limits(tools={"charge": Limit(count=1)}, day=Limit(money=Money(amount=5_000_00, currency="usd")))
     """
 
     tools: dict[str, Limit] = Field(default_factory=dict)
@@ -52,8 +56,9 @@ class Policy(Frozen):
         all_or_none: Groups of tools, irreversible ones last. A saga that has used one of a group can commit only when
             it has used all, so that a model can't commit half an order.
 
-    Example:
-        >>> policy = Policy(limits=Limits(tools={"charge": Limit(count=1)}), approvals={"charge": "above 50000"})
+    Example::
+
+        policy = Policy(limits=Limits(tools={"charge": Limit(count=1)}), approvals={"charge": "above 50000"})
     """
 
     tools: tuple[str, ...] | None = None

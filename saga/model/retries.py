@@ -26,3 +26,8 @@ PROBE_POLICY = CallPolicy(max_attempts=3)
 
 LOCK_TIMEOUT = timedelta(seconds=30)
 """How long a call waits for what other sagas hold."""
+
+
+def parse_retry_after(header: str) -> timedelta | None:
+    """The delay in a ``Retry-After`` header (RFC 9110), at most a minute; None unless it is given in seconds."""
+    return timedelta(seconds=min(int(header[:9]), 60)) if header.isdecimal() else None

@@ -9,10 +9,11 @@ from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar
 from pydantic import BaseModel, JsonValue
 
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.listed_effects import ListedEffect
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT, UNDO_POLICY, CallPolicy
 from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
-from countermand.saga.model.types import Effect, ListedEffect, Money, Principal, Probed, StepContext, Undone
+from countermand.saga.model.types import Effect, Money, Principal, Probed, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -41,7 +42,7 @@ class Tool(Generic[ArgsT, ResultT]):
         effect: ``read``, ``compensable`` or ``irreversible``.
         args: The arguments' model, the tool's schema for the LLM.
         result: The result's model.
-        forward: Does it. Raises ``ToolRefused`` or ``ToolUnavailable``; it, the undo and the probe ``StillPending``.
+        forward: Makes the call. Raises ``ToolRefused``, ``ToolUnavailable`` or ``StillPending``.
         undo: Undoes it; a no-op if the call never had an effect. Its last argument is the call's result, or None when
             the outcome is unknown.
         undo_name: The compensation's name; also the Temporal activity's type of the undo.

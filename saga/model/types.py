@@ -66,7 +66,7 @@ class Money(Frozen):
 
 
 class Limit(Frozen):
-    """A limit by number and by total amount; None means no limit."""
+    """A maximum number of calls and a maximum total price; None means no limit. ``Limits`` has an example."""
 
     count: int | None = Field(default=None, ge=0)
     money: Money | None = None
@@ -155,11 +155,12 @@ class Principal(Frozen):
     """On whose behalf a saga runs. The code that starts the saga sets it; a model can't.
 
     Attributes:
-        user: The account of the person, if known. The audit log keeps it in plain text, so it is no e-mail address.
+        user: The account of the person, if known. The audit log keeps it in plain text, so use no email address.
         tenant: The organization, whose sagas share a daily limit.
 
-    Example:
-        >>> principal = Principal(user="u42", tenant="acme")
+    Example::
+
+        principal = Principal(user="u42", tenant="acme")
     """
 
     user: str | None = Field(default=None, pattern=ID_PATTERN)
@@ -223,7 +224,12 @@ Sender = Annotated[str | None, Field(default=None, pattern=ID_PATTERN, exclude_i
 
 
 class Undone(Frozen):
-    """The result of a compensation; ``effective`` is false if there was nothing to undo."""
+    """The result of a compensation; ``effective`` is false if there was nothing to undo.
+
+    Example::
+
+        return Undone(effective=False, detail="no booking has this key")
+    """
 
     effective: bool
     detail: Text = ""
@@ -249,29 +255,6 @@ class Probed(Generic[ResultT]):
     answer: ProbeAnswer
     result: ResultT | None = None
     failure: str = ""
-
-
-class EffectStatus(StrEnum):
-    """The status of an effect. ``PASSED_ON``: a later call took it over, as a capture does with a hold."""
-
-    IN_EFFECT = "stands"
-    PASSED_ON = "passed_on"
-
-
-class ListedEffect(Frozen):
-    """An effect of a tool as its provider lists it now; undone effects are not listed."""
-
-    key: str = Field(description="The forward call's idempotency key.")
-    kind: str
-    id: str
-    amount: int | None = Field(
-        default=None, description="Minor units of the currency, where money is held or captured."
-    )
-    currency: str | None = None
-    status: EffectStatus = EffectStatus.IN_EFFECT
-    args: JsonObject = Field(
-        default={}, description="The forward call's arguments, as far as the provider returns them."
-    )
 
 
 class StepReport(Frozen):
@@ -356,7 +339,14 @@ class LockWait(Frozen):
 
 
 class SagaReport(Frozen):
-    """A saga's state, steps and residuals; the ``saga`` object of ``countermand chat --json``."""
+    """A saga's state, steps and residuals; the ``saga`` object of ``countermand chat --json``.
+
+    Attributes:
+        cause: Why it was rolled back or stopped, if it was.
+        residuals: The effects that are not known to be gone, although it did not commit.
+        lock_waits: The locks that its steps are waiting for.
+        pending: The calls and undos that their providers have not finished.
+    """
 
     id: str
     state: SagaState
@@ -386,6 +376,10 @@ class SagaOptions(Frozen):
             others can send updates to Temporal too, as on a shared machine's development server.
         fast_path: Whether a fixed plan's first attempts run as local activities, and quick undos share an activity,
             where that is safe: faster, with the same guarantees. docs/concepts/fast-path.md says where.
+
+    Example::
+
+        SagaOptions(max_attempts=5, heal_for=timedelta(hours=72))
     """
 
     max_attempts: int = Field(default=3, ge=1, le=100)

@@ -31,7 +31,16 @@ class Used(Frozen):
 
 
 class Budget(Frozen):
-    """What model calls may use until a person is asked; None means no limit."""
+    """How much model calls may use before a person must approve more; None means no limit.
+
+    Attributes:
+        tokens: Input and output tokens together.
+        money: Their cost, in minor units. Every model then needs a price.
+
+    Example::
+
+        Budget(tokens=500_000, money=Money(amount=5_00, currency="usd"))
+    """
 
     tokens: int | None = Field(default=None, ge=1, description="Input and output tokens.")
     money: Money | None = None

@@ -52,7 +52,7 @@ async def complete(client: Client, completion: Completion, signer: Signer | None
 
     Args:
         client: Connected with ``CountermandPlugin``; it needs no tools.
-        completion: The news.
+        completion: Which call or undo has ended, and how.
         signer: Signs it, for a saga with ``SagaOptions.approver``.
 
     Returns:

@@ -54,6 +54,9 @@ async def decide(client: Client, saga_id: str, decision: Decision, signer: Signe
         decision: The decision.
         signer: Signs the decision, for a saga with ``SagaOptions.approver``.
 
+    Returns:
+        The decision's result. Unless it is ``settled``, the step needs another decision.
+
     Raises:
         NoSuchResidual: The step has no residual, or the decision is not possible for it.
         ResidualsUnresponsive: No worker responds.

@@ -37,7 +37,10 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
         saga_id: The saga.
         by: Identifies the request, to recognise a repeated one.
         actor: The person who requested it, as the audit log names people (``operator:NAME`` or ``user``).
-        reason: Why.
+        reason: The reason, for the audit log.
+
+    Returns:
+        The report of the rollback. Its ``residuals`` list what is not known to be gone.
 
     Raises:
         NotRevocable: It did not commit, or did nothing that can be undone.
@@ -52,12 +55,7 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
 
 
 async def revocable(client: Client, saga_id: str) -> bool:
-    """Whether a saga committed and did something that can be undone.
-
-    Example::
-
-        can_cancel = await revocable(client, "trip-7")
-    """
+    """Whether a saga committed and did something that can be undone."""
     try:
         await _revocable_steps(client, saga_id)
     except NotRevocable:

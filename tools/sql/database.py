@@ -45,7 +45,12 @@ class Database:
         return url
 
     async def run(self, read: Callable[[Rows], T]) -> T:
-        """Run a function in a read-only transaction. Raises ``ToolRefused`` or ``ToolUnavailable``."""
+        """Run a function in a read-only transaction. Raises ``ToolRefused`` or ``ToolUnavailable``.
+
+        Example::
+
+            lamps = await SHOP.run(lambda rows: rows.find("items", name="lamp"))
+        """
 
         def work(tables: Tables) -> T:
             with Rows(tables) as rows:

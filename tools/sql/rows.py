@@ -19,10 +19,16 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 
 # The values of a column can have any type; a pydantic model validates them.
 class Row(dict[str, Any]):
-    """A row's values by column."""
+    """A row's values by column.
+
+    Example::
+
+        row = rows.get("items", 17)
+        name, item = row["name"], row.to(Item)
+    """
 
     def to(self, model: type[ModelT]) -> ModelT:
-        """The columns that a model has as fields, validated."""
+        """Validate the row as a pydantic model, ignoring columns for which the model has no field."""
         return model.model_validate({name: self[name] for name in model.model_fields if name in self})
 
 
@@ -36,6 +42,13 @@ class Rows:
         connection: The transaction. SQLAlchemy's ``insert``, ``update`` and ``delete`` on it are undone too; a write in
             raw SQL is refused.
         key: The call's idempotency key; unique, so it can identify a new row. Empty in a read.
+
+    Example::
+
+        order = rows.insert("orders", item_id=17, reference=rows.key)
+        rows.update("customers", 4, last_order=order["id"])
+        for line in rows.find("cart_lines", customer_id=4):
+            rows.delete("cart_lines", 4, line["item_id"])  # a primary key of two columns
     """
 
     def __init__(self, tables: Tables, key: str = "") -> None:
@@ -71,7 +84,13 @@ class Rows:
         return self._read(known, and_(True, *(known.c[name] == value for name, value in equal.items())))
 
     def select(self, statement: Select[*tuple[Any, ...]]) -> list[Row]:
-        """Run any SQLAlchemy ``select`` over ``table``; locks nothing."""
+        """Run any SQLAlchemy ``select`` over ``table``; locks nothing.
+
+        Example::
+
+            items = rows.table("items")
+            low = rows.select(items.select().where(items.c.stock < 5))
+        """
         return [Row(row) for row in self.connection.execute(statement).mappings()]
 
     def table(self, name: str) -> Table:
@@ -100,7 +119,7 @@ class Rows:
         until that saga has committed.
 
         Raises:
-            ToolRefused: The row does not exist, or a value is no number.
+            ToolRefused: The row does not exist, or a value is not a number.
 
         Example::
 

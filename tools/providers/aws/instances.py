@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from datetime import timedelta
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.listed_effects import ListedEffect
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.types import Frozen, ListedEffect, ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.providers.aws.connection import (
     KEY_TAG,
     TOOL_TAG,

@@ -12,8 +12,9 @@ from typing import Annotated, Literal
 from pydantic import Field, StringConstraints
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.listed_effects import ListedEffect
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.types import Frozen, JsonObject, ListedEffect, StepContext, Undone
+from countermand.saga.model.types import Frozen, JsonObject, StepContext, Undone
 from countermand.tools.providers.aws.connection import Refused, Response, call, call_all
 from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.waiting import SETTLES_WITHIN

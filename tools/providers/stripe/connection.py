@@ -24,6 +24,7 @@ from pydantic import Field, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.retries import parse_retry_after
 from countermand.saga.model.scope import bound
 
 ResponseT = TypeVar("ResponseT")
@@ -116,7 +117,8 @@ async def answered(response: Awaitable[ResponseT]) -> ResponseT:
         # Stripe's message contains a part of the key.
         raise ToolRefused("Stripe rejected the API key: check STRIPE_API_KEY") from None
     except stripe.RateLimitError as error:
-        raise ToolUnavailable(_text(error), retry_after=_retry_after(error)) from None
+        delay = parse_retry_after(str((error.headers or {}).get("retry-after", "")))
+        raise ToolUnavailable(_text(error), retry_after=delay) from None
     except stripe.IdempotencyError as error:
         raise _key_error(error) from None
     except (stripe.CardError, stripe.InvalidRequestError, stripe.PermissionError) as error:
@@ -142,8 +144,3 @@ def _text(error: stripe.StripeError) -> str:
     """Stripe's message for people, with the request's id for its support."""
     message = (error.user_message or type(error).__name__).split("\n")[0].removesuffix(".")
     return f"Stripe: {message}" + (f" (request {error.request_id})" if error.request_id else "")
-
-
-def _retry_after(error: stripe.StripeError) -> timedelta | None:
-    seconds = str((error.headers or {}).get("retry-after", ""))
-    return timedelta(seconds=min(int(seconds[:9]), 60)) if seconds.isdecimal() else None

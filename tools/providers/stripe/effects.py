@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 
 from stripe import Charge, PaymentIntent
 
-from countermand.saga.model.types import EffectStatus, ListedEffect
+from countermand.saga.model.listed_effects import EffectStatus, ListedEffect
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.tools.providers.stripe.amounts import from_stripe
 from countermand.tools.providers.stripe.connection import answered, client
