@@ -156,7 +156,7 @@ class Settings(BaseSettings):
     Without ``temporal_host`` or ``temporal_profile``, embedded servers are started and used.
 
     Raises:
-        pydantic.ValidationError: A value is invalid.
+        SettingsInvalid: A value is invalid; the message names its variable.
 
     Example::
 
@@ -193,7 +193,7 @@ class Settings(BaseSettings):
         default="redis://localhost:6379/0", description="URL of the context cache."
     )
     world_url: Annotated[str, AfterValidator(_world_url)] = Field(
-        default="http://localhost:8700", description="The world simulator's base URL."
+        default="http://localhost:8700", description="The simulated providers' base URL."
     )
     model: str = Field(
         default="stub", description="stub[:persona], script:PATH, cassette:PATH, or langchain's provider:model."
@@ -239,7 +239,7 @@ class Settings(BaseSettings):
     oidc_scope: str = Field(
         default="openid profile email", pattern=r"\bopenid\b", description="The scopes that the page requests."
     )
-    oidc_user_claim: str = Field(default="sub", description="The claim that identifies a user for good.")
+    oidc_user_claim: str = Field(default="sub", description="The claim that permanently identifies a user.")
     oidc_role_claim: str = Field(
         default="role", description="The claim with a user's role or roles; a path such as `realm_access.roles` too."
     )
@@ -250,7 +250,7 @@ class Settings(BaseSettings):
         default=False, description="Whether the provider's users without a role are customers; else they are refused."
     )
     requests_per_minute: int = Field(
-        default=1200, ge=60, description="What one user may ask of one server process; a message counts as 20."
+        default=1200, ge=60, description="Requests per user and server process; a message counts as 20."
     )
     payload_folder: Annotated[Path, AfterValidator(_absolute)] | None = Field(
         default=None,

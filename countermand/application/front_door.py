@@ -159,7 +159,7 @@ class Countermand:
             policy: By default that of its middleware.
 
         Returns:
-            A team that stands for the graph; pass it to ``chat`` or ``run_batch``.
+            A team that represents the graph; pass it to ``chat`` or ``run_batch``.
 
         Example::
 
