@@ -35,6 +35,7 @@ class Declaration:
     guarantees: Guarantees | None = None
     cost: Cost | Literal["free"] | None = None
     refusals: Refusals | None = None
+    interrupts_first: bool = False
 
 
 def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:

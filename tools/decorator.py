@@ -77,6 +77,7 @@ def compensable(
     guarantees: Guarantees | None = None,
     cost: Cost | Literal["free"] | None = None,
     refusals: Refusals | None = None,
+    interrupts_first: bool = False,
     **options: Unpack[ToolOptions],
 ) -> Decorator:
     """Declare a tool whose effect can be undone.
@@ -97,6 +98,8 @@ def compensable(
         cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
         refusals: The errors that mean "no effect", besides ``ToolRefused``; by default LangChain's ``ToolException``.
             One that a timeout or a broken connection caused never counts.
+        interrupts_first: It has no effect before its last ``interrupt()``. Needed only if it calls other code first,
+            such as a lookup of the price to confirm.
         options: See ``ToolOptions``.
 
     Raises:
@@ -113,7 +116,9 @@ def compensable(
 
         undo = as_function(cast("BaseTool", undo))
     return Decorator(
-        Declaration(Effect.COMPENSABLE, options, cast("Function", undo), probe, guarantees, cost, refusals)
+        Declaration(
+            Effect.COMPENSABLE, options, cast("Function", undo), probe, guarantees, cost, refusals, interrupts_first
+        )
     )
 
 
@@ -126,6 +131,7 @@ def irreversible(
     guarantees: Guarantees | None = None,
     cost: Cost | Literal["free"] | None = None,
     refusals: Refusals | None = None,
+    interrupts_first: bool = False,
     **options: Unpack[ToolOptions],
 ) -> Decorator: ...
 def irreversible(
@@ -136,6 +142,7 @@ def irreversible(
     guarantees: Guarantees | None = None,
     cost: Cost | Literal["free"] | None = None,
     refusals: Refusals | None = None,
+    interrupts_first: bool = False,
     **options: Unpack[ToolOptions],
 ) -> object:
     """Declare a tool whose effect can't be undone: after it, a saga only goes forward. See ``compensable``.
@@ -148,7 +155,9 @@ def irreversible(
         def send_receipt(to: str) -> str:
             return mailer.send(to)
     """
-    decorator = Decorator(Declaration(Effect.IRREVERSIBLE, options, None, probe, guarantees, cost, refusals))
+    decorator = Decorator(
+        Declaration(Effect.IRREVERSIBLE, options, None, probe, guarantees, cost, refusals, interrupts_first)
+    )
     return decorator if target is None else decorator(target)
 
 

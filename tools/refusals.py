@@ -1,5 +1,6 @@
 """Which errors of a tool mean that its call certainly had no effect."""
 
+import traceback
 from http import HTTPStatus
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
@@ -7,8 +8,28 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 Refusals = tuple[type[Exception], ...]
 
 # By name, because HTTP clients and database drivers don't derive these from Python's own classes.
-_LOST_ANSWER = ("Timeout", "TimedOut", "DeadlineExceeded", "Connection", "Disconnect", "Transport", "Protocol")
-_CUT_OFF = {"URLError", "SSLError", "EOFError", "IncompleteRead", "ChunkedEncodingError", "OperationalError"}
+_LOST_ANSWER = (
+    "Timeout",
+    "TimedOut",
+    "DeadlineExceeded",
+    "Connection",
+    "Disconnect",
+    "Transport",
+    "Protocol",
+    "RetryError",
+)
+_CUT_OFF = {
+    "URLError",
+    "SSLError",
+    "EOFError",
+    "IncompleteRead",
+    "ChunkedEncodingError",
+    "OperationalError",
+    "BadStatusLine",
+    "ClientPayloadError",
+    "ContentDecodingError",
+    "DecodingError",
+}
 
 
 def is_refusal(error: BaseException, refusals: Refusals) -> bool:
@@ -33,6 +54,9 @@ def _leaves_outcome_open(error: BaseException) -> bool:
     if status := next((status for status in statuses if isinstance(status, int)), None):
         return status >= HTTPStatus.INTERNAL_SERVER_ERROR
     lost = any(name in _CUT_OFF or any(word in name for word in _LOST_ANSWER) for name in names)
+    # ``response.json()`` on a proxy's error page, as opposed to a tool that parses its arguments.
+    frames = traceback.walk_tb(error.__traceback__)
+    lost |= "JSONDecodeError" in names and any(frame.f_code.co_name == "json" for frame, _ in frames)
     return (
         lost or isinstance(error, ToolUnavailable) or any(map(_leaves_outcome_open, getattr(error, "exceptions", ())))
     )

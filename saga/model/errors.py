@@ -20,7 +20,7 @@ from datetime import timedelta
 
 from temporalio.exceptions import ApplicationError, TemporalError
 
-from countermand.saga.model.types import Cause, SagaReport
+from countermand.saga.model.types import Cause, SagaReport, SagaState
 
 
 class CountermandError(Exception):
@@ -132,6 +132,8 @@ class SagaRolledBack(ApplicationError):
 
     def __init__(self, report: SagaReport) -> None:
         message = report.cause.message if report.cause else "the saga was rolled back"
+        if report.state is not SagaState.COMPENSATED:
+            message += f" ({report.state}: effects may remain; see 'countermand saga show {report.id}')"
         super().__init__(message, report.model_dump(mode="json"), type="SagaRolledBack", non_retryable=True)
         self.report = report
 

@@ -35,6 +35,11 @@ _PATIENT = Execution(timeout=timedelta(minutes=5))
 def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     """Declare a tool. Raises ``ToolDeclarationError``."""
     tool = _as_tool(target)
+    if next(iter(inspect.signature(code_of(tool)).parameters), None) == "self":
+        raise ToolDeclarationError(
+            f"tool {tool.name!r} is a method, and its object can't be recorded: declare it on an instance, as in "
+            f"compensable(undo=client.cancel)(client.{tool.name})"
+        )
     hints = hints_of(code_of(tool))
     schema = tool.args_schema
     names = schema.get("properties", {}) if isinstance(schema, dict) else tool.args
@@ -73,7 +78,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     needs_principal = "principal" not in names and any(
         "principal" in inspect.signature(callback).parameters for callback in callbacks
     )
-    return _wrap(tool, Definition(step, results, refusals, parameters, needs_principal))
+    return _wrap(tool, Definition(step, results, refusals, parameters, needs_principal, declared.interrupts_first))
 
 
 def from_declaration(tool: AnyTool) -> SagaTool:
@@ -110,6 +115,8 @@ def _as_tool(target: BaseTool | Function) -> BaseTool:
             create_model(target.name, tool_input=str) if isinstance(target, SimpleTool) else target.get_input_schema()
         )
         return target.model_copy(update={"args_schema": schema})
+    if isinstance(target, type) and issubclass(target, BaseTool):
+        raise ToolDeclarationError(f"{target.__name__} is a class: declare an instance of it")
     if not inspect.isroutine(target) or inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
         raise ToolDeclarationError(f"{target!r:.60} is neither a LangChain tool nor a function that returns its result")
     description = None if target.__doc__ else target.__name__

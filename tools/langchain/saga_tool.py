@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, wraps
 from typing import Annotated, Any, Protocol, cast
 
 from langchain_core.callbacks import AsyncCallbackManagerForToolRun, CallbackManagerForToolRun
@@ -45,6 +45,7 @@ class Definition:
 
     Attributes:
         needs_principal: Whether its undo or probe asks for one.
+        interrupts_first: See ``compensable``.
         on_worker: Whether it has no code of its own, so that the activity runs the declaration's.
     """
 
@@ -53,6 +54,7 @@ class Definition:
     refusals: Refusals
     parameters: StepParameters
     needs_principal: bool = False
+    interrupts_first: bool = False
     on_worker: bool = False
 
 
@@ -136,8 +138,14 @@ class SagaTool(BaseTool):
 
     @property
     def func(self) -> Function:
-        """The undecorated function, in whose annotations ``ToolNode`` looks for injected arguments."""
-        return code_of(self.wrapped)
+        """The function, in whose annotations ``ToolNode`` looks for injected arguments. In a transaction, a step."""
+        code = code_of(self.wrapped)
+
+        @wraps(code)
+        def call(*args: object, **kwargs: object) -> object:
+            return (self if current_scope() else code)(*args, **kwargs)
+
+        return call
 
     @cached_property
     @override
@@ -150,7 +158,7 @@ class SagaTool(BaseTool):
         if len(args) > len(names) or kwargs.keys() - {*names[len(args) :], *self._injected_args_keys}:
             raise TypeError(f"{self.name}() takes the arguments ({', '.join(names)})")
         given = dict(zip(names, args, strict=False)) | kwargs
-        return self.ainvoke(given) if inspect.iscoroutinefunction(self.func) else self.invoke(given)
+        return self.ainvoke(given) if inspect.iscoroutinefunction(code_of(self.wrapped)) else self.invoke(given)
 
     @override
     def _to_args_and_kwargs(
@@ -171,7 +179,7 @@ class SagaTool(BaseTool):
         config: RunnableConfig,
         run_manager: CallbackManagerForToolRun | None = None,
     ) -> object:
-        if inspect.iscoroutinefunction(self.func):
+        if inspect.iscoroutinefunction(code_of(self.wrapped)):
             raise NotImplementedError(f"tool {self.name!r} is async: use ainvoke or astream")
         invocation, scope = Invocation(self, arguments, call_id, config or {}, run_manager), self._scope(config)
         return scope.call(invocation) if scope else invocation.run(None)

@@ -1,17 +1,20 @@
 """Sends a call to its saga, and runs the tool's code whenever the step's activity hands an attempt over."""
 
 import asyncio
+import inspect
 from concurrent.futures import Future
 from contextvars import ContextVar
 
 from langgraph.errors import GraphInterrupt, is_invalid_resume
 
+from countermand.application.calls.tool_interrupts import Answers, possible_effect_before
 from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.handoff import Attempt, Handoff
 from countermand.application.engine.waiting import Mode, run_sync
 from countermand.saga.driven.messages import CallRequest, Reply
-from countermand.saga.model.errors import ToolError, ToolRefused
+from countermand.saga.model.errors import ToolDeclarationError, ToolError, ToolRefused
 from countermand.saga.model.scope import bound
+from countermand.saga.model.types import Effect
 from countermand.tools.langchain.declaring import as_tool_error, record_result
 from countermand.tools.langchain.invocation import is_async
 from countermand.tools.langchain.saga_tool import Invocation
@@ -35,6 +38,7 @@ class Attempts:
         self._transaction, self._invocation, self._mode = transaction, invocation, mode
         self.returned: list[object] = []
         self.raised: BaseException | None = None
+        self.answers = Answers()
 
     async def send(self, request: CallRequest) -> Reply:
         """Make the call."""
@@ -71,16 +75,39 @@ class Attempts:
         invocation, definition = self._invocation, self._invocation.tool.definition
         self.returned, self.raised = [], None
         try:
-            with bound(running_tool, invocation.tool.name):
-                self.returned = [await mode.call(invocation.run, invocation.arun, attempt.step)]
+            with bound(running_tool, invocation.tool.name), self.answers.for_attempt():
+                self.returned = [_finished(await mode.call(invocation.run, invocation.arun, attempt.step))]
             attempt.outcome.set_result(record_result(self.returned[0], definition.results, definition.refusals))
         except BaseException as error:
             if self.returned:
                 # An error message, or a result that does not fit its annotation.
                 attempt.outcome.set_exception(error if isinstance(error, ToolError) else as_tool_error(error, ()))
                 return
-            self.raised = error
+            self.raised = self._unless_after_effect(error) if interrupts(error) else error
             paused = ToolRefused("it interrupted the run before its effect")
-            attempt.outcome.set_exception(paused if interrupts(error) else as_tool_error(error, definition.refusals))
+            attempt.outcome.set_exception(
+                paused if interrupts(self.raised) else as_tool_error(self.raised, definition.refusals)
+            )
             if not isinstance(error, Exception):
                 raise
+
+    def _unless_after_effect(self, interruption: BaseException) -> BaseException:
+        """The interrupt, or else an error that leaves the call's outcome unknown."""
+        definition = self._invocation.tool.definition
+        safe = definition.interrupts_first or definition.tool.effect is Effect.READ
+        if safe or (code := possible_effect_before(interruption)) is None:
+            return interruption
+        # Even if a probe finds the effect, nobody has answered the question.
+        self._transaction.failure = ToolDeclarationError(
+            f"{code:.60} comes before interrupt(), and would run twice: ask first, or, if nothing before it has an "
+            "effect, declare interrupts_first=True"
+        )
+        return self._transaction.failure
+
+
+def _finished(result: object) -> object:
+    if inspect.iscoroutine(result):
+        # Its effect would come after its step has ended, or never.
+        result.close()
+        raise ToolDeclarationError("it returned a coroutine: make it an 'async def', and await that")
+    return result

@@ -37,7 +37,10 @@ class Entry(BaseModel):
     """A call.
 
     Attributes:
-        args: The digest of its arguments.
+        args: The digest of its arguments; empty if they were invalid.
+        call_id: The model's id for it, which only connects it with its message.
+        replaces: The refused call with other arguments that it settles, if it succeeds.
+        interrupts: How many answers the tool's own code has used.
         superseded: It does not count at the end: it is a read, or was refused and then tried again.
         committed_in: The earlier saga that has committed it, if the run is replayed.
         questions: Its requests for approval, by their place among those of its task.
@@ -48,6 +51,9 @@ class Entry(BaseModel):
     position: Position
     tool: str
     args: str
+    call_id: str | None = None
+    replaces: str = ""
+    interrupts: int = 0
     done: bool = False
     released: bool = False
     superseded: bool = False
@@ -132,44 +138,45 @@ class Ledger:
                     entry.position = (root._replace(step=root.step + by - before), *below)
 
     def enter(
-        self, position: Position, tool: str, args: JsonObject, *, by_model: bool, only_call: bool = False
+        self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool, only_call: bool = False
     ) -> Entry:
         """The entry of a call: the one that it repeats, or a new one.
 
         Args:
             position: Of its task.
             tool: The tool's name.
-            args: Its arguments.
+            args: Its arguments; None if they are invalid.
             by_model: Whether a model made it. The calls of one message are parallel, so none is another's second try.
             only_call: Whether its task exists for this one call, so that a second one is a middleware's retry.
         """
         with self._lock:
-            fingerprint = digest(json.dumps(args, sort_keys=True))[-24:]
-            same_tool = [entry for entry in self.entries if entry.tool == tool]
-            same = [entry for entry in same_tool if entry.args == fingerprint]
+            fingerprint = "" if args is None else _fingerprint(args)
+            same = [entry for entry in self.entries if (entry.tool, entry.args) == (tool, fingerprint)]
             repeated = [entry for entry in same if self._is_loose(entry) or (only_call and entry.position == position)]
             if repeated:
                 entry = min(repeated, key=lambda entry: entry.position != position)
                 if entry.position != position:
-                    entry.questions, entry.answered = {}, True
+                    entry.questions, entry.answered, entry.interrupts = {}, True, 0
                 entry.position, entry.released, entry.running = position, False, True
                 entry.superseded = False
                 return entry
-            tries = (entry for entry in (*same, *same_tool) if entry.is_refused)
-            if earlier := next(
-                (entry for entry in tries if _follows(position, entry.position, by_model=by_model)), None
+            entry = self._add(position, tool, fingerprint)
+            self._connect_with_refusal(entry, by_model=by_model)
+            return entry
+
+    def add_blocked(self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str) -> None:
+        """Count a model's call as refused, unless it has reached its tool, or its run has committed before."""
+        with self._lock:
+            if not any(
+                entry.committed_in or (entry.call_id == call_id and not entry.released) for entry in self.entries
             ):
-                earlier.superseded = True
-            # The same in two processes that resume the same checkpoint.
-            identity = digest([repr(position), tool, fingerprint])[-24:]
-            while any(entry.identity == identity for entry in same):
-                identity = digest(identity)[-24:]
-            self.entries.append(Entry(identity=identity, position=position, tool=tool, args=fingerprint, running=True))
-            return self.entries[-1]
+                entry = self._add(position, tool, _fingerprint(args))
+                entry.call_id, entry.refusal, entry.running = call_id, refusal, False
 
     def refused(self) -> list[Entry]:
         """The calls that are still refused."""
-        return [entry for entry in self.entries if entry.is_refused]
+        replaced = {entry.replaces for entry in self.entries if entry.done or entry.running}
+        return [entry for entry in self.entries if entry.is_refused and entry.identity not in replaced]
 
     def forgotten(self) -> list[Entry]:
         """The effects that the graph no longer knows."""
@@ -180,6 +187,26 @@ class Ledger:
                 if entry.done and not (entry.committed_in or entry.superseded) and self._is_loose(entry)
             ]
 
+    def _add(self, position: Position, tool: str, fingerprint: str) -> Entry:
+        # The same in two processes that resume the same checkpoint.
+        identity = digest([repr(position), tool, fingerprint])[-24:]
+        while any(entry.identity == identity for entry in self.entries):
+            identity = digest(identity)[-24:]
+        self.entries.append(Entry(identity=identity, position=position, tool=tool, args=fingerprint, running=True))
+        return self.entries[-1]
+
+    def _connect_with_refusal(self, entry: Entry, *, by_model: bool) -> None:
+        """A new call is the second try of one refused call at most, or the alternative to one."""
+        tries = [
+            other for other in self.refused() if other.tool == entry.tool and _follows(entry, other, by_model=by_model)
+        ]
+        if same := next((other for other in tries if other.args == entry.args), None):
+            same.superseded = True
+        elif invalid := next((other for other in tries if not other.args), None):
+            invalid.superseded, entry.replaces = True, invalid.replaces
+        elif tries:
+            entry.replaces = tries[0].identity
+
     def _within(self, parent: Position, graph: str) -> list[Entry]:
         return [entry for entry in self.entries if _is_within(entry.position, parent, graph)]
 
@@ -187,13 +214,18 @@ class Ledger:
         return entry.released or any(_is_within(entry.position, *graph) for graph in self._failed)
 
 
+def _fingerprint(args: JsonObject) -> str:
+    return digest(json.dumps(args, sort_keys=True))[-24:]
+
+
 def _is_within(position: Position, parent: Position, graph: str) -> bool:
     return len(position) > len(parent) and position[: len(parent)] == parent and position[len(parent)].graph == graph
 
 
-def _follows(later: Position, earlier: Position, *, by_model: bool) -> bool:
+def _follows(later: Entry, earlier: Entry, *, by_model: bool) -> bool:
     """Whether a call can be a reaction to another one, and is not parallel to it."""
-    for level, other in zip(later, earlier, strict=False):
+    for level, other in zip(later.position, earlier.position, strict=False):
         if level != other:
-            return level.graph != other.graph or level.step > other.step
-    return not (by_model and later)
+            # Another run, such as one of a batch, has not seen the refusal.
+            return level.step > other.step if level.graph == other.graph else later.args == earlier.args
+    return not (by_model and later.position)

@@ -1,5 +1,6 @@
 """``CallScope``: what a declared tool finds around it."""
 
+from langchain_core.messages import ToolCall, ToolMessage
 from langchain_core.runnables import RunnableConfig
 from pydantic_core import to_jsonable_python
 
@@ -8,6 +9,7 @@ from countermand.application.calls.step import StepCall, Task
 from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.waiting import Mode, run_sync
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
+from countermand.saga.model.masking import masked
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.policy.taint import untrusted_values
@@ -38,8 +40,24 @@ class CallScope:
         """An effect with invalid arguments counts as refused."""
         if tool.declaration.effect is not Effect.READ:
             self.transaction.apply_terms()
-            entry = self.transaction.ledger.enter(self.task(None).position, tool.name, {}, by_model=call_id is not None)
+            entry = self.transaction.ledger.enter(
+                self.task(None).position, tool.name, None, by_model=call_id is not None
+            )
             entry.running, entry.refusal = False, f"{tool.name}: its arguments are invalid"
+            entry.call_id = call_id
+
+    def note_blocked(self, tool: SagaTool, call: ToolCall, answer: ToolMessage) -> None:
+        """So does one that other middleware has answered with an error, such as a limit or a reviewer's rejection."""
+        if tool.declaration.effect is not Effect.READ:
+            self.transaction.apply_terms()
+            refusal = masked(f"{tool.name}: {answer.text:.200}")
+            self.transaction.ledger.add_blocked(
+                self.task(None).position,
+                tool.name,
+                to_jsonable_python(call["args"], fallback=str),
+                call_id=answer.tool_call_id,
+                refusal=refusal,
+            )
 
     async def _call(self, invocation: Invocation, mode: Mode) -> object:
         tool, task, recorded = invocation.tool.declaration, self.task(invocation.config), None

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import cast
 
-from langchain_core.messages import ToolMessage
+from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.tools import ToolException
 from pydantic import RootModel
 from pydantic_core import to_jsonable_python
@@ -15,6 +15,7 @@ from countermand.application.calls.approvals import Answer, Edit, Questions
 from countermand.application.calls.attempts import Attempts, interrupts
 from countermand.application.calls.ledger import Entry, Position
 from countermand.application.calls.pending import await_pending
+from countermand.application.calls.tool_interrupts import skip_answers
 from countermand.application.calls.transaction import Transaction, logger
 from countermand.application.engine.waiting import Mode
 from countermand.saga.driven.application import CallDetails
@@ -40,6 +41,7 @@ class Task:
         only_call: The tool for whose single call the task exists.
         handles_errors: Whether the graph shows a tool's errors to the model.
         subgraphs: Numbers the graphs that it runs.
+        finished: The identities of its calls that have a result.
     """
 
     position: Position = ()
@@ -48,6 +50,12 @@ class Task:
     handles_errors: bool = False
     messages: Sequence[object] = ()
     subgraphs: "count[int]" = field(default_factory=count)
+    finished: set[str] = field(default_factory=set[str])
+
+    def has_parallel_calls(self, tool: str) -> bool:
+        """Whether it answers several calls of a tool. A hand-written tool node passes them on without their ids."""
+        last = self.messages[-1] if self.messages else None
+        return isinstance(last, AIMessage) and sum(call["name"] == tool for call in last.tool_calls) > 1
 
     def show_messages(self, transaction: Transaction) -> None:
         """Let the transaction's policy know what the task has read."""
@@ -61,6 +69,7 @@ class StepCall:
         self._transaction, self._task, self._invocation, self._mode = transaction, task, invocation, mode
         self._tool = invocation.tool.declaration
         self._attempts = Attempts(transaction, invocation, mode)
+        self._asked = False
 
     async def run(self) -> object:
         """Return the tool's result, or its refusal as the caller expects it."""
@@ -70,12 +79,17 @@ class StepCall:
             task.position,
             self._tool.name,
             to_jsonable_python(invocation.chosen, fallback=str, bytes_mode="base64"),
-            by_model=invocation.call_id is not None,
+            by_model=invocation.call_id is not None or task.has_parallel_calls(self._tool.name),
             only_call=task.only_call == self._tool.name,
         )
+        entry.call_id = invocation.call_id
         try:
             reply = await self._decide(entry)
             entry.done = reply.result is not None
+            if entry.done and entry.identity not in task.finished:
+                task.finished.add(entry.identity)
+                if entry.interrupts and not self._asked:
+                    entry.interrupts = skip_answers(entry.interrupts)
             entry.refusal = "" if interrupts(self._attempts.raised) else reply.error
         except BaseException as error:
             if isinstance(error, Exception) and not interrupts(error):
@@ -150,7 +164,10 @@ class StepCall:
             details=details.model_dump(mode="json", exclude_defaults=True),
         )
         transaction.started, self._attempts = True, Attempts(transaction, invocation, self._mode)
-        return await self._attempts.send(request)
+        reply = await self._attempts.send(request)
+        if places := self._attempts.answers.places:
+            self._asked, entry.interrupts = True, len(places)
+        return reply
 
     async def _wait_for(self, approval: ApprovalRequest) -> None:
         logger.warning(

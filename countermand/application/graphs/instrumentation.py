@@ -2,7 +2,7 @@
 """Wraps ``Pregel.stream`` and ``Pregel.astream``, through which every graph runs, as tracing libraries do.
 
 LangGraph has no hook that sees a run's checkpointer and also every way in which the run ends. A graph that is in no
-transaction and has no ``sagas.middleware()`` gets LangGraph's own stream.
+transaction and has no ``sagas.middleware()`` gets LangGraph's own stream, unless it resumes a transaction's run.
 """
 
 from collections.abc import AsyncGenerator, Callable, Generator
@@ -17,9 +17,11 @@ from countermand.application.calls.ledger import DETACHED
 from countermand.application.calls.scope import CallScope
 from countermand.application.engine.waiting import Mode, run_sync
 from countermand.application.graphs.middleware import marker_of
+from countermand.application.graphs.node_cache import CacheWithoutSteps
 from countermand.application.graphs.notices import Graph
 from countermand.application.graphs.root_run import RootRun
 from countermand.application.graphs.run import GraphRun
+from countermand.application.graphs.stray_resume import StrayResume
 from countermand.tools.langchain.saga_tool import current_scope
 
 
@@ -33,7 +35,10 @@ def instrument() -> None:
 def _wrapped(original: Callable[..., Any], follow: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(original)
     def stream(self: Graph, input: object, config: RunnableConfig | None = None, **options: object) -> object:  # noqa: A002 - LangGraph's name
-        start, run = partial(original, self, input, **options), _run_of(self, config or {})
+        graph, run = self, _run_of(self, config or {}) or StrayResume.of(self, input, config or {})
+        if isinstance(run, GraphRun) and self.cache is not None:
+            graph = self.copy({"cache": CacheWithoutSteps(self.cache, run.transaction.ledger)})
+        start = partial(original, graph, input, **options)
         return start(config) if run is None else follow(run, start, input, config or {})
 
     return stream
@@ -53,7 +58,10 @@ def _run_of(graph: Graph, config: RunnableConfig) -> GraphRun | None:
 
 
 def _follow(
-    run: GraphRun, start: Callable[[RunnableConfig], Generator[object]], given: object, config: RunnableConfig
+    run: GraphRun | StrayResume,
+    start: Callable[[RunnableConfig], Generator[object]],
+    given: object,
+    config: RunnableConfig,
 ) -> Generator[object]:
     try:
         with closing(start(run_sync(run.begin(given, config, Mode.SYNC)))) as chunks:
@@ -68,7 +76,10 @@ def _follow(
 
 
 async def _afollow(
-    run: GraphRun, start: Callable[[RunnableConfig], AsyncGenerator[object]], given: object, config: RunnableConfig
+    run: GraphRun | StrayResume,
+    start: Callable[[RunnableConfig], AsyncGenerator[object]],
+    given: object,
+    config: RunnableConfig,
 ) -> AsyncGenerator[object]:
     try:
         async with aclosing(start(await run.begin(given, config, Mode.ASYNC))) as chunks:

@@ -5,15 +5,16 @@ from collections.abc import Awaitable, Callable
 from typing import Annotated, Any, NotRequired, cast
 
 from langchain.agents.middleware import AgentMiddleware
-from langchain.agents.middleware.types import PrivateStateAttr, ToolCallRequest
-from langchain_core.messages import ToolMessage
+from langchain.agents.middleware.types import ModelRequest, ModelResponse, PrivateStateAttr, ToolCallRequest
+from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.channels import UntrackedValue
 from langgraph.types import Command
 from typing_extensions import TypedDict, override
 
+from countermand.application.calls.scope import CallScope
 from countermand.application.calls.transaction import Terms, Transaction
 from countermand.application.graphs.notices import Graph
-from countermand.tools.langchain.saga_tool import SagaTool
+from countermand.tools.langchain.saga_tool import SagaTool, current_scope
 from countermand.tools.refusals import is_refusal
 
 _CHANNEL = "countermand"
@@ -53,6 +54,20 @@ class SagaMiddleware(AgentMiddleware[Any, Any, Any]):
         self.state_schema = cast("Any", TypedDict)("SagaMarker", fields)
 
     @override
+    def wrap_model_call(
+        self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], ModelResponse[Any]]
+    ) -> ModelResponse[Any]:
+        _note_blocked_calls(request)
+        return handler(request)
+
+    @override
+    async def awrap_model_call(
+        self, request: ModelRequest[Any], handler: Callable[[ModelRequest[Any]], Awaitable[ModelResponse[Any]]]
+    ) -> ModelResponse[Any]:
+        _note_blocked_calls(request)
+        return await handler(request)
+
+    @override
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], _Answer]) -> _Answer:
         try:
             return handler(request)
@@ -71,6 +86,21 @@ class SagaMiddleware(AgentMiddleware[Any, Any, Any]):
             if message := _as_message(request, error):
                 return message
             raise
+
+
+def _note_blocked_calls(request: ModelRequest[Any]) -> None:
+    errors: dict[str | None, ToolMessage] = {}
+    message = None
+    for message in reversed(request.state["messages"]):
+        if not isinstance(message, ToolMessage):
+            break
+        if message.status == "error":
+            errors[message.tool_call_id] = message
+    if errors and isinstance(message, AIMessage) and isinstance(scope := current_scope(), CallScope):
+        declared = {tool.name: tool for tool in request.tools if isinstance(tool, SagaTool)}
+        for call in message.tool_calls:
+            if call["id"] in errors and call["name"] in declared:
+                scope.note_blocked(declared[call["name"]], call, errors[call["id"]])
 
 
 def _as_message(request: ToolCallRequest, error: Exception) -> ToolMessage | None:

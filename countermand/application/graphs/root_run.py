@@ -82,6 +82,8 @@ class RootRun(GraphRun):
             transaction.failure = CountermandError(
                 "the run was interrupted, and can't be resumed without a checkpointer"
             )
+        if self._owns:
+            transaction.aborted = transaction.aborted or self._cut_short
         await super().end(failure, mode)
         if self._owns and (report := await transaction.finish(failure, mode)):
             if failure is None:

@@ -25,6 +25,7 @@ from countermand.tools.langchain.saga_tool import SCOPE
 
 _RUN = "__countermand_run"
 _TASK = "langgraph_checkpoint_ns"
+_LIMITS = ("ModelCallLimitMiddleware", "ToolCallLimitMiddleware")
 _UNHANDLED = vars(ToolNode([]))["_handle_tool_errors"]
 
 
@@ -40,13 +41,14 @@ class GraphRun(CallScope, GraphCallbackHandler):
 
     run_inline = True
     raise_error = True
-    ignore_llm = ignore_chat_model = ignore_agent = ignore_retriever = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    ignore_chat_model = ignore_agent = ignore_retriever = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(self, transaction: Transaction, graph: Graph, parent: Task, name: str) -> None:
         super().__init__(transaction, parent)
         self.graph, self.name = graph, name
         self.resumable = parent.questions is not None and not name.startswith(DETACHED)
         self.interrupted = self.stopped_at_interrupt = False
+        self._cut_short = ""
         self._id = uuid.uuid4().hex
         self._chains: dict[UUID | None, str | None] = {}
         self._tasks: dict[str | None, Task] = {}
@@ -75,7 +77,11 @@ class GraphRun(CallScope, GraphCallbackHandler):
         """The run has ended."""
         # The interrupt of a graph with its own thread does not pause the graph around it.
         unfinished = self.stopped_at_interrupt and self.name.startswith(DETACHED)
-        if unfinished or (error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error)):
+        if (
+            unfinished
+            or self._cut_short
+            or (error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error))
+        ):
             self.transaction.ledger.set_failed(self._block.position, self.name, failed=True)
 
     @override
@@ -110,9 +116,32 @@ class GraphRun(CallScope, GraphCallbackHandler):
         self.interrupted |= isinstance(error, GraphInterrupt) and run_id in self._chains
 
     @override
+    def on_chain_end(self, outputs: object, *, run_id: UUID, **kwargs: Any) -> None:
+        match outputs:
+            case {"jump_to": "end"} if self._node_of(run_id).startswith(_LIMITS):
+                self._cut_short = "the agent reached its limit of calls"
+            case _:
+                pass
+
+    @override
+    def on_llm_error(self, error: BaseException, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
+        # ``ModelRetryMiddleware`` makes an answer of the last error, and the agent then seems to have finished.
+        if self._node_of(parent_run_id) == "model":
+            self._cut_short = f"the agent's model failed with {type(error).__name__}"
+
+    @override
+    def on_llm_end(self, response: object, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
+        if self._node_of(parent_run_id) == "model":
+            self._cut_short = ""
+
+    @override
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
         if event.run_id in self._chains:
             self.interrupted = self.stopped_at_interrupt = True
+
+    def _node_of(self, chain: UUID | None) -> str:
+        task = self._tasks.get(self._chains.get(chain))
+        return task.position[-1].path.rpartition("[")[0] if task else ""
 
     def _start_task(self, inputs: object, metadata: dict[str, Any], caller: Task | None) -> Task:
         """``caller`` is the task that has called this one, in the functional API."""

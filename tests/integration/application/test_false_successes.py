@@ -1,0 +1,260 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
+"""Ordinary uses of LangGraph in which a run could seem complete, or undone, and not be."""
+
+from contextlib import suppress
+from typing import Any
+
+import httpx
+import pytest
+from langchain.agents.middleware import (
+    HumanInTheLoopMiddleware,
+    ModelCallLimitMiddleware,
+    ModelFallbackMiddleware,
+    ModelRetryMiddleware,
+    ToolCallLimitMiddleware,
+)
+from langchain_core.tools import ToolException
+from langgraph.cache.memory import InMemoryCache
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.func import entrypoint, task
+from langgraph.types import CachePolicy, Command, interrupt
+
+from countermand import Countermand, SagaRolledBack, ToolDeclarationError, compensable
+from countermand.saga.model.errors import CountermandError
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
+
+
+def _run(sagas: Countermand, graph: Any, *answers: object) -> None:
+    for given in (GO, *(Command(resume=answer) for answer in answers)):
+        with sagas.transaction():
+            graph.invoke(given, THREAD)
+
+
+@pytest.mark.parametrize("shape", ["before", "within", "loop", "helper"])
+def test_an_effect_before_an_interrupt_is_reported(sagas: Countermand, desk: Desk, shape: str) -> None:
+    def before(what: str) -> None:
+        desk.reserve(what)
+        interrupt(what)
+
+    def within(what: str) -> None:
+        interrupt(desk.reserve(what))
+
+    def loop(what: str) -> None:
+        for again in (False, True):
+            if again:
+                interrupt(what)
+            desk.reserve(what)
+
+    def helper(what: str) -> None:
+        before(what)
+
+    tools = [compensable(undo=desk.cancel)(code) for code in (before, within, loop, helper)]
+    with pytest.raises(SagaRolledBack, match=r"desk\.reserve comes before.*interrupts_first.*needs_attention"):
+        _run(sagas, desk.agent(f"{shape}:room", tools=tools, checkpointer=InMemorySaver()), "yes")
+
+    assert desk.made == ["room"]
+
+
+def test_a_probe_finds_the_effect_before_an_interrupt(sagas: Countermand, desk: Desk) -> None:
+    @compensable(undo=desk.cancel, probe=lambda: {"number": 0} if desk.booked else None)
+    def hold(what: str) -> None:
+        interrupt(desk.reserve(what))
+
+    with pytest.raises(SagaRolledBack):
+        _run(sagas, desk.agent("hold:room", tools=[hold], checkpointer=InMemorySaver()), "yes")
+
+    assert (desk.made, desk.booked) == (["room"], [])
+
+
+def test_each_question_in_a_tool_gets_its_own_answer(sagas: Countermand, desk: Desk) -> None:
+    def ask(what: str) -> str:
+        return interrupt(f"Which {what.lower()}?")
+
+    @compensable(undo=desk.cancel)
+    def choose(what: str) -> object:
+        if not what:
+            raise ToolException("name it")
+        answer = ask(what)
+        return desk.reserve(answer)
+
+    @compensable(undo=desk.cancel, interrupts_first=True)
+    def look_and_choose(what: str) -> object:
+        return desk.reserve(interrupt(desk.made.count(what)))
+
+    @compensable(undo=desk.cancel)
+    def add() -> object:
+        return desk.reserve(interrupt("what else?"))
+
+    def node(_state: object) -> None:
+        choose("seat")
+        look_and_choose("room")
+        add()
+
+    _run(sagas, chain(node, checkpointer=InMemorySaver()), "aisle", "suite", "taxi")
+
+    assert desk.made == desk.booked == ["aisle", "suite", "taxi"]
+
+
+async def test_a_retry_of_a_call_keeps_its_answer(sagas: Countermand, desk: Desk) -> None:
+    attempts: list[tuple[str, str]] = []
+
+    @compensable(undo=desk.cancel)
+    async def hold(what: str, idempotency_key: str) -> None:
+        answer = interrupt(what)
+        attempts.append((idempotency_key, answer))
+        if len(attempts) == 1:
+            raise ConnectionError
+
+    agent = desk.agent("hold:room", tools=[hold], middleware=[sagas.middleware()], checkpointer=InMemorySaver())
+    for given in (GO, Command(resume="yes")):
+        await agent.ainvoke(given, THREAD)
+
+    assert attempts == [attempts[0]] * 2
+
+
+@pytest.mark.parametrize(
+    ("script", "booked"),
+    [
+        (["rent:car", "rent:van", "rent:bike"], []),
+        (["rent:car rent:van", "rent:bike"], []),
+        (["rent:car", "rent:car", "rent:bike"], ["bike"]),
+        (["rent:car rent:van", "rent:bike rent:boat"], ["bike", "boat"]),
+    ],
+)
+def test_each_refusal_needs_its_own_success(
+    sagas: Countermand, desk: Desk, script: list[str], booked: list[str]
+) -> None:
+    @compensable(undo=desk.cancel)
+    def rent(what: str) -> object:
+        return desk.reserve(what.replace("van", "car"))
+
+    with suppress(SagaRolledBack):
+        desk.agent(*script, tools=[rent], middleware=[sagas.middleware()]).invoke(GO)
+
+    assert desk.booked == booked
+
+
+@pytest.mark.parametrize("sibling", ["call", "run"])
+def test_a_sibling_settles_no_refusal(sagas: Countermand, desk: Desk, sibling: str) -> None:
+    def think(state: Any) -> object:
+        return {"messages": [Scripted(script=["book:car book:room"]).invoke(state["messages"])]}
+
+    def act(state: Any) -> None:
+        for call in state["messages"][-1].tool_calls:
+            with suppress(ToolException):
+                desk.book.invoke(call["args"])
+
+    graphs = [chain(think, act)] if sibling == "call" else [desk.agent("book:car"), desk.agent("book:room")]
+    with suppress(SagaRolledBack), sagas.transaction():
+        for graph in graphs:
+            graph.invoke(GO)
+
+    assert (desk.made, desk.booked) == (["room"], [])
+
+
+@pytest.mark.parametrize(
+    ("other", "second", "reason"),
+    [
+        (ModelRetryMiddleware(max_retries=0), "!", "model failed"),
+        (ModelCallLimitMiddleware(run_limit=1), "book:room", "limit"),
+        (ToolCallLimitMiddleware(run_limit=1), "book:room", "limit"),
+        (ToolCallLimitMiddleware(tool_name="book", run_limit=1, exit_behavior="end"), "book:room", "limit"),
+    ],
+)
+async def test_a_run_that_middleware_cuts_short_rolls_back(
+    sagas: Countermand, desk: Desk, other: Any, second: str, reason: str
+) -> None:
+    with pytest.raises(SagaRolledBack, match=reason):
+        await desk.agent("book:seat", second, middleware=[sagas.middleware(), other]).ainvoke(GO)
+
+    assert desk.cancelled == [0]
+
+
+def test_a_fallback_model_completes_the_run(sagas: Countermand, desk: Desk) -> None:
+    fallback: Any = ModelFallbackMiddleware(Scripted(script=[""]))
+
+    desk.agent("book:seat", "!", middleware=[fallback, sagas.middleware()]).invoke(GO)
+
+    assert desk.booked == ["seat"]
+
+
+@pytest.mark.parametrize(("answers", "booked"), [(["approve", "reject"], []), (["reject", "approve"], ["room"])])
+def test_a_reviewers_rejection_is_a_refusal(
+    sagas: Countermand, desk: Desk, answers: list[str], booked: list[str]
+) -> None:
+    middleware: list[Any] = [HumanInTheLoopMiddleware({"book": True}), sagas.middleware()]
+    agent = desk.agent("book:seat", "book:room", middleware=middleware, checkpointer=InMemorySaver())
+
+    with suppress(SagaRolledBack):
+        _run(sagas, agent, *({"decisions": [{"type": answer}]} for answer in answers))
+
+    assert (len(desk.made), desk.booked) == (1, booked)
+
+
+@pytest.mark.parametrize("functional", [False, True])
+def test_the_cache_keeps_reads_but_no_effects(sagas: Countermand, desk: Desk, functional: bool) -> None:
+    reads: list[object] = []
+
+    def book(_state: object) -> None:
+        desk.book("seat")
+
+    def trip(_given: object) -> None:
+        task(cache_policy=always)(book)(None).result()
+
+    always: Any = CachePolicy(key_func=lambda _: "same")  # pyright: ignore[reportUnknownLambdaType]
+    graph: Any = entrypoint()(trip) if functional else chain(book, reads.append, cache_policy=always)
+    graph = graph.copy({"cache": InMemoryCache()})
+    with pytest.raises(SagaRolledBack), sagas.transaction():
+        raise LookupError(graph.invoke(GO))
+    _run(sagas, graph)
+
+    assert (desk.booked, len(reads)) == (["seat"], 0 if functional else 1)
+
+
+def test_a_run_is_not_resumed_outside_a_transaction(sagas: Countermand, desk: Desk) -> None:
+    def ask(_state: object) -> None:
+        interrupt("sure?")
+
+    graph, yes = chain(desk.agent("book:seat"), ask, checkpointer=InMemorySaver()), Command(resume="yes")
+    _run(sagas, graph)
+    with pytest.raises(CountermandError, match="resume it inside"):
+        graph.invoke(yes, THREAD)
+    with sagas.transaction() as saga:
+        graph.invoke(yes, THREAD)
+
+    assert (saga.paused, desk.booked) == (False, ["seat"])
+
+
+def test_the_function_of_a_tool_is_a_step_too(sagas: Countermand, desk: Desk) -> None:
+    with pytest.raises(SagaRolledBack), sagas.transaction():
+        raise LookupError(desk.book.func("seat"))
+
+    assert desk.cancelled == [0]
+
+
+def test_a_coroutine_is_no_result(sagas: Countermand, desk: Desk) -> None:
+    async def reserve() -> None: ...
+
+    @compensable(undo=desk.cancel)
+    def hold() -> object:
+        return reserve()
+
+    with pytest.raises(SagaRolledBack, match="async def"), sagas.transaction():
+        hold()
+
+
+def test_an_unreadable_response_is_no_refusal(sagas: Countermand, desk: Desk) -> None:
+    @compensable(undo=desk.cancel)
+    def hold() -> object:
+        try:
+            return httpx.Response(504, text="<html>").json()
+        except ValueError as error:
+            raise ToolException("it failed") from error
+
+    with pytest.raises(SagaRolledBack, match="needs_attention"), sagas.transaction():
+        hold()
+
+
+def test_a_method_is_declared_on_its_object(desk: Desk) -> None:
+    with pytest.raises(ToolDeclarationError, match="on an instance"):
+        compensable(undo=desk.cancel)(Desk.reserve)
