@@ -115,8 +115,8 @@ def _as_tool(target: BaseTool | Function) -> BaseTool:
             create_model(target.name, tool_input=str) if isinstance(target, SimpleTool) else target.get_input_schema()
         )
         return target.model_copy(update={"args_schema": schema})
-    if isinstance(target, type) and issubclass(target, BaseTool):
-        raise ToolDeclarationError(f"{target.__name__} is a class: declare an instance of it")
+    if inspect.isclass(target):
+        raise ToolDeclarationError(f"{target.__name__} is a class: declare a function, or an instance of a tool")
     if not inspect.isroutine(target) or inspect.isgeneratorfunction(target) or inspect.isasyncgenfunction(target):
         raise ToolDeclarationError(f"{target!r:.60} is neither a LangChain tool nor a function that returns its result")
     description = None if target.__doc__ else target.__name__

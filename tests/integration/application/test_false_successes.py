@@ -201,7 +201,7 @@ def test_the_cache_keeps_reads_but_no_effects(sagas: Countermand, desk: Desk, fu
     def trip(_given: object) -> None:
         task(cache_policy=always)(book)(None).result()
 
-    always: Any = CachePolicy(key_func=lambda _: "same")  # pyright: ignore[reportUnknownLambdaType]
+    always: Any = CachePolicy(key_func="same".format)
     graph: Any = entrypoint()(trip) if functional else chain(book, reads.append, cache_policy=always)
     graph = graph.copy({"cache": InMemoryCache()})
     with pytest.raises(SagaRolledBack), sagas.transaction():
