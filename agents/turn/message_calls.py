@@ -115,7 +115,13 @@ class MessageCalls:
                     return ToolMessage(json.dumps(result), tool_call_id=request["id"] or "", name=name)
             return self.guard.admit(call)
         except PolicyRefused as refusal:
-            return refusal_message(request, str(refusal))
+            return refusal_message(request, f"{refusal}{self._advice(name) if refusal.rule == 'schema' else ''}")
+
+    def _advice(self, name: str) -> str:
+        """How to correct invalid arguments. Without it, a small model takes the error for the end of its task."""
+        model = served_tools()[name].args if name in self.agent.tools else builtin_args(name, self.agent)
+        required = ", ".join(model.model_json_schema().get("required", ())) if model else ""
+        return f". Next, call {name} again, with {required or 'corrected arguments'}."
 
     def _check_form(self, call: ModelCall) -> None:
         """The rules for a message as a whole."""

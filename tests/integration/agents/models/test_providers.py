@@ -144,7 +144,10 @@ async def test_an_unreachable_provider_ends_the_turn_with_one_line(
 async def test_a_silent_provider_times_out_and_is_retried(
     saga_env: DemoEnv, provider: Provider, kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(TIMEOUT, "0.5")
+    # A client's first request loads modules, which on a busy machine takes longer than the timeout.
+    await (await saga_env.start_turn("hello", model=model_at(kind, provider))).result()
+    provider.requests.clear()
+    monkeypatch.setenv(TIMEOUT, "2")
     provider.may_finish.clear()
     result = await (await saga_env.start_turn(TEXT, model=model_at(kind, provider))).result()
 
