@@ -58,9 +58,12 @@ async def temporal_local(toolset: Toolset) -> AsyncGenerator[Client]:
         yield client
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture
 async def temporal_skipping(toolset: Toolset) -> AsyncGenerator[WorkflowEnvironment]:
-    """The time-skipping server: timers fire at once. It has no search attributes and can't list workflows."""
+    """The time-skipping server: timers fire at once. It has no search attributes and can't list workflows.
+
+    Each test has its own, because a rollback that another test left without a worker would stop its clock.
+    """
     async with servers.temporal_skipping(CountermandPlugin(toolset)) as env:
         yield env
 

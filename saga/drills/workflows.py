@@ -46,7 +46,7 @@ class UndoDrill:
                 guard = current_guard()
                 await run_plan(guard, plan, derivable=False)
                 last = guard.saga.steps[-1]
-                if await call_probe(last) is not ProbeAnswer.LANDED:
+                if (await call_probe(last)).answer is not ProbeAnswer.LANDED:
                     raise SagaFailed(Cause(kind=CauseKind.UNKNOWN, message="the probe does not find the call"))
                 raise SagaFailed(Cause(kind=CauseKind.ABORTED, message="a drill undoes its calls"))
         except SagaRolledBack as error:
@@ -64,7 +64,7 @@ async def _problem(report: SagaReport, last: Step | None) -> str:
         return report.cause.message if report.cause else "the calls were not made"
     if last.compensation is not Compensation.DONE:
         return "the undo reported that there was nothing to undo"
-    answer = await call_probe(last)
+    answer = (await call_probe(last)).answer
     return "" if answer is ProbeAnswer.NOT_LANDED else f"the probe returned {answer} after the undo"
 
 

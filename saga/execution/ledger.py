@@ -112,7 +112,6 @@ class Ledger:
             started=workflow.info().workflow_start_time,
             # Not now: the workflow that took over its residuals may have ended meanwhile.
             decided=self._entered or workflow.now(),
-            task_queue=workflow.info().task_queue,
             options=self.options,
         )
 

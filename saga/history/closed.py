@@ -21,7 +21,7 @@ class ClosedSaga(Frozen):
     steps: tuple[RecordedStep, ...] = Field(min_length=1)
     started: datetime
     decided: datetime = Field(description="When it entered its state; of two closings, the later one is true.")
-    task_queue: str
+    task_queue: str = Field(default="", description="Set when it is written: a replay does not know its queue.")
     options: SagaOptions = SagaOptions()
 
     @property

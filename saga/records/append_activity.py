@@ -36,7 +36,8 @@ class AuditWriter(Interceptor):
         record = None
         if closed is not None:
             steps = tuple([await _in_full(step) for step in closed.steps])
-            record = partial(write, await prepare(activity.client(), closed.model_copy(update={"steps": steps})))
+            closed = closed.model_copy(update={"steps": steps, "task_queue": activity.info().task_queue})
+            record = partial(write, await prepare(activity.client(), closed))
         return await asyncio.to_thread(self._log.append, entries.saga_id, entries.entries, record)
 
 

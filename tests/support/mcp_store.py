@@ -69,6 +69,12 @@ class Store:
         """``refuse``: reject reservations; ``lose``: fail after the effect; ``hang``: wait until it is cleared."""
         (self.folder / "fault").write_text(fault)
 
+    def hold(self, name: str, item: str, note: object) -> None:
+        """Write a reservation atomically: tests read the folder meanwhile."""
+        draft = self.folder / f"{name}.draft"
+        draft.write_text(json.dumps({"item": item, "note": note}))
+        draft.rename(self.held / name)
+
     def emptied(self) -> "Store":
         for file in (*self.held.iterdir(), *self.labels.iterdir(), self.folder / "journal", self.folder / "fault"):
             file.unlink(missing_ok=True)
@@ -95,7 +101,7 @@ def server_of(store: Store) -> FastMCP:  # noqa: C901 - one function for each to
         if store.fault() == "refuse":
             raise ToolError("sold out")
         if not (store.held / name).exists():
-            (store.held / name).write_text(json.dumps({"item": item, "note": note}))
+            store.hold(name, item, note)
             store.journal(f"reserve {item}")
         if store.fault() == "lose":
             raise ToolError("connection lost")

@@ -9,6 +9,7 @@ from langgraph.graph.state import CompiledStateGraph  # pyright: ignore[reportMi
 from pydantic import TypeAdapter
 
 from countermand.agents.context.messages import refuse_open_calls
+from countermand.agents.models.prices import usage_of
 from countermand.agents.models.usage import Usage
 from countermand.agents.turn.graph_turn import GraphAnswer
 from countermand.saga.model.errors import CountermandError
@@ -52,7 +53,8 @@ class StateCodec:
             elif message.id not in earlier and isinstance(message, AIMessage):
                 messages.append(message)
                 model = message.response_metadata.get("model_name", "model")
-                usage[model] = usage.get(model, Usage()).plus(_usage_of(message))
+                provider = message.response_metadata.get("model_provider", "")
+                usage[model] = usage.get(model, Usage()).plus(usage_of(message, f"{provider}:{model}", None))
         answer = GraphAnswer(
             messages=tuple(refuse_open_calls(messages, "the run ended before this call had a result")),
             state={
@@ -69,9 +71,3 @@ class StateCodec:
     def _adapter(self, key: str) -> TypeAdapter[Any]:
         hint = self._channels[key].ValueType
         return TypeAdapter(get_args(hint)[0] if get_origin(hint) in {Required, NotRequired} else hint)
-
-
-def _usage_of(message: AIMessage) -> Usage:
-    if (tokens := message.usage_metadata) is None:
-        return Usage(requests=1)
-    return Usage(requests=1, input_tokens=tokens["input_tokens"], output_tokens=tokens["output_tokens"])

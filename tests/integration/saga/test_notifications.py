@@ -34,7 +34,7 @@ async def test_an_approval_and_an_audit_backlog_are_sent() -> None:
             env = SagaEnv(client=server.client, task_queue="bank", visibility=False)
             saga = await env.start_plan(PlannedStep(tool="wire_money"))
             await until(lambda: hook.has(f"Request {saga.id}:1 expires"))
-            await env.client.start_workflow(AuditSaga.run, ENTRIES, id=env.new_id(), task_queue="bank")
+            await env.client.start_workflow(AuditSaga.run, args=[ENTRIES, None], id=env.new_id(), task_queue="bank")
             await server.sleep(timedelta(minutes=2))
             await until(lambda: hook.has("The audit log can't be written"))
             await env.replay()
@@ -42,7 +42,9 @@ async def test_an_approval_and_an_audit_backlog_are_sent() -> None:
 
 async def test_an_append_that_keeps_failing_is_stuck(isolated_env: DemoEnv) -> None:
     client = isolated_env.client
-    await client.start_workflow(AuditSaga.run, ENTRIES, id="audit/order-7", task_queue=isolated_env.task_queue)
+    await client.start_workflow(
+        AuditSaga.run, args=[ENTRIES, None], id="audit/order-7", task_queue=isolated_env.task_queue
+    )
 
     async def is_reported() -> bool:
         stuck = await stuck_workflows(client, grace_period=timedelta())

@@ -19,6 +19,7 @@ from pydantic import AnyUrl
 from temporalio.client import Client
 from typing_extensions import override
 
+from countermand import ApprovalRequest
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.servers.gateway.foreign import contents_of
 from countermand.testing.waiting import until
@@ -188,19 +189,27 @@ async def test_a_transaction_is_kept_after_a_call_that_cannot_be_undone(gateway:
     assert store.effects() == ["reserve chair", "ship chair"]
 
 
+async def request_for(gateway: Gateway, tool: str) -> ApprovalRequest:
+    """Wait for the one approval request for a tool; other tests leave theirs in the same inbox."""
+    requests: list[ApprovalRequest] = []
+
+    async def requested() -> bool:
+        requests.extend(request for request in await pending_approvals(gateway.temporal) if request.tool == tool)
+        return bool(requests)
+
+    await until(requested)
+    (request,) = requests
+    return request
+
+
 async def test_an_operator_approves_for_a_client_that_cannot_ask(gateway: Gateway, store: Store) -> None:
     async with gateway.connect() as client:
         shipping = asyncio.create_task(call(client, "ship", item="chair"))
 
-        async def requested() -> bool:
-            return bool(await pending_approvals(gateway.temporal))
-
-        await until(requested)
-        (request,) = await pending_approvals(gateway.temporal)
+        request = await request_for(gateway, "store/ship")
         await gateway.grant(request.id)
         result = await shipping
 
-    assert request.tool == "store/ship"
     assert text_of(result) == "shipped chair"
     assert store.effects() == ["ship chair"]
 
@@ -261,11 +270,7 @@ async def test_a_held_transaction_waits_for_an_operator(
             await call(client, "begin")
             await call(client, "reserve", item="chair")
 
-        async def requested() -> bool:
-            return bool(await pending_approvals(holding.temporal))
-
-        await until(requested)
-        (request,) = await pending_approvals(holding.temporal)
+        request = await request_for(holding, "keep_transaction")
         assert request.args == {"steps": ["1: held/reserve"]}
         await holding.grant(request.id)
         report = await holding.temporal.get_workflow_handle(request.id.rpartition(":")[0]).result()
