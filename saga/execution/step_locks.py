@@ -9,6 +9,7 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import FailureError, is_cancelled_exception
 
+from countermand.saga.audit.entries import digest
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.locks.service import REQUEST_LOCKS
@@ -43,7 +44,12 @@ class StepLocks:
         """The locks that it waits for now."""
         waiting = (answer for answer in self._answers.values() if answer.state == "waiting" and answer.lock)
         return tuple(
-            LockWait(step_no=self._step_nos[answer.request], lock=answer.lock, holder=saga_id_of(answer.behind))
+            LockWait(
+                step_no=self._step_nos[answer.request],
+                lock=answer.lock,
+                holder=saga_id_of(answer.behind),
+                same_user=answer.same_user,
+            )
             for answer in waiting
         )
 
@@ -61,6 +67,7 @@ class StepLocks:
             id=f"{workflow_id}:{call.execution}:{len(self._step_nos)}",
             owner=f"{call.saga_id}:{call.execution}",
             workflow_id=workflow_id,
+            user=digest([call.principal.tenant, call.principal.user]),
             steps={step.call.step_key: step.call.locks for step in wanted},
             until=workflow.now() + within,
         )
@@ -71,10 +78,14 @@ class StepLocks:
             answer = await self._wait(request, within)
         finally:
             del self._answers[request.id]
+        if answer.state != "granted":
+            workflow.logger.warning(
+                "Saga %s gave up waiting for a lock held by %s", call.saga_id, saga_id_of(answer.behind)
+            )
         if answer.state == "deadlocked":
-            raise ToolBusy.deadlocked(answer.lock, saga_id_of(answer.behind))
+            raise ToolBusy.deadlocked(answer.lock)
         if answer.state == "waiting":
-            raise ToolBusy.timed_out(answer.lock, saga_id_of(answer.behind), within)
+            raise ToolBusy.timed_out(answer.lock, within)
         self._held.update(wanted)
 
     def release(self, steps: Iterable[Step]) -> None:

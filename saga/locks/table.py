@@ -19,6 +19,7 @@ class Request(Frozen):
         workflow_id: The workflow that waits: the saga's own, or that of its recovery, revocation or residuals.
         steps: The names of the locks, by step key.
         until: When it stops waiting.
+        user: A digest of the saga's tenant and user.
     """
 
     id: str
@@ -26,6 +27,7 @@ class Request(Frozen):
     workflow_id: str
     steps: dict[str, tuple[str, ...]]
     until: datetime
+    user: str = ""
 
     @property
     def names(self) -> set[str]:
@@ -40,6 +42,7 @@ class Hold(Frozen):
     owner: str
     workflow_id: str
     names: tuple[str, ...]
+    user: str = ""
 
 
 class Answer(Frozen):
@@ -49,6 +52,7 @@ class Answer(Frozen):
     state: Literal["granted", "waiting", "deadlocked"]
     lock: str = ""
     behind: str = ""
+    same_user: bool = False
     holds: tuple[Hold, ...] = ()
 
 
@@ -99,13 +103,15 @@ class LockTable(BaseModel):
             else:
                 del self.waiting[request.id]
             (lock, first), holds = blockers[0], tuple(dict.fromkeys(held.values()))
-            answers.append(
-                (request, Answer(request=request.id, state=state, lock=lock, behind=first.workflow_id, holds=holds))
-            )
+            behind, same_user = first.workflow_id, first.user == request.user
+            answer = Answer(request=request.id, state=state, lock=lock, behind=behind, same_user=same_user, holds=holds)
+            answers.append((request, answer))
         return answers
 
     def _grant(self, request: Request) -> list[Hold]:
         del self.waiting[request.id]
         for key, names in request.steps.items():
-            self.holds[key] = Hold(step_key=key, owner=request.owner, workflow_id=request.workflow_id, names=names)
+            self.holds[key] = Hold(
+                step_key=key, owner=request.owner, workflow_id=request.workflow_id, names=names, user=request.user
+            )
         return [self.holds[key] for key in request.steps]

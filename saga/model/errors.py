@@ -41,18 +41,21 @@ class ToolRefused(ToolError):
 
 
 class ToolBusy(ToolRefused):
-    """The call had no effect, because another saga holds a lock that it needs."""
+    """The call had no effect, because another saga holds a lock that it needs.
+
+    The message does not name that saga, which may be another user's. The worker's log does.
+    """
 
     @classmethod
-    def timed_out(cls, resource: str, holder: str, waited: timedelta) -> "ToolBusy":
+    def timed_out(cls, resource: str, waited: timedelta) -> "ToolBusy":
         """The call has waited as long as it may."""
         seconds = waited.total_seconds()
-        return cls(f"busy: {resource} is still in use by saga {holder} after {seconds:g} s; try again later")
+        return cls(f"busy: {resource} is still in use by another saga after {seconds:g} s; try again later")
 
     @classmethod
-    def deadlocked(cls, resource: str, holder: str) -> "ToolBusy":
+    def deadlocked(cls, resource: str) -> "ToolBusy":
         """The call gives way in a deadlock."""
-        return cls(f"busy: {resource} is in use by saga {holder}, which waits for this one; roll back and try again")
+        return cls(f"busy: {resource} is in use by another saga, which waits for this one; roll back and try again")
 
 
 class PolicyRefused(ToolRefused):

@@ -333,6 +333,11 @@ class LockWait(Frozen):
     step_no: int
     lock: str
     holder: str
+    same_user: bool
+
+    def redacted(self) -> "LockWait":
+        """What the waiting user may see: no id of another user's or tenant's saga."""
+        return self if self.same_user else self.model_copy(update={"holder": "another saga"})
 
     def __str__(self) -> str:
         return f"step {self.step_no} waits for the lock {self.lock}, held by {self.holder}"

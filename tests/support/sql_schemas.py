@@ -99,6 +99,14 @@ def unit_of_work(rows: Rows) -> None:
     session.delete(session.get_one(Parent, 1))
 
 
+def mix_session_and_rows(rows: Rows) -> None:
+    parent = rows.session.get_one(Parent, 1)
+    parent.number += 10
+    rows.add("t", 1, n=100)
+    parent.number += 1000
+    assert rows.get("t", 1)["n"] == 1111
+
+
 def swallow_refusal(rows: Rows) -> None:
     with suppress(ToolRefused):
         rows.update("t", 1, id=9)
@@ -123,6 +131,8 @@ TREE = """CREATE TABLE t (id int PRIMARY KEY, up int REFERENCES t ON DELETE CASC
 INSERT INTO t VALUES (1, 1), (2, 1), (3, 2);
 """
 ADD_COLUMN, RENAME = "ALTER TABLE t ADD credit int DEFAULT 0", "ALTER TABLE t RENAME COLUMN n TO m"
+BACKFILL = f"{ADD_COLUMN};\nUPDATE t SET credit = 500"
+TO_EUROS = "ALTER TABLE t ALTER n TYPE numeric USING n / 100.0"
 
 EVERYWHERE = {
     **{f"on delete {action}": replace(DELETE, schema=child(f"ON DELETE {action}")) for action in ACTIONS},
@@ -148,6 +158,7 @@ EVERYWHERE = {
         lambda rows: (rows.update("Order", 1, **{"a b": 2}), rows.delete("Order", 1)),
     ),
     "orm": Case(child(""), unit_of_work),
+    "orm mixed with rows": Case(T, mix_session_and_rows),
     "orm in bulk": Case(
         child("ON DELETE CASCADE"),
         lambda rows: (
@@ -197,6 +208,9 @@ EVERYWHERE = {
     "added column, insert": replace(INSERT, meanwhile=ADD_COLUMN, expected="SELECT sum(n) = 3 FROM t"),
     "added column, update": replace(UPDATE, meanwhile=ADD_COLUMN, expected="SELECT sum(n) = 3 FROM t"),
     "added column, delete": replace(DELETE, meanwhile=ADD_COLUMN, expected="SELECT sum(n) = 3 FROM t"),
+    "backfill": replace(DELETE, meanwhile=BACKFILL, conflict="t.credit was added and filled in"),
+    "backfill of nulls": replace(DELETE, meanwhile=BACKFILL.replace("DEFAULT 0", ""), conflict="filled in"),
+    "harmless backfill": replace(DELETE, meanwhile=BACKFILL, harmless=("t.credit",)),
     "dropped column": replace(DELETE, meanwhile="ALTER TABLE t DROP version", expected="SELECT sum(n) = 3 FROM t"),
     "renamed column, update": replace(UPDATE, meanwhile=RENAME, conflict="renamed t.n"),
     "renamed column, delete": replace(DELETE, meanwhile=RENAME, conflict="renamed t.n"),
@@ -279,8 +293,12 @@ POSTGRESQL = {
         refused="no way back",
     ),
     "types": replace(DELETE, schema=TYPES),
+    "converted column, delete": replace(DELETE, meanwhile=TO_EUROS, conflict="type of t.n"),
+    "converted counter": replace(ADD, meanwhile=TO_EUROS, conflict="type of t.n"),
+    "widened columns": replace(DELETE, meanwhile="ALTER TABLE t ALTER n TYPE bigint, ALTER code TYPE text"),
+    "no row in a refusal": replace(UPDATE, schema=f"{T}ALTER TABLE t ADD CHECK (n < 5)", refused='"t_n_check"$'),
     "partitions": replace(UPDATE, schema=PARTITIONS),
-    "truncate": Case(T, lambda rows: rows.connection.exec_driver_sql("TRUNCATE t"), refused="can't be undone"),
+    "truncate": Case(T, lambda rows: rows.connection.exec_driver_sql("TRUNCATE t"), refused="TRUNCATE"),
     "upsert": Case(
         T,
         lambda rows: rows.connection.execute(postgresql.insert(rows.table("t")).values(id=1).on_conflict_do_nothing()),

@@ -14,7 +14,7 @@ from sqlalchemy.engine.default import DefaultExecutionContext
 from sqlalchemy.exc import InvalidRequestError
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.tools.sql.dialects.base import PASSIVE, ForeignKey
+from countermand.tools.sql.dialects.base import CATALOG, PASSIVE, ForeignKey
 from countermand.tools.sql.images import Change, Image, differing, part, row_name
 from countermand.tools.sql.tables import Definition, Tables, matches
 
@@ -184,7 +184,8 @@ class Capture:
             raise ToolRefused(f"the primary key of {definition.name} is null or computed: an undo could not find it")
         if before and after:
             row = part(after, [*differing(before, after), *assigned])
-        return Change(table=definition.name, key=key, before=before, after=after, written=tuple(row))
+        kinds = {name: definition.kinds[name] for name in row}
+        return Change(table=definition.name, key=key, before=before, after=after, written=tuple(row), kinds=kinds)
 
     def _detach(self, definition: Definition, key: Image) -> None:
         """Carry out the ``ON DELETE`` actions of a row ourselves, so that they are captured in a reversible order."""
@@ -226,7 +227,10 @@ class Capture:
 
 def check_accounted(tables: Tables) -> None:
     """Raise ``ToolRefused`` if the transaction wrote anything that is neither accounted for nor harmless."""
-    if stray := tables.dialect.stray_writes(tables.harmless):
+    stray = tables.dialect.stray_writes(tables.harmless)
+    if CATALOG in stray:
+        raise ToolRefused("DDL, TRUNCATE and writes to large objects can't be undone: insert, update or delete rows")
+    if stray:
         raise ToolRefused(
             f"a trigger, a rule or raw SQL writes to {', '.join(stray)}, which can't be undone; "
             f"if that may remain after an undo, declare harmless={stray}"

@@ -2,7 +2,18 @@
 
 from sqlalchemy.exc import DataError, DBAPIError, IntegrityError, NotSupportedError, ProgrammingError
 
+from countermand.saga.model.wording import as_one_line
 from countermand.tools.sql.bookkeeping import BOOKKEEPING
+
+
+class Conflict(Exception):
+    """Another transaction got in between: run this one again."""
+
+
+def reason_of(error: DBAPIError) -> str:
+    """The database's message, without PostgreSQL's detail: that quotes whole rows, and the model reads refusals."""
+    primary = getattr(getattr(error.orig, "diag", None), "message_primary", None)
+    return as_one_line(primary or error.orig or error)
 
 
 def is_conflict(error: DBAPIError) -> bool:

@@ -3,7 +3,7 @@
 The values are the database's own, not Python's: they survive a round trip in any type that the database knows.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from datetime import timedelta
 from decimal import MAX_PREC, Context, Decimal
 from typing import Any
@@ -31,6 +31,7 @@ class Change(Frozen):
         before: The whole row; None for an insert.
         after: The whole row; None for a delete.
         written: The columns that were set or that changed.
+        kinds: The kind of value that each of them held, such as ``int``.
         counted: Whether amounts were added to these columns. The undo subtracts them, whatever was added since.
         cascaded: The changes that ``ON UPDATE CASCADE`` made, and reverses with the undo.
     """
@@ -42,6 +43,7 @@ class Change(Frozen):
     before: Image | None
     after: Image | None
     written: tuple[str, ...]
+    kinds: dict[str, str]
     counted: bool = False
     cascaded: tuple["Change", ...] = ()
 
@@ -56,6 +58,10 @@ class Change(Frozen):
         if not (self.counted and self.before and self.after):
             return {}
         return {name: EXACT.subtract(number(self.after[name]), number(self.before[name])) for name in self.written}
+
+    def affects(self, columns: Sequence[str]) -> bool:
+        """Whether a value of these columns appears, changes or disappears."""
+        return part(self.before or {}, columns) != part(self.after or {}, columns)
 
     def inverse(self) -> "Change":
         """The change that the undo makes."""

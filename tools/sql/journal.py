@@ -15,7 +15,7 @@ from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.sql.bookkeeping import JOURNAL
 from countermand.tools.sql.capture import Capture
-from countermand.tools.sql.failures import is_rejection
+from countermand.tools.sql.failures import Conflict, is_rejection
 from countermand.tools.sql.images import Change
 from countermand.tools.sql.marks import check_last_writer, check_refusal, place_marks, remove_marks
 from countermand.tools.sql.restore import rehearse, restore
@@ -30,10 +30,6 @@ class _Images(Frozen):
     model_config = Change.model_config
 
     changes: list[Change]
-
-
-class Conflict(Exception):
-    """Another transaction wrote the same entry: run this one again."""
 
 
 def write_once(
@@ -115,4 +111,4 @@ def _note(connection: Connection, key: str, direction: str, *, effective: bool) 
     try:
         connection.execute(JOURNAL.insert().values(key=key, direction=direction, effective=effective))
     except IntegrityError as error:
-        raise Conflict from error
+        raise Conflict("the same call runs concurrently") from error

@@ -132,10 +132,15 @@ def _marks_of(tables: Tables, changes: Iterable[Change]) -> Iterator[Mark]:
     for change in changes:
         definition = tables.get(change.table)
         yield Mark(_digest("row", change.table, change.key), change.name, change.counted, change)
-        for columns in definition.unique:
-            yield from _value_marks(change, columns, change.table, columns, shared=False)
+        for columns, condition in definition.unique.items():
+            # A soft delete frees a value of a partial index without changing it.
+            if change.affects([*columns, *condition]):
+                yield from _value_marks(change, columns, change.table, columns, shared=False)
         for foreign_key in definition.parents:
-            yield from _value_marks(change, foreign_key.columns, foreign_key.parent, foreign_key.referred, shared=True)
+            if change.affects(foreign_key.columns):
+                yield from _value_marks(
+                    change, foreign_key.columns, foreign_key.parent, foreign_key.referred, shared=True
+                )
         yield from _marks_of(tables, change.cascaded)
 
 
@@ -144,9 +149,11 @@ def _value_marks(
 ) -> Iterator[Mark]:
     """Marks on the values of ``unique`` in ``table`` that a change adds to its ``columns``, or removes from them."""
     before, after = (list(part(row or {}, columns).values()) for row in (change.before, change.after))
-    for values in (before, after) if before != after else ():
+    for values in (before, after) if before != after else (before,):
         if len(values) == len(unique) and None not in values:
-            yield Mark(_digest("value", table, dict(zip(unique, values, strict=True))), row_name(table, values), shared)
+            # The index may ignore case or padding. If it does not, this costs only a wait.
+            folded: Image = {name: str(value).strip().casefold() for name, value in zip(unique, values, strict=True)}
+            yield Mark(_digest("value", table, folded), row_name(table, values), shared)
 
 
 def _check_queue(

@@ -2,13 +2,14 @@
 
 from collections.abc import Iterable, Sequence
 
+from sqlalchemy import exists, select, type_coerce
 from sqlalchemy.exc import DBAPIError, OperationalError
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.wording import as_one_line
 from countermand.tools.sql.capture import check_accounted
 from countermand.tools.sql.dialects.base import PASSIVE, ForeignKey
-from countermand.tools.sql.images import Change, Image, bound, differing, number, part, plus
+from countermand.tools.sql.failures import reason_of
+from countermand.tools.sql.images import AsStored, Change, Image, bound, differing, number, part, plus
 from countermand.tools.sql.tables import Definition, Tables, matches
 
 
@@ -23,6 +24,7 @@ def restore(tables: Tables, changes: Sequence[Change]) -> None:
         definition = tables.writable(change.table)
         if set(definition.key) != set(change.key):
             raise ToolRefused(f"a migration has changed the primary key of {change.table}")
+        _check_kinds(tables, definition, change)
         if change.before is None:
             _undo_insert(tables, definition, change, changes)
         elif change.after is None:
@@ -46,7 +48,7 @@ def rehearse(tables: Tables, changes: Sequence[Change]) -> None:
         raise
     except (ToolRefused, DBAPIError) as error:
         written = ", ".join(sorted({change.table for change in changes}))
-        reason = as_one_line(error.orig or error) if isinstance(error, DBAPIError) else error
+        reason = reason_of(error) if isinstance(error, DBAPIError) else error
         raise ToolRefused(f"the change to {written} could not be undone, so it was not made: {reason}") from error
 
 
@@ -66,11 +68,13 @@ def _undo_insert(tables: Tables, definition: Definition, change: Change, of_call
 def _undo_delete(tables: Tables, definition: Definition, change: Change, row: Image) -> None:
     if tables.image(definition, change.key) is not None:
         raise ToolRefused(f"{change.name} was inserted again since")
-    if set(definition.stored) - row.keys():
+    if added := [name for name in definition.stored if name not in row]:
         # A column that is missing may have been renamed instead of dropped.
         _check_columns(definition, row)
     tables.dialect.reinsert(definition.table, bound(part(row, definition.stored)))
     _verify(tables, change, row)
+    if added:
+        _check_backfill(tables, definition, change, added)
 
 
 def _undo_update(tables: Tables, definition: Definition, change: Change, values: Image) -> None:
@@ -133,3 +137,27 @@ def _check_referrers(tables: Tables, foreign_key: ForeignKey, change: Change, *,
 def _check_columns(definition: Definition, image: Image) -> None:
     if missing := image.keys() - definition.stored:
         raise ToolRefused(f"a migration has dropped or renamed {definition.name}.{min(missing)}")
+
+
+def _check_kinds(tables: Tables, definition: Definition, change: Change) -> None:
+    """A migration to another type converts the values, such as euros to cents, but not those in the journal."""
+    for name in tables.significant(change.table, part(change.before or {}, change.written)):
+        if definition.kinds.get(name) not in {None, change.kinds[name]}:
+            column = f"{change.table}.{name}"
+            raise ToolRefused(
+                f"a migration has changed the type of {column}; "
+                f"if its former values are still right, declare harmless={[column]}"
+            )
+
+
+def _check_backfill(tables: Tables, definition: Definition, change: Change, added: Sequence[str]) -> None:
+    """A new column's default is right for a restored row only if all the other rows have it too."""
+    defaults = tables.significant(change.table, part(tables.image(definition, change.key) or {}, added))
+    for name, default in bound(defaults).items():
+        stored = type_coerce(tables.dialect.exact(definition.table.c[name]), AsStored())
+        if tables.connection.scalar(select(exists().where(stored.is_distinct_from(default)))):
+            column = f"{change.table}.{name}"
+            raise ToolRefused(
+                f"{column} was added and filled in while {change.name} was deleted; "
+                f"if the row may return with the column's default, declare harmless={[column]}"
+            )

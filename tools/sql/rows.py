@@ -64,10 +64,10 @@ class Rows:
 
             rows.session.get_one(Customer, 17, with_for_update=True).orders.append(Order(total=500))
         """
-        from sqlalchemy.orm import Session  # noqa: PLC0415 - slow to import, and only some tools use it
+        from countermand.tools.sql.orm import open_session  # noqa: PLC0415 - slow to import, and rarely needed
 
         if self._session is None:
-            self._session = Session(self.connection, join_transaction_mode="create_savepoint", expire_on_commit=False)
+            self._session = open_session(self.connection)
         return self._session
 
     def get(self, table: str, /, *key: object) -> Row:
@@ -91,6 +91,8 @@ class Rows:
             items = rows.table("items")
             low = rows.select(items.select().where(items.c.stock < 5))
         """
+        if self._session is not None and self._session.autoflush:
+            self._session.flush()
         return [Row(row) for row in self.connection.execute(statement).mappings()]
 
     def table(self, name: str) -> Table:
@@ -99,6 +101,7 @@ class Rows:
 
     def insert(self, table: str, /, **values: object) -> Row:
         """Add a row, and return it with its generated values."""
+        self._sync_session()
         inserted = self.connection.execute(self._with_columns(table, *values).insert().values(values))
         return self.get(table, *(inserted.inserted_primary_key or ()))
 
@@ -109,6 +112,7 @@ class Rows:
         """
         known = self._with_columns(table, *values)
         if values:
+            self._sync_session()
             self.connection.execute(known.update().where(_is(known, *key)).values(values))
         return self.get(table, *key)
 
@@ -127,6 +131,7 @@ class Rows:
         """
         known = self._with_columns(table, *amounts)
         where = _is(known, *key)
+        self._sync_session()
         for before in self._tables.images(self._tables.get(table), known, where):
             for name, amount in amounts.items():
                 if not (number(before.get(name)).is_finite() and number(amount).is_finite()):
@@ -139,6 +144,7 @@ class Rows:
     def delete(self, table: str, /, *key: object) -> None:
         """Delete a row, with the ``ON DELETE`` actions of its referrers. Raises ``ToolRefused`` if there is none."""
         known = self.table(table)
+        self._sync_session()
         if not self.connection.execute(known.delete().where(_is(known, *key))).rowcount:
             raise _missing(table, *key)
 
@@ -152,6 +158,12 @@ class Rows:
             with self._session:
                 if failure is None:
                     self._session.commit()
+
+    def _sync_session(self) -> None:
+        """Before a write that bypasses the session, so that neither overwrites the other."""
+        if self._session is not None:
+            self._session.flush()
+            self._session.expire_all()
 
     def _with_columns(self, table: str, *columns: str) -> Table:
         known = self.table(table)

@@ -1,5 +1,6 @@
 """The tables of a database as it defines them now, and the images of their rows."""
 
+import re
 import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -41,12 +42,14 @@ class Definition:
     Attributes:
         parents: Its own foreign keys.
         children: The foreign keys that refer to it.
+        unique_indexes: The statements that create them.
     """
 
     version: TableVersion
     table: Table
     parents: tuple[ForeignKey, ...]
     children: tuple[ForeignKey, ...]
+    unique_indexes: tuple[str, ...]
 
     @property
     def name(self) -> str:
@@ -64,12 +67,26 @@ class Definition:
         return [column.name for column in self.table.columns if column.computed is None]
 
     @cached_property
-    def unique(self) -> set[tuple[str, ...]]:
-        """The sets of columns whose values identify a row."""
+    def kinds(self) -> dict[str, str]:
+        """The kind of value in each column. Widening a type does not change it."""
+        return {column.name: _kind(column) for column in self.table.columns}
+
+    @cached_property
+    def unique(self) -> dict[tuple[str, ...], set[str]]:
+        """The sets of columns whose values identify a row, each with the columns in the condition of its index."""
         constraints = [constraint for constraint in self.table.constraints if isinstance(constraint, UniqueConstraint)]
         indexes = [index for index in self.table.indexes if index.unique and index.columns]
         declared = {tuple(unique.columns.keys()) for unique in (*constraints, *indexes)}
-        return declared | {foreign_key.referred for foreign_key in self.children}
+        unique = {columns: set[str]() for columns in declared | {foreign_key.referred for foreign_key in self.children}}
+        for statement in self.unique_indexes:
+            indexed, *conditions = re.split(r"(?i)\b(?:WHERE|INCLUDE)\b", statement.partition("(")[2])
+            # The row's own mark covers its key.
+            if (columns := self._named_in(indexed)) and set(columns) != set(self.key):
+                unique.setdefault(columns, set()).update(*map(self._named_in, conditions))
+        return unique
+
+    def _named_in(self, sql: str) -> tuple[str, ...]:
+        return tuple(name for name in self.stored if re.search(rf"(?i)(?<![\w:']){re.escape(name)}(?![\w(])", sql))
 
 
 class Tables:
@@ -166,12 +183,20 @@ class Tables:
             table = Table(name, metadata, schema=schema or None, autoload_with=self.connection, resolve_fks=False)
         foreign_keys = self.dialect.foreign_keys(version.name)
         parents = tuple(key for key in foreign_keys if key.child == version.name)
-        return Definition(version, table, parents, tuple(key for key in foreign_keys if key.parent == version.name))
+        children = tuple(key for key in foreign_keys if key.parent == version.name)
+        return Definition(version, table, parents, children, tuple(self.dialect.unique_indexes(version.name)))
 
 
 def matches(table: FromClause, image: Image) -> ColumnElement[bool]:
     """The condition that a row has these stored values."""
     return and_(*(type_coerce(table.c[name], AsStored()) == value for name, value in bound(image).items()))
+
+
+def _kind(column: ColumnElement[object]) -> str:
+    try:
+        return column.type.python_type.__name__
+    except NotImplementedError:
+        return object.__name__
 
 
 def _adjust(inspector: Inspector, _table: Table, column: ReflectedColumn) -> None:

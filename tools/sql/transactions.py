@@ -23,8 +23,8 @@ from countermand.tools.sql.dialects.base import Dialect, Harmless
 from countermand.tools.sql.dialects.mysql import MySQL
 from countermand.tools.sql.dialects.postgresql import PostgreSQL
 from countermand.tools.sql.dialects.sqlite import SQLite
-from countermand.tools.sql.failures import is_conflict, is_read_only, is_rejection
-from countermand.tools.sql.journal import Conflict, undo_once
+from countermand.tools.sql.failures import Conflict, is_conflict, is_read_only, is_rejection, reason_of
+from countermand.tools.sql.journal import undo_once
 from countermand.tools.sql.tables import Definition, Tables
 from countermand.tools.sql.waiting import SWEEP_EVERY, sweep, when_free
 
@@ -65,22 +65,22 @@ class Transactions:
             ToolRefused: ``work`` refuses, or the database rejects a statement. Nothing was changed.
             ToolUnavailable: The database can't be reached or is busy.
         """
-        pool = _pool(self.url())
+        pool, reason = _pool(self.url()), ""
         for attempt in range(1, _MAX_CONFLICTS + 1):
             try:
                 return await asyncio.to_thread(pool.run, work, self.harmless, writes=writes)
             except DBAPIError as error:
-                reason = as_one_line(error.orig or error)
+                reason = reason_of(error)
                 if not writes and is_read_only(error):
                     raise ToolRefused('a tool with effect="read" can\'t write') from error
                 if is_rejection(error):
                     raise ToolRefused(f"the database rejects it: {reason}") from error
                 if not is_conflict(error):
                     raise ToolUnavailable(f"the database is unavailable: {reason}") from error
-            except Conflict:
-                pass
+            except Conflict as conflict:
+                reason = str(conflict)
             await asyncio.sleep(random.uniform(0, 0.01 * attempt))  # noqa: S311 - spreads out the next attempts
-        raise ToolUnavailable(f"the database is busy: {_MAX_CONFLICTS} conflicts with concurrent transactions")
+        raise ToolUnavailable(f"the database is busy: {_MAX_CONFLICTS} conflicts in a row ({reason})")
 
 
 class _Pool:

@@ -5,6 +5,7 @@ leave a row locked.
 """
 
 import asyncio
+import logging
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -21,6 +22,8 @@ from countermand.saga.model.wait_graph import Wait, loses_deadlock
 from countermand.tools.sql.bookkeeping import MARKS, WAITS
 from countermand.tools.sql.marks import Busy
 from countermand.tools.sql.tables import Tables
+
+_log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -49,13 +52,18 @@ async def when_free(transact: Transact, work: Callable[[Tables], T], call: StepC
         ToolBusy: One still is after ``lock_timeout``, or the sagas wait for each other. Nothing was changed.
     """
     waiter = _Waiter(transact, call, lock_timeout)
+    blockers: tuple[str, ...] = ()
     try:
         while True:
             try:
                 return await transact(work)
             except Busy as busy:
                 if not await _release_ended(transact, busy.holders):
+                    blockers = _blockers(busy)
                     await waiter.wait(busy)
+    except ToolBusy:
+        _log.warning("Saga %s gave up waiting for a row held by %s", call.saga_id, ", ".join(blockers))
+        raise
     finally:
         await waiter.leave()
 
@@ -96,7 +104,7 @@ class _Waiter:
         pause, longest = _POLL_SECONDS
         while True:
             if time.time() >= self._until:
-                raise ToolBusy.timed_out(busy.mark.name, _blockers(busy)[0], self._timeout)
+                raise ToolBusy.timed_out(busy.mark.name, self._timeout)
             if time.time() > self._renewed + _PLACE_SECONDS / 3:
                 await self._transact(lambda tables: self._enqueue(tables, busy))
             await asyncio.sleep(pause)
@@ -140,7 +148,7 @@ class _Waiter:
             return False
         graph = [Wait(wait.since, wait.saga_id, tuple(wait.waits_for)) for wait in waits]
         if loses_deadlock(Wait(self._since, self._call.saga_id, _blockers(busy)), graph):
-            raise ToolBusy.deadlocked(busy.mark.name, _blockers(busy)[0])
+            raise ToolBusy.deadlocked(busy.mark.name)
         return True
 
 

@@ -164,7 +164,7 @@ def waits_of(report: SagaReport) -> list[str]:
         f"{approval.tool} waits for a person to approve it: countermand approvals grant {approval.id}"
         for approval in report.approvals
     )
-    return [*approvals, *map(str, report.lock_waits)]
+    return [*approvals, *(str(wait.redacted()) for wait in report.lock_waits)]
 
 
 def describe(report: SagaReport, *, wanted: bool = True) -> str:

@@ -128,7 +128,7 @@ class GatewayServer:
         for step in report.steps:
             undone = f", undo: {step.compensation}" if step.undo_no else ""
             lines.append(f"{step.no}. {step.tool}: {step.outcome or 'running'}{undone}")
-        return ToolResult("\n".join(lines), structured_content=report.model_dump(mode="json"))
+        return ToolResult("\n".join(lines), structured_content=report.model_dump(mode="json", exclude={"lock_waits"}))
 
     async def dry_run(self, calls: list[PlannedCall]) -> DryRun:
         """Show what each call would do now and how it would be undone, without running any."""
@@ -215,7 +215,7 @@ class GatewayServer:
         wanted = (report.state == "committed") == commit
         return ToolResult(
             describe(report, wanted=wanted),
-            structured_content=report.model_dump(mode="json"),
+            structured_content=report.model_dump(mode="json", exclude={"lock_waits"}),
             is_error=not wanted or report.state is SagaState.NEEDS_ATTENTION,
         )
 

@@ -105,7 +105,7 @@ def step_views(
     by_no = {step.no: step for step in recorded}
     reported = {step.no: step for step in report.steps} if report else {}
     waiting = {request.id: request for request in report.approvals} if report else {}
-    lock_waits = {wait.step_no: wait for wait in report.lock_waits} if report else {}
+    lock_waits = {wait.step_no: wait.redacted() for wait in report.lock_waits} if report else {}
     asks = {no: waiting.pop(without_execution(step.key), None) for no, step in reported.items()}
     # An application's call becomes a step only after its approval.
     asks.update(enumerate(waiting.values(), start=max([0, *by_no, *reported]) + 1))

@@ -11,6 +11,9 @@ from typing import ClassVar
 from pydantic_core import to_json
 from sqlalchemy import URL, BindParameter, ColumnElement, Connection, Engine, Table, create_engine
 
+CATALOG = "the catalog"
+"""A stray write to the database's own tables."""
+
 PASSIVE = frozenset({"NO ACTION", "RESTRICT"})
 """The actions of a foreign key that change no row."""
 
@@ -102,6 +105,10 @@ class Dialect(ABC):
     @abstractmethod
     def stray_writes(self, harmless: Harmless) -> list[str]:
         """The tables or columns whose writes since ``watch`` differ from those that are accounted for."""
+
+    def unique_indexes(self, name: str) -> Sequence[str]:  # noqa: ARG002 - for subclasses
+        """A table's ``CREATE UNIQUE INDEX`` statements; SQLAlchemy does not know the columns of their expressions."""
+        return ()
 
     def exact(self, column: ColumnElement[object]) -> ColumnElement[object]:
         """A column in a form that survives a round trip."""

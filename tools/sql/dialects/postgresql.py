@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from sqlalchemy import URL, BindParameter, ColumnElement, Connection, Engine, Table, Text, cast
 from typing_extensions import override
 
-from countermand.tools.sql.dialects.base import Dialect, ForeignKey, Harmless, TableVersion
+from countermand.tools.sql.dialects.base import CATALOG, Dialect, ForeignKey, Harmless, TableVersion
 
 
 def _name(oid: str) -> str:
@@ -36,6 +36,8 @@ SELECT {_name("conrelid")},
        CASE WHEN to_jsonb(k) ->> 'confdelsetcols' IS NULL THEN confdeltype::text ELSE 'partial' END, confupdtype::text
 FROM pg_constraint k WHERE contype = 'f' AND conparentid = 0 AND to_regclass(%s) IN (conrelid, confrelid)
 ORDER BY oid"""  # noqa: S608 - made of constants
+
+_UNIQUE_INDEXES = "SELECT pg_get_indexdef(indexrelid) FROM pg_index WHERE indisunique AND indrelid = to_regclass(%s)"
 
 # With the catalogs, which reveal DDL, TRUNCATE and large objects.
 _WRITES = f"""
@@ -91,6 +93,10 @@ class PostgreSQL(Dialect):
         ]
 
     @override
+    def unique_indexes(self, name: str) -> list[str]:
+        return list(self.connection.exec_driver_sql(_UNIQUE_INDEXES, (self.quoted(name),)).scalars())
+
+    @override
     def watch(self) -> None:
         # The counts include earlier transactions of this connection until the server has collected them.
         self._writes_before = self._writes()
@@ -101,7 +107,8 @@ class PostgreSQL(Dialect):
         self.connection.exec_driver_sql("SET CONSTRAINTS ALL IMMEDIATE")
         surplus = self._writes()
         surplus.subtract(self._writes_before + self.accounted)
-        return sorted(table for table, rows in surplus.items() if rows < 0 or (rows and table not in harmless))
+        stray = sorted(table for table, rows in surplus.items() if rows < 0 or (rows and table not in harmless))
+        return [CATALOG if table.startswith("pg_") else table for table in stray]
 
     @override
     def exact(self, column: ColumnElement[object]) -> ColumnElement[object]:

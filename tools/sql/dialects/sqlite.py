@@ -10,7 +10,7 @@ from sqlalchemy.engine.default import DefaultExecutionContext
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolUnavailable
-from countermand.tools.sql.dialects.base import Dialect, ForeignKey, Harmless, TableVersion, from_column_pairs
+from countermand.tools.sql.dialects.base import CATALOG, Dialect, ForeignKey, Harmless, TableVersion, from_column_pairs
 
 _TABLE = """
 SELECT name, sql, (SELECT * FROM pragma_schema_version) AS version,
@@ -27,6 +27,8 @@ JOIN pragma_table_xinfo(parent.name) referred
   ON coalesce(referred.name = k."to" COLLATE NOCASE, referred.pk = k.seq + 1)
 WHERE child.type = 'table' AND ? IN (child.name, parent.name)
 ORDER BY child.name, k.id, k.seq"""
+
+_UNIQUE_INDEXES = 'SELECT sql FROM pragma_index_list(?) JOIN sqlite_master USING (name) WHERE "unique" AND sql NOT NULL'
 
 _RESOLVES_CONFLICTS = re.compile(r"ON\s+CONFLICT\s+(REPLACE|IGNORE)", re.IGNORECASE)
 _WRITES = {sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE}
@@ -75,6 +77,10 @@ class SQLite(Dialect):
         return from_column_pairs(self.connection.exec_driver_sql(_FOREIGN_KEYS, (name,)))
 
     @override
+    def unique_indexes(self, name: str) -> list[str]:
+        return list(self.connection.exec_driver_sql(_UNIQUE_INDEXES, (name,)).scalars())
+
+    @override
     def watch(self) -> None:
         self._changes_before, self._schema_before = self._driver.total_changes, self._schema_version()
         event.listen(self.connection, "before_cursor_execute", self._note_statement, named=True)
@@ -83,7 +89,7 @@ class SQLite(Dialect):
     @override
     def stray_writes(self, harmless: Harmless) -> list[str]:
         if self._schema_version() != self._schema_before:
-            return ["the schema"]
+            return [CATALOG]
         surplus = self._driver.total_changes - self._changes_before - self.accounted.total()
         if surplus == 0:
             return []

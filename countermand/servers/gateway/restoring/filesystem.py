@@ -2,6 +2,7 @@
 
 import base64
 import posixpath
+import re
 import uuid
 from abc import ABC
 from hashlib import sha256
@@ -15,6 +16,7 @@ from countermand.servers.gateway.restoring.base import Inexact, Restorer
 
 _ABSENT: JsonObject = {"kind": "absent"}
 _DIRECTORY: JsonObject = {"kind": "directory"}
+_UNLISTABLE = re.compile(r"(?:ENOTDIR|ENOENT): [^']*'(.*)'", re.DOTALL)
 
 
 class _Files(Restorer, ABC):
@@ -42,6 +44,15 @@ class _Files(Restorer, ABC):
             return {"kind": "not UTF-8", "sha256": sha256(content).hexdigest()}
         return {"kind": "file", "sha256": sha256(content).hexdigest()}
 
+    async def resolved(self, path: str) -> str:
+        """A path with its symbolic links resolved. The server reveals it only in the error of a listing."""
+        # A directory can be listed, but no entry that it lacks.
+        for suffix in ("", f"/{uuid.uuid4().hex}"):
+            answer = await self.send("list_directory", {"path": path + suffix})
+            if answer.is_error and (error := _UNLISTABLE.search(answer.text)):
+                return error[1].removesuffix(suffix)
+        raise Inexact(f"the server does not reveal whether {path} is a symbolic link")
+
     async def check_trash(self) -> None:
         """Raise ``Inexact`` unless something new can be taken away again."""
         if self.rule.trash is None or await self.entry(self.rule.trash) != _DIRECTORY:
@@ -66,15 +77,14 @@ class EditFile(_Files):
 
     @override
     async def read(self) -> JsonObject:
-        return (
-            {}
-            if self.rule.do == "edit_file" and self.args.get("dryRun")
-            else await self.entry(self.path, with_text=True)
-        )
+        if self.rule.do == "edit_file" and self.args.get("dryRun"):
+            return {}
+        # By the time of the undo, a link on the way may lead to another file.
+        return await self.entry(self.path, with_text=True) | {"path": await self.resolved(self.path)}
 
     @override
     async def check(self, before: JsonObject) -> None:
-        if before in (_ABSENT, _DIRECTORY):
+        if before.get("kind") in ("absent", "directory"):
             raise ToolRefused(f"there is no file {self.path}")
         if before and "text" not in before:
             raise Inexact(f"{self.path} is {before['kind']}")
@@ -89,15 +99,15 @@ class WriteFile(EditFile):
 
     @override
     async def check(self, before: JsonObject) -> None:
-        await (self.check_trash() if before == _ABSENT else super().check(before))
+        await (self.check_trash() if before["kind"] == "absent" else super().check(before))
 
     @override
     def expected(self, before: JsonObject) -> JsonObject:
-        return {"kind": "text", "text": self.args["content"]}
+        return before | {"kind": "text", "text": self.args["content"]}
 
     @override
     async def restore(self, before: JsonObject, current: JsonObject) -> None:
-        await (self.discard() if before == _ABSENT else super().restore(before, current))
+        await (self.discard() if before["kind"] == "absent" else super().restore(before, current))
 
 
 class CreateDirectory(_Files):
@@ -105,21 +115,21 @@ class CreateDirectory(_Files):
 
     @override
     async def read(self) -> JsonObject:
-        entry = await self.entry(self.path)
-        if entry != _DIRECTORY:
+        entry = await self.entry(self.path) | {"path": await self.resolved(self.path)}
+        if entry["kind"] != "directory":
             return entry
         return entry | {"empty": not (await self.call("list_directory", path=self.path)).text}
 
     @override
     async def check(self, before: JsonObject) -> None:
-        if before == _ABSENT:
+        if before["kind"] == "absent":
             await self.check_trash()
             if await self.entry(f"{self.path}/..") != _DIRECTORY:
                 raise ToolRefused(f"create the parent of {self.path} first, so that each directory can be undone")
 
     @override
     def expected(self, before: JsonObject) -> JsonObject:
-        return _DIRECTORY | {"empty": True} if before == _ABSENT else before
+        return before | _DIRECTORY | {"empty": True} if before["kind"] == "absent" else before
 
     @override
     async def restore(self, before: JsonObject, current: JsonObject) -> None:
@@ -131,17 +141,25 @@ class MoveFile(_Files):
 
     @override
     async def read(self) -> JsonObject:
-        return {end: await self.entry(str(self.args[end])) for end in ("source", "destination")}
+        ends = {end: str(self.args[end]) for end in ("source", "destination")}
+        entries: JsonObject = {end: await self.entry(path) for end, path in ends.items()}
+        return entries | {f"{end}_path": await self.resolved(path) for end, path in ends.items()}
 
     @override
     async def check(self, before: JsonObject) -> None:
         # Older versions of the server would overwrite it.
         if before["destination"] != _ABSENT:
             raise ToolRefused(f"{self.args['destination']} already exists")
+        folder, name = posixpath.split(posixpath.normpath(str(self.args["source"])))
+        if before["source_path"] != posixpath.join(await self.resolved(folder or "."), name):
+            raise ToolRefused(
+                f"{self.args['source']} is a symbolic link to, or another spelling of, {before['source_path']}, "
+                "which the server would move instead: use that path if you mean it"
+            )
 
     @override
     def expected(self, before: JsonObject) -> JsonObject:
-        return {"source": _ABSENT, "destination": before["source"]}
+        return {**before, "source": _ABSENT, "destination": before["source"]}
 
     @override
     async def restore(self, before: JsonObject, current: JsonObject) -> None:

@@ -12,6 +12,7 @@ from temporalio.worker import Replayer
 from countermand import (
     CountermandPlugin,
     Frozen,
+    Plan,
     PlannedStep,
     SagaState,
     StepContext,
@@ -23,7 +24,8 @@ from countermand.operations import Choice, Decision, decide, revoke, settled
 from countermand.runtime.worker import build_worker
 from countermand.saga.locks.table import LockTable
 from countermand.saga.locks.workflow import LOCKS, LocksWorkflow
-from countermand.saga.model.types import Effect, LockWait
+from countermand.saga.model.types import Effect, LockWait, Principal
+from countermand.saga.planned import PlannedSaga
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.servers.web.sagas import read_view
@@ -85,7 +87,7 @@ async def waiting(env: SagaEnv, step: PlannedStep, holder: Handle) -> Handle:
         return (
             on_page
             == (await read_saga(env.client, saga.id)).lock_waits
-            == (LockWait(step_no=1, lock="page:a", holder=holder.id),)
+            == (LockWait(step_no=1, lock="page:a", holder=holder.id, same_user=True),)
         )
 
     await until(names_holder)
@@ -121,6 +123,21 @@ async def test_waiters_of_any_queue_are_served_in_order_after_a_recovery(env: Sa
     assert pages["a"] == "13"
 
 
+async def test_the_page_does_not_name_another_users_saga(env: SagaEnv) -> None:
+    holder, pause = await paused_after(env, append("x"))
+    plan = Plan(steps=(append("y"),), principal=Principal(user="eve"), options=env.options)
+    saga = await env.client.start_workflow(PlannedSaga.run, plan, id=env.new_id(), task_queue=env.task_queue)
+
+    async def shows_wait() -> bool:
+        view = await read_view(env.client, saga.id)
+        assert holder.id not in view.model_dump_json()
+        return any(step.lock_wait for step in view.steps)
+
+    await until(shows_wait)
+    pause.end()
+    await saga.result()
+
+
 async def test_a_deadlock_has_one_loser(env: SagaEnv) -> None:
     sagas = [await paused_after(env, append(own, own), append(own, other)) for own, other in ("ab", "ba")]
 
@@ -140,7 +157,7 @@ async def test_a_residual_keeps_its_lock_until_it_is_decided(env: SagaEnv) -> No
     await env.run_plan((append("y"), append("z")))
 
     assert cause is not None
-    assert f"busy: page:a is still in use by saga {holder.id}" in cause.message
+    assert "busy: page:a is still in use by another saga" in cause.message
     assert pages["a"] == "!yz"
 
 

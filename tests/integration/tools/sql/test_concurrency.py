@@ -72,6 +72,21 @@ async def test_no_row_refers_to_one_that_may_be_undone(saga_env: SagaEnv, bank: 
     assert balances(bank) == [100, 100]
 
 
+async def test_a_value_that_left_a_partial_index_on_an_expression_stays_reserved(
+    saga_env: SagaEnv, bank: OtherProgram
+) -> None:
+    bank.run("""ALTER TABLE accounts ADD email text DEFAULT 'ADA';
+        UPDATE accounts SET email = CASE id WHEN 1 THEN 'ada' END;
+        CREATE UNIQUE INDEX active ON accounts (lower(email)) WHERE balance > 0""")
+    closing, pause = await paused_after(saga_env, step("update_balance", 1, -100))
+    opening = await waiting(saga_env, bank, step("insert_account", 3, 5))
+
+    pause.end(fails=True)
+
+    assert {(await saga.result()).state for saga in (closing, opening)} == {SagaState.COMPENSATED}
+    assert balances(bank) == [100, 100]
+
+
 async def test_waiters_are_served_in_order_after_a_recovery(saga_env: SagaEnv, bank: OtherProgram) -> None:
     holder, pause = await paused_after(saga_env, step("update_balance", 1, 7))
     await holder.terminate()
@@ -106,7 +121,7 @@ async def test_a_residual_keeps_its_row_until_it_is_decided(saga_env: SagaEnv, b
 
     cause = (await saga_env.run_plan(step("set_balance_now", 1))).cause
     assert cause is not None
-    assert f"busy: accounts 1 is still in use by saga {holder.id}" in cause.message
+    assert "busy: accounts 1 is still in use by another saga" in cause.message
 
     await decide(saga_env.client, holder.id, Decision(step_no=1, choice=Choice.DONE_BY_HAND, by="test"))
     await saga_env.run_plan(step("update_balance", 1, 1))

@@ -105,6 +105,28 @@ async def test_parallel_edits_and_new_files_are_undone_and_a_failed_edit_ends_no
     assert hashes(folder) == before
 
 
+async def test_a_symbolic_link_misleads_no_move_and_no_undo(client: Mcp, folder: Path) -> None:
+    for release in ("v1", "v2"):
+        (folder / release).mkdir()
+        (folder / release / "config").write_text("old")
+    (folder / "current").symlink_to("v1")
+    (folder / "config").symlink_to("v1/config")
+    (folder / "e\u0301").touch()
+    before = hashes(folder)
+    await call(client, "begin")
+
+    for alias in ("current", "config", "\u00e9"):
+        refusal = await call(client, "move_file", source=f"{folder}/{alias}", destination=f"{folder}/moved")
+        assert "symbolic link" in text_of(refusal)
+    assert hashes(folder) == before
+    await call(client, "write_file", path=f"{folder}/current/config", content="new")
+    (folder / "current").unlink()
+    (folder / "current").symlink_to("v2")
+
+    assert (await call(client, "abort")).is_error
+    assert [(folder / release / "config").read_text() for release in ("v1", "v2")] == ["new", "old"]
+
+
 async def test_a_binary_file_is_overwritten_only_if_a_person_agrees(
     gateway: Gateway, client: Mcp, folder: Path
 ) -> None:
