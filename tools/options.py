@@ -125,7 +125,7 @@ class Trust:
         result_ids: The same for the fields of the result.
         untrusted_output: Whether the result contains text written by third parties, such as an e-mail.
         trusted_fields: The only fields of the result that can be the source of a sensitive value, such as a verified
-            sender. By default all, or none with ``untrusted_output``.
+            sender. A name counts only at its least depth. By default all, or none with ``untrusted_output``.
         sensitive: The arguments that third parties must not choose: recipient, account, URL, credential. Once a session
             has read their text, the call needs an approval only if such a value, or a link in another argument, comes
             neither from the user nor from a trusted tool. By default every effect needs one then, and of a read's

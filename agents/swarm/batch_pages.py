@@ -22,8 +22,9 @@ PAGE = "page/"
 
 
 class Page(Frozen):
-    """Consecutive lines of a batch."""
+    """Consecutive lines of a batch. No two batches share a page, so erasing one leaves the other whole."""
 
+    batch: str
     lines: tuple[Line, ...]
 
     @property

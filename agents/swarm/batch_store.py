@@ -17,7 +17,7 @@ PAGE_BYTES = 256_000
 
 def split_into_pages(batch_id: str, lines: Iterable[Line]) -> tuple[BatchRef, list[Page]]:
     """The reference to a batch, and its pages; ``store_pages`` stores them."""
-    pages = list(_pages(lines))
+    pages = list(_pages(batch_id, lines))
     refs: list[PageRef] = []
     first = 0
     for page in pages:
@@ -56,15 +56,15 @@ async def load_lines(client: Client, batch: BatchRef) -> list[Line]:
     return [line for page in pages for line in page.lines]
 
 
-def _pages(lines: Iterable[Line]) -> Iterator[Page]:
+def _pages(batch_id: str, lines: Iterable[Line]) -> Iterator[Page]:
     page: list[Line] = []
     size = 0
     for line in lines:
         line_size = len(line.model_dump_json().encode())
         if page and (len(page) == PAGE_LINES or size + line_size > PAGE_BYTES):
-            yield Page(lines=tuple(page))
+            yield Page(batch=batch_id, lines=tuple(page))
             page, size = [], 0
         page.append(line)
         size += line_size
     if page:
-        yield Page(lines=tuple(page))
+        yield Page(batch=batch_id, lines=tuple(page))

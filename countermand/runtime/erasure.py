@@ -8,6 +8,7 @@ from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
 
 from countermand.agents.context.attachments import Attachments
+from countermand.agents.conversation.client import read_session
 from countermand.agents.conversation.state import TurnState
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.swarm.state import SwarmState
@@ -21,7 +22,7 @@ from countermand.saga.history.search_attributes import SAGA_STATE, owner_in, own
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import UNFINISHED, Frozen, Principal
-from countermand.saga.model.workflow_ids import AUDIT, saga_id_of, workflow_ids_of
+from countermand.saga.model.workflow_ids import AUDIT, COMPLETION, LATE, saga_id_of, workflow_ids_of
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.sagas import read_recorded_saga
 
@@ -54,7 +55,8 @@ async def forget(client: Client, redis: Connection, salts: Salts, *, user: str, 
     sessions = {run.id for run in runs if run.workflow_type == _SESSION}
     swarms = [run for run in runs if run.workflow_type == _SWARM]
     sagas = {saga_id_of(run.id) for run in runs if run.workflow_type not in {_SESSION, _SWARM}}
-    sagas |= await records_of(client).ids_of(owner)
+    recorded = await records_of(client).ids_of(owner)
+    sagas |= recorded
     await _ended_runs(client, owner, sagas | await _turns(client, sessions), swarms)
 
     # A turn may have begun since that check. None can once the conversations are closed, so check again.
@@ -68,16 +70,17 @@ async def forget(client: Client, redis: Connection, salts: Salts, *, user: str, 
             await Feed(redis, tenant=tenant).erase(session)
     except RedisUnavailable as error:
         raise NotErased("Redis is unavailable: run the command again when it is back") from error
-    for saga in sagas:
-        await asyncio.to_thread(salts.forget, saga)
+    salted = {saga for saga in sagas if await asyncio.to_thread(salts.forget, saga)}
     await records_of(client).erase(owner)
     # The listed runs are last: a repeated call finds everything else through them.
     listed = {(run.id, run.run_id) for run in runs}
     turns = [run for run in newest if run.parent_id in sessions or run.workflow_type == "AgentSaga"]
-    await _delete(client, await _pages(client, swarms) | await _files(client, tenant, turns))
+    await _delete(client, await _pages(client, owner, swarms) | await _files(client, tenant, turns))
     await _delete(client, {(run.id, run.run_id) for run in newest} - listed)
     await _delete(client, listed)
-    return Erased(conversations=len(sessions), batches=len({run.id for run in swarms}), sagas=len(sagas))
+    # A turn that continued an earlier saga is none itself.
+    erased = salted | recorded | (sagas & {run.id for run in newest if run.workflow_type != "RelayedTurn"})
+    return Erased(conversations=len(sessions), batches=len({run.id for run in swarms}), sagas=len(erased))
 
 
 async def _turns(client: Client, sessions: set[str]) -> set[str]:
@@ -90,7 +93,9 @@ async def _turns(client: Client, sessions: set[str]) -> set[str]:
             last = status.turns[-1]
             if last.state is not TurnState.ENDED and (await handle.describe()).close_time is None:
                 raise _still_open(last.saga_id)
-            sagas |= {f"{session}/t{turn}" for turn in range(1, last.turn + 1)}
+            began = await read_session(client, session)
+            kinds = "ts" if began and began.team.spans_messages else "t"
+            sagas |= {f"{session}/{kind}{turn}" for kind in kinds for turn in range(1, last.turn + 1)}
     return sagas
 
 
@@ -99,6 +104,8 @@ async def _ended_runs(
 ) -> list[WorkflowExecution]:
     """The newest runs of the sagas' and the batches' workflows. Raises ``NotErased`` unless all have ended."""
     names = [prefix + name for saga in sagas for name in workflow_ids_of(saga) for prefix in ("", AUDIT)]
+    news = await _news_of(client, sagas)
+    names += [run.id for run in news]
     described = await bounded_gather(
         lambda name: describe_workflow(client, name), {*names, *(run.id for run in swarms)}
     )
@@ -112,23 +119,34 @@ async def _ended_runs(
             if saga and saga.steps and saga.state in UNFINISHED:
                 raise _still_open(saga.id)
     # Another user may have used an id again.
-    return [run for run in runs if owner_in(run.typed_search_attributes) in (owner, None)]
+    return [run for run in runs if owner_in(run.typed_search_attributes) in (owner, None)] + news
+
+
+async def _news_of(client: Client, sagas: set[str]) -> list[WorkflowExecution]:
+    """The completions and late results of the sagas' steps. They hold what a provider said, and may reopen a saga."""
+    query = " OR ".join(f"WorkflowId STARTS_WITH '{prefix}'" for prefix in (COMPLETION, LATE))
+    # After the prefix comes a step's key: <saga>:<execution>:<number>.
+    return [run async for run in client.list_workflows(query) if run.id.partition("/")[2].rsplit(":", 2)[0] in sagas]
 
 
 def _still_open(name: str) -> NotErased:
     return NotErased(f"{name} has not ended, so nothing was erased: wait for it, stop it, or decide its residuals")
 
 
-async def _pages(client: Client, swarms: list[WorkflowExecution]) -> set[tuple[str, str]]:
-    """The workflows that store the lines of batches. Equal lines are stored once, so running batches keep theirs."""
+async def _pages(client: Client, owner: Principal, swarms: list[WorkflowExecution]) -> set[tuple[str, str]]:
+    """The workflows that store the lines of batches, except those that a colleague has uploaded too."""
 
     async def pages_of(runs: list[WorkflowExecution]) -> set[tuple[str, str]]:
         states = [await if_found(read_start_input(client, run.id, SwarmState, run_id=run.run_id)) for run in runs]
         return {(page.workflow_id, "") for state in states if state for page in state.batch.pages}
 
-    own = {run.id for run in swarms}
-    running = client.list_workflows(f"WorkflowType = '{_SWARM}' AND ExecutionStatus = 'Running'")
-    return await pages_of(swarms) - await pages_of([run async for run in running if own and run.id not in own])
+    colleagues = [
+        run
+        for swarm in {run.id for run in swarms}
+        async for run in client.list_workflows(f"WorkflowId = '{swarm}'")
+        if owner_in(run.typed_search_attributes) != owner
+    ]
+    return await pages_of(swarms) - await pages_of(colleagues)
 
 
 class _Message(BaseModel):

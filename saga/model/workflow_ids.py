@@ -13,7 +13,7 @@ LATE = "late/"
 """``late/<step key>/<attempt>`` has an effect undone that came after its attempt was given up."""
 
 COMPLETION = "completion/"
-"""``completion/<digest>`` delivers news about a pending call or undo."""
+"""``completion/<step key>/<digest>`` delivers news about a pending call or undo."""
 
 AUDIT = "audit/"
 """``audit/<workflow id>`` writes a workflow's entries to the audit log."""

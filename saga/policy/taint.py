@@ -13,6 +13,7 @@ from pydantic import JsonValue
 
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.policy.ownership import fields_of
 
 MAX_KEPT = 20_000
 """Characters that a session keeps of the user's text, and as many of trusted and of untrusted results."""
@@ -20,6 +21,7 @@ MAX_KEPT = 20_000
 _USER = "the user"
 _MAX_SHOWN, _MAX_DOUBTS = 200, 10
 _WORD = re.compile(r"""[^\s"'`<>()\[\]{},;|\u2018\u2019\u201c\u201d]+""")
+_SCHEME = re.compile(r"^https?://", re.IGNORECASE)
 _LINK = re.compile(r"://|\w@\w|\w[.\u3002\uff0e\uff61][^\W\d_]{2}|\d(\.\d{1,3}){3}")
 
 
@@ -42,11 +44,11 @@ def passages_of(
     """The trusted and the untrusted part of a call's result."""
     # A tool may echo or transform its arguments, so its result is no more reliable than they are.
     trusted = tool.trusted_fields is None and not tool.untrusted_output
-    trusted = trusted and not (tainted and any(not _is_trusted(value, known) for _, value in _leaves(args)))
-    fields = set(tool.trusted_fields or ())
+    trusted = trusted and not (tainted and any(not _is_trusted(value, known) for value in _chosen(tool, args)))
+    fields = _outermost(result, tool.trusted_fields) if tool.trusted_fields else set[tuple[int, str]]()
     parts: dict[bool, dict[str, None]] = {}
     for path, value in _leaves(result):
-        parts.setdefault(trusted or not fields.isdisjoint(path), {})[_words(value)] = None
+        parts.setdefault(trusted or not fields.isdisjoint(enumerate(path)), {})[_words(value)] = None
     return [Passage(source=tool.name, trusted=part, words=" | ".join(values)) for part, values in parts.items()]
 
 
@@ -85,11 +87,37 @@ def _sensitive_values(tool: AnyTool, args: JsonObject) -> Iterator[tuple[str, st
     """The values of the sensitive arguments, and the links and e-mail addresses in all others."""
     if tool.sensitive is None:
         return
-    for path, value in _leaves(args, sensitive=tool.sensitive):
+    for path, value in (*_leaves(args, sensitive=tool.sensitive), *_chosen_keys(tool, args)):
         if any(field in tool.sensitive for field in path):
             yield ".".join(path), value
         else:
             yield from ((".".join(path), word) for word in _WORD.findall(value) if _LINK.search(word))
+
+
+def _chosen(tool: AnyTool, args: JsonValue) -> list[str]:
+    """All that the caller has written in the arguments."""
+    return [text for _, text in (*_leaves(args), *_chosen_keys(tool, args))]
+
+
+def _chosen_keys(tool: AnyTool, args: JsonValue) -> list[tuple[tuple[str, ...], str]]:
+    """The keys of mappings in the arguments. Unlike the names of fields, they are the caller's text."""
+    nested = [(path, key) for path, key in _keys(args) if path]
+    return [(path, key) for path, key in nested if not any(key in names for names in fields_of(tool.args))]
+
+
+def _outermost(result: JsonValue, fields: Collection[str]) -> set[tuple[int, str]]:
+    """Each field with its least depth. Further inside, a third party may have chosen the name, as a mail's header."""
+    depths = {(len(path), key) for path, key in _keys(result) if key in fields}
+    return {min(place for place in depths if place[1] == field) for _, field in depths}
+
+
+def _keys(value: JsonValue, path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], str]]:
+    if isinstance(value, list):
+        yield from (key for item in value for key in _keys(item, path))
+    elif isinstance(value, dict):
+        for key, inner in value.items():
+            yield path, key
+            yield from _keys(inner, (*path, key))
 
 
 def _source_of(value: str, known: Sequence[Passage]) -> Passage | None:
@@ -106,8 +134,14 @@ def _is_trusted(value: str, known: Sequence[Passage]) -> bool:
 
 def _words(text: str) -> str:
     """Without what a model changes in good faith: case, the punctuation around a word, and a link's scheme."""
-    words: list[str] = _WORD.findall(text.lower())
-    return " ".join(word.removeprefix("https://").removeprefix("http://").rstrip(".:!?/") or word for word in words)
+    return " ".join(map(_normalized, _WORD.findall(text)))
+
+
+def _normalized(word: str) -> str:
+    word = _SCHEME.sub("", word).rstrip(".:!?/") or word
+    host, slash, path = word.partition("/")
+    # Anyone can own the short link that differs from a trusted one only by case.
+    return host.lower() + slash + path if slash and _LINK.search(host) else word.lower()
 
 
 def _leaves(

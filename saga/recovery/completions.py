@@ -71,7 +71,7 @@ async def complete(client: Client, completion: Completion, signer: Signer | None
     saga, _ = await _find_step(client, completion)
     # A hint that is sent again may be about another change.
     name = uuid.uuid4().hex if completion.status == "changed" else digest(completion.model_dump(mode="json"))[-32:]
-    handle = client.get_workflow_handle_for(CompletionDelivery.run, f"{COMPLETION}{name}")
+    handle = client.get_workflow_handle_for(CompletionDelivery.run, f"{COMPLETION}{step_of(completion)}/{name}")
     with suppress(WorkflowAlreadyStartedError):
         await client.start_workflow(
             CompletionDelivery.run,

@@ -15,8 +15,9 @@ from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
 from countermand.servers.access.quotas import MESSAGE_COST
 from countermand.servers.access.users import Permission
-from countermand.servers.web import conversations
+from countermand.servers.web import conversations, uploads
 from countermand.servers.web.endpoints import Name, OfBatch, OfSaga, Owned, WorkflowId
+from countermand.servers.web.sagas import cancel_saga
 from countermand.servers.web.site import Call
 from countermand.servers.web.views import as_json
 
@@ -88,7 +89,7 @@ async def plan(call: Call, wish: Wish) -> JsonValue:
 
 async def stop(call: Call, given: OfSaga) -> JsonValue:
     """Cancel a saga, which undoes its steps."""
-    await call.site.client.get_workflow_handle(given.saga).cancel(reason=f"stopped by {call.user.name}")
+    await cancel_saga(call.site.client, given.saga, f"stopped by {call.user.name}")
     return {}
 
 
@@ -127,6 +128,7 @@ async def control_swarm(call: Call, control: SwarmControl) -> JsonValue:
         case "cancel":
             await swarms.cancel(client, batch, f"cancelled by {call.user.name}")
         case "resume" | "retry":
+            await uploads.check_policy(call, batch)
             queue = swarms.queue_of_swarms(call.site.template.task_queue)
             await swarms.resume(client, batch, retry=control.action == "retry", task_queue=queue)
     return {}

@@ -5,6 +5,7 @@ a new conversation is its name and a digest of its owner: no one can take, or ra
 """
 
 import hashlib
+import re
 from dataclasses import replace
 
 from countermand.agents.conversation.state import Say, TurnTicket
@@ -26,7 +27,9 @@ async def find(call: Call, name: str, permission: Permission, *, must_exist: boo
     """
     session = NAME.validate_python(name)
     owner = await owner_of_session(call.site.client, session)
-    if owner is None and not must_exist:
+    # Another user's id is refused also if it is unused: the answer must not tell which conversations they have.
+    foreign = re.search(r"\.[0-9a-f]{24}$", session) and not session.endswith(_suffix(call.user))
+    if owner is None and not must_exist and not foreign:
         name = name_of(session, call.user)
         session = (name if len(name) <= _LONGEST_NAME else _digest(name)) + _suffix(call.user)
         owner = await owner_of_session(call.site.client, session) or call.user.principal

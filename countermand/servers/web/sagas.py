@@ -16,6 +16,7 @@ from countermand.agents.turn.request import Relay
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga.history.closed import read_closed, why_gone
 from countermand.saga.history.requests import if_found
+from countermand.saga.history.start_input import read_start_input
 from countermand.saga.history.steps import decode, recorded_steps
 from countermand.saga.history.unrecorded import STEP
 from countermand.saga.model.serving import tools_of
@@ -111,6 +112,17 @@ async def read_view(client: Client, saga_id: str) -> SagaView:
             "steps": steps,
         }
     )
+
+
+async def cancel_saga(client: Client, saga_id: str, reason: str) -> None:
+    """Cancel a saga, or the one that a turn has left open for the next message."""
+    handle = client.get_workflow_handle(saga_id)
+    await handle.cancel(reason=reason)
+    if (await handle.describe()).workflow_type == RelayedTurn.__name__:
+        relay = (await read_start_input(client, saga_id, Said)).relay
+        # If it has not started yet, the turn cancels it.
+        if relay is not None:
+            await if_found(client.get_workflow_handle(relay.saga).cancel(reason=reason))
 
 
 def _is_relayed(events: Sequence[HistoryEvent]) -> bool:

@@ -16,6 +16,7 @@ from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
 from countermand.agents.swarm.batch_store import split_into_pages
 from countermand.agents.swarm.state import SwarmState
+from countermand.agents.swarm.status import read_start_state
 from countermand.agents.team.packs import pack_of
 from countermand.saga.model.types import Frozen
 from countermand.servers.access.owners import owner_of_batch
@@ -56,6 +57,7 @@ async def start(call: Call, upload: Upload) -> JsonValue:
         raise BatchInvalid(f"{upload.name}:{first.number}: {first.field}: {first.reason}; nothing was started")
     owner = await owner_of_batch(chat.client, batch_id) or call.user.principal
     call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")
+    await check_policy(call, batch_id)
     state = SwarmState(
         batch=split_into_pages(batch_id, batch.lines)[0],
         file=upload.name,
@@ -69,6 +71,19 @@ async def start(call: Call, upload: Upload) -> JsonValue:
         "batch": batch_id,
         "started": await swarms.start(chat.client, batch_id, batch.lines, state, task_queue=queue),
     }
+
+
+async def check_policy(call: Call, batch_id: str) -> None:
+    """A batch keeps the policy that it began with, so continuing it could escape a stricter one.
+
+    Raises:
+        SwarmConflict: That is not the server's policy.
+    """
+    began = await read_start_state(call.site.client, batch_id)
+    if began is not None and began.team.policy != call.site.template.team.policy:
+        raise swarms.SwarmConflict(
+            f"batch {batch_id!r} began under another policy: upload only the lines that are left, under another name"
+        )
 
 
 async def _read(call: Call, upload: Upload) -> Batch:

@@ -56,11 +56,12 @@ from countermand.servers.access.users import NotFound
 from countermand.servers.web import conversations
 from countermand.servers.web.endpoints import Unread
 from countermand.servers.web.protocols.turns import follow, own_turn, session_of, waiting
-from countermand.servers.web.sagas import read_view
+from countermand.servers.web.sagas import cancel_saga, follow_saga, read_view
 from countermand.servers.web.site import Call, Site
 from countermand.servers.web.views import SagaView
 
 _STATES = {
+    SagaState.OPEN: TaskState.TASK_STATE_INPUT_REQUIRED,
     SagaState.OPEN: TaskState.TASK_STATE_INPUT_REQUIRED,
     SagaState.COMMITTED: TaskState.TASK_STATE_COMPLETED,
     SagaState.COMPENSATING: TaskState.TASK_STATE_FAILED,
@@ -137,8 +138,14 @@ class Tasks(RequestHandler):
     async def on_cancel_task(self, params: CancelTaskRequest, context: ServerCallContext) -> Task | None:
         ticket = await self._ticket(params.id)
         await self._read(ticket)
-        handle = self.call.site.client.get_workflow_handle(ticket.saga_id)
-        await handle.cancel(reason="cancelled by the agent that requested it")
+        client = self.call.site.client
+        await cancel_saga(client, ticket.saga_id, "cancelled by the agent that requested it")
+        if transaction := (await read_view(client, ticket.saga_id)).transaction:
+            # The turn may have ended long before its saga does.
+            await self._until_settled(ticket)
+            async for _ in follow_saga(client, transaction):
+                pass
+            return await self._read(ticket)
         return await self._until_settled(ticket)
 
     @override

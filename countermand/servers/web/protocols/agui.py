@@ -40,7 +40,7 @@ from countermand.servers.access.failures import EXPECTED, describe
 from countermand.servers.access.users import Permission
 from countermand.servers.web import conversations
 from countermand.servers.web.actions import Approval, approve
-from countermand.servers.web.protocols.turns import follow, own_turn, waiting
+from countermand.servers.web.protocols.turns import follow, own_turn_of, waiting
 from countermand.servers.web.site import Call
 from countermand.servers.web.views import SagaView, StepView, as_json
 
@@ -124,7 +124,7 @@ class Run:
         decisions = [_decision(entry) for entry in entries]
         for decision in decisions:
             await decision.check(self.call, Permission.APPROVE)
-        tickets = [await own_turn(self.call, decision.saga) for decision in decisions]
+        tickets = [await own_turn_of(self.call, decision.saga) for decision in decisions]
         for decision in decisions:
             await approve(self.call, decision)
             self._decided.add(decision.id)

@@ -5,6 +5,7 @@ import re
 from collections.abc import AsyncGenerator
 
 from countermand.agents.conversation.state import TurnState, TurnTicket
+from countermand.agents.conversation.workflow import ChatSession
 from countermand.saga.model.types import ApprovalRequest
 from countermand.servers.access.users import NotFound, Permission
 from countermand.servers.web import conversations
@@ -47,6 +48,16 @@ async def own_turn(call: Call, saga_id: str) -> TurnTicket:
         raise NotFound(f"turn {saga_id!r}")
     await conversations.find(call, turn[1], Permission.CHAT, must_exist=True)
     return TurnTicket(turn=int(turn[2]), saga_id=saga_id, turn_id=saga_id, state=TurnState.RUNNING)
+
+
+async def own_turn_of(call: Call, saga_id: str) -> TurnTicket:
+    """As ``own_turn``; of a saga over several messages, the turn that runs it now."""
+    spanning = re.fullmatch(r"(.+)/s([0-9]+)", saga_id)
+    if spanning is None:
+        return await own_turn(call, saga_id)
+    first = await own_turn(call, f"{spanning[1]}/t{spanning[2]}")
+    status = await call.site.client.get_workflow_handle(session_of(first)).query(ChatSession.status)
+    return next((turn for turn in status.turns if turn.state is TurnState.RUNNING), first)
 
 
 def waiting(view: SagaView) -> list[ApprovalRequest]:

@@ -179,3 +179,20 @@ async def test_cookies_sizes_and_rates(shop: Shop, served: Served) -> None:
         answers = [await shop.http.get(f"{tight.url}/api/me", headers=bearer(caller)) for caller in order]
     assert [answer.status_code for answer in answers] == [200, 429, 200]
     assert int(answers[1].headers["retry-after"]) > 0
+
+
+async def test_a_batch_of_a_laxer_policy_is_not_continued(shop: Shop) -> None:
+    file: JsonObject = {"name": "old.jsonl", "content": '{"text": "hello"}'}
+    async with with_policy(shop.served, Policy()) as before:
+        batch = (await shop.post(f"{before.url}/api/batches", file, "operator-own")).json()["batch"]
+        retry: JsonObject = {"batch": batch, "action": "retry"}
+
+        for path, body in ("/api/swarms", retry), ("/api/batches", file):
+            assert "began under another policy" in (await shop.post(path, body, "operator-own")).text
+        assert (await shop.post(f"{before.url}/api/batches", file, "operator-own")).is_success
+
+
+async def test_nobody_learns_which_conversations_another_user_has(shop: Shop) -> None:
+    used = (await shop.say("used", "hello")).partition("/")[0]
+
+    assert [await shop.sees("customer-foreign", f"session:{name}", "") for name in (used, f"un{used}")] == [False] * 2

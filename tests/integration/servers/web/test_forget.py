@@ -9,6 +9,8 @@ import pytest
 from countermand import Principal, SagaState
 from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.swarm.batch_store import load_lines
+from countermand.agents.swarm.status import handle_of
 from countermand.cache.connection import Connection
 from countermand.runtime.erasure import Erased, NotErased, forget
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
@@ -17,7 +19,10 @@ from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.salts import Salts
 from countermand.saga.audit.verify import verify
 from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.model.pending import Completion
 from countermand.saga.policy.approvals import pending_approvals
+from countermand.saga.recovery.completions import complete
+from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.waiting import until
 from tests.support.audited_sagas import in_the_log
 from tests.support.redis_servers import PATIENT, RedisServer
@@ -41,13 +46,22 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
     session = order.partition("/")[0]
     await until(lambda: pending_approvals(client, owner=Principal(tenant=shop.tenant)))
 
+    key = (await read_saga(client, quote)).steps[0].call.key
+    await complete(client, Completion(key=key, status="failed", reason="Ada has no funds", by="bank"))
+
+    async def completions() -> list[str]:
+        return [run.id async for run in client.list_workflows(f"WorkflowId STARTS_WITH 'completion/{quote}'")]
+
+    await until(completions)
+    (completion,) = await completions()
+
     async def ended() -> bool:
         return (await client.get_workflow_handle(session).query(ChatSession.status)).turns[-1].state is TurnState.ENDED
 
     async def deleted() -> bool:
         return not [
             name
-            for name in (session, quote, order, *file.workflow_ids(shop.tenant))
+            for name in (session, quote, order, completion, *file.workflow_ids(shop.tenant))
             if await describe_workflow(client, name)
         ]
 
@@ -72,3 +86,28 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
     with read_log(tmp_path / LOG_FILE) as log:
         assert log.leaves_of(order)
         assert verify(log, read_keyring(tmp_path / KEYRING_FILE)).findings == ()
+
+
+async def test_a_batch_is_erased_without_another_tenants_equal_lines(
+    shop: Shop, page_valkey: RedisServer, tmp_path: Path
+) -> None:
+    client = shop.served.client
+    uploads = [
+        await shop.post("/api/batches", {"name": "a.csv", "content": "text\nhello"}, caller)
+        for caller in ("operator-own", "operator-foreign")
+    ]
+    own, foreign = [(await handle_of(client, upload.json()["batch"]).result()).batch for upload in uploads]
+
+    async def deleted() -> bool:
+        return await describe_workflow(client, own.pages[0].workflow_id) is None
+
+    async def listed() -> int:
+        return (await client.count_workflows(f"WorkflowId = 'swarm/{own.id}'")).count
+
+    await until(listed)
+    async with Connection(page_valkey.url, PATIENT) as redis:
+        with closing(Salts(tmp_path / SALTS_FILE)) as salts:
+            await forget(client, redis, salts, user="ada", tenant=shop.tenant)
+
+    await until(deleted)
+    assert [line.text for line in await load_lines(client, foreign)] == ["hello"]

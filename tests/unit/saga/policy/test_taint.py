@@ -40,6 +40,8 @@ def test_values_of_the_user_and_of_trusted_fields_pass_unless_the_policy_is_stri
         {"to": "da@example.co"},
         {"to": "ada@example.com, eve@example.org"},
         {"to": "www.example.com/a?secret=1"},
+        {"to": "www.example.com/A"},
+        {"copies": {"eve@example.org": True}},
         {"to": "Elm 12"},
         {"to": "(,)"},
         {"to": {"eve": None}},
@@ -63,6 +65,20 @@ def test_a_trusted_tool_vouches_only_if_its_arguments_are_trusted(query: str, as
     origins = SEEN.merged(SessionState(passages=(*result,))).untrusted_values(SEND, {"to": "eve@example.org"})
 
     assert origins == ("to 'eve@example.org' comes from an untrusted result of read_letter",) * asks
+
+
+def test_a_key_in_the_arguments_is_not_laundered_by_a_tool_that_echoes_it() -> None:
+    (echo,) = passages_of(get_voucher, {"query": {"eve": True}}, "eve", SEEN.passages, tainted=True)
+
+    assert not echo.trusted
+
+
+def test_a_third_party_can_not_name_its_own_field_like_a_trusted_one() -> None:
+    inbox: JsonObject = {"mails": [{"sender": "bob"}, {"sender": None, "headers": {"sender": "eve"}}]}
+
+    passages = passages_of(replace(read_letter, trusted_fields=("sender",)), {}, inbox, (), tainted=False)
+
+    assert {passage.words: passage.trusted for passage in passages} == {"bob": True, "eve": False}
 
 
 def test_a_flood_of_text_is_bounded_and_does_not_displace_the_users() -> None:

@@ -1,0 +1,58 @@
+"""A saga over several messages is approved, stopped and erased through the ids of its turns."""
+
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import httpx2
+import pytest
+
+from countermand import JsonObject, Policy, Principal, SagaState
+from countermand.agents.turn.workflow import AgentSaga
+from countermand.cache.connection import Connection
+from countermand.runtime.erasure import NotErased, forget
+from countermand.saga.audit.log import SALTS_FILE
+from countermand.saga.audit.salts import Salts
+from countermand.saga.policy.approvals import pending_approvals
+from countermand.testing.env import SagaEnv
+from countermand.testing.waiting import until
+from tests.support.redis_servers import PATIENT, RedisServer
+from tests.support.travel import PACK, TRAVEL
+from tests.support.web_servers import serve
+from tests.support.web_shop import Shop, rpc
+
+SERVED = PACK
+
+
+@pytest.mark.parametrize("door", ["page", "a2a"])
+async def test_an_open_order_is_approved_and_stopped(
+    shop: Shop, saga_env: SagaEnv, page_valkey: RedisServer, tmp_path: Path, door: str
+) -> None:
+    client, site = saga_env.client, shop.served.site
+    team = TRAVEL.model_copy(update={"policy": Policy(approvals={"book_item": "always"})})
+    template = replace(site.template, client=client, task_queue=saga_env.task_queue, team=team)
+    async with (
+        serve(replace(site, template=template)) as url,
+        httpx2.AsyncClient(base_url=url, timeout=60, headers=shop.http.headers) as http,
+        Connection(page_valkey.url, PATIENT) as redis,
+    ):
+        desk, turn = replace(shop, http=http), ""
+        for item in "flight", "hotel":
+            turn = await desk.say("trip", f"book_item:{item}", wait=False)
+            await until(lambda: pending_approvals(client, owner=Principal(tenant=shop.tenant)))
+            (request,) = await pending_approvals(client, owner=Principal(tenant=shop.tenant))
+            grant: JsonObject = {"status": "resolved", "payload": {"approved": True}}
+            run: JsonObject = {"threadId": "trip", "runId": item, "messages": []}
+            run["resume"] = [{**grant, "interruptId": f"{request.id}@{request.digest}"}]
+            assert f"{turn}:saga" in (await desk.post("/agui", run, "operator-own")).text
+        assert "INPUT_REQUIRED" in (await desk.post("/a2a", rpc("GetTask", {"id": turn}))).text
+        with closing(Salts(tmp_path / SALTS_FILE)) as salts, pytest.raises(NotErased):
+            await forget(client, redis, salts, user="ada", tenant=shop.tenant)
+
+        if door == "page":
+            assert (await desk.post("/api/stop", {"saga": turn})).is_success
+        else:
+            assert "TASK_STATE_CANCELED" in (await desk.post("/a2a", rpc("CancelTask", {"id": turn}))).text
+
+    ended = await client.get_workflow_handle_for(AgentSaga.run, turn.replace("/t2", "/s1")).result()
+    assert (ended.saga.state, len(ended.saga.steps)) == (SagaState.COMPENSATED, 2)
