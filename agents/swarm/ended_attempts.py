@@ -21,6 +21,7 @@ LISTED = 1_000
 _LETTERS = {
     Ending.COMMITTED: "c",
     Ending.NO_EFFECT: "n",
+    Ending.OPEN: "o",
     Ending.COMPENSATING: "r",
     Ending.COMPENSATED: "u",
     Ending.NEEDS_ATTENTION: "a",

@@ -39,7 +39,7 @@ class Entry(BaseModel):
     Attributes:
         args: The digest of its arguments; empty if they were invalid.
         call_id: The model's id for it, which only connects it with its message.
-        replaces: The refused call with other arguments that it settles, if it succeeds.
+        replaces: The refused call with other arguments that it settles, if it or its own alternative succeeds.
         interrupts: How many answers the tool's own code has used.
         superseded: It does not count at the end: it is a read, or was refused and then tried again.
         committed_in: The earlier saga that has committed it, if the run is replayed.
@@ -175,7 +175,12 @@ class Ledger:
 
     def refused(self) -> list[Entry]:
         """The calls that are still refused."""
-        replaced = {entry.replaces for entry in self.entries if entry.done or entry.running}
+        replaces = {entry.identity: entry.replaces for entry in self.entries}
+        replaced: set[str] = set()
+        for identity in (entry.identity for entry in self.entries if entry.done or entry.running):
+            earlier = identity
+            while earlier := replaces.pop(earlier, ""):
+                replaced.add(earlier)
         return [entry for entry in self.entries if entry.is_refused and entry.identity not in replaced]
 
     def forgotten(self) -> list[Entry]:
@@ -201,11 +206,13 @@ class Ledger:
             other for other in self.refused() if other.tool == entry.tool and _follows(entry, other, by_model=by_model)
         ]
         if same := next((other for other in tries if other.args == entry.args), None):
-            same.superseded = True
+            same.superseded, entry.replaces = True, same.replaces
         elif invalid := next((other for other in tries if not other.args), None):
             invalid.superseded, entry.replaces = True, invalid.replaces
         elif tries:
-            entry.replaces = tries[0].identity
+            # The last of a series of alternatives represents all of them.
+            followed = {other.replaces for other in self.entries}
+            entry.replaces = min(tries, key=lambda other: other.identity in followed).identity
 
     def _within(self, parent: Position, graph: str) -> list[Entry]:
         return [entry for entry in self.entries if _is_within(entry.position, parent, graph)]

@@ -115,13 +115,13 @@ async def test_a_retry_of_a_call_keeps_its_answer(sagas: Countermand, desk: Desk
 @pytest.mark.parametrize(
     ("script", "booked"),
     [
-        (["rent:car", "rent:van", "rent:bike"], []),
+        (["rent:car", "rent:van", "rent:bike"], ["bike"]),
         (["rent:car rent:van", "rent:bike"], []),
         (["rent:car", "rent:car", "rent:bike"], ["bike"]),
         (["rent:car rent:van", "rent:bike rent:boat"], ["bike", "boat"]),
     ],
 )
-def test_each_refusal_needs_its_own_success(
+def test_a_success_settles_one_series_of_refusals(
     sagas: Countermand, desk: Desk, script: list[str], booked: list[str]
 ) -> None:
     @compensable(undo=desk.cancel)

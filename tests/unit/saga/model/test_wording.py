@@ -62,7 +62,7 @@ async def run_tool(error: Exception) -> ApplicationError:
         raise error
 
     tool = Tool(name="fails", description="", effect=Effect.READ, args=Nothing, result=Nothing, forward=fails)
-    (forward,) = activities_of([tool]).values()
+    forward = activities_of([tool])[tool.name]
     call = StepContext(saga_id="s", step_no=1, key="s:1")
     with pytest.raises(ApplicationError) as caught:
         await ActivityEnvironment().run(forward, StepInput(call=call, args={}))
