@@ -119,11 +119,6 @@ ALL = {
     "simulation that undoes without evidence": _simulated(
         Change("saga/execution/activities.py", "if given[1] is None:", "if False:")
     ),
-    "crash matrix without the shield": Mutation(
-        f"{_MATRIX}[cancel]",
-        EXECUTOR["without the shield"].changes,
-        "it needs attention although all faults are removed",
-    ),
     "crash matrix without the janitor": Mutation(
         f"{_MATRIX}[terminate]",
         (

@@ -44,8 +44,12 @@ async def test_a_cancel_does_not_interrupt_a_running_undo(runner: SagaRunner) ->
         cancel_at=("2 undo begins",),
     )
 
+    history = await runner.client.get_workflow_handle(finished.report.id).fetch_history()
+
     assert finished.report.state is SagaState.COMPENSATED
     assert finished.undone == [2, 1]
+    # An interrupted undo would be retried in the background, with the same end.
+    assert not any(event.HasField("activity_task_cancel_requested_event_attributes") for event in history.events)
 
 
 async def test_a_second_cancel_does_not_stop_the_rollback_of_the_first(runner: SagaRunner) -> None:

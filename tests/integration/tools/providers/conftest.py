@@ -26,7 +26,7 @@ def real_tools() -> Toolset:
 
 
 @pytest.fixture(autouse=True)
-async def _connected(world: WorldUnderTest) -> AsyncGenerator[None]:
+async def connected(world: WorldUnderTest) -> AsyncGenerator[None]:
     async with providers_at(world.url), ACCOUNTS.connected():
         yield
 

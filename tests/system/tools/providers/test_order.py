@@ -12,7 +12,10 @@ from countermand.saga.model.types import Limit, Money
 from countermand.testing import prove_rollback, until
 from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
+from tests.integration.tools.providers.conftest import connected, real_tools, saga_env
 from tests.support.tool_calls import a_call
+
+__all__ = ["connected", "real_tools", "saga_env"]
 
 ORDER = "a small environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 QUOTE, HOLD, LAUNCH, BALANCER, BALANCER_2, RECORDS, ROUTE, _CAPTURE = range(1, 9)
