@@ -23,8 +23,8 @@ with workflow.unsafe.imports_passed_through():
     from countermand.agents.team.definition import CONFIRMED
     from countermand.agents.turn.thinker import tool_schemas
     from countermand.demo.teams import ORDER_TEAM
-    from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT, heartbeats
-    from countermand.saga.model.retries import FORWARD_POLICY
+    from countermand.saga.execution.activities import heartbeats
+    from countermand.saga.model.retries import FORWARD_POLICY, HEARTBEAT_TIMEOUT
     from countermand.saga.model.types import JsonObject, StepContext
 
 PLAIN_GRAPH = "plain-agent"

@@ -24,12 +24,12 @@ from countermand.agents.turn.request import Relay, TurnInput
 from countermand.agents.turn.think import TOOL_MISSING
 from countermand.agents.turn.workflow import TurnResult, describe_settlement, result_of_turn
 from countermand.cache.values import Context, ContextRef, Fact, FactConflict, Facts, PutFact
-from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
 from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ijson import violation
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.sizes import json_bytes
 from countermand.saga.model.types import Principal, SagaReport

@@ -11,10 +11,10 @@ from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlread
 
 from countermand.agents.turn.request import Relay, TurnInput
 from countermand.agents.turn.workflow import ANSWERED, AgentSaga, TurnResult, describe_rollback, result_of_turn
-from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
 from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import initial_state
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 
 _FIRST_CHECK = timedelta(seconds=5)
 """Until it checks that the saga was not terminated; the pauses double."""

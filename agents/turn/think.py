@@ -10,7 +10,7 @@ from countermand.agents.context.history import Compacted, Compaction
 from countermand.agents.context.messages import Message
 from countermand.agents.models.normalize import Thought
 from countermand.agents.team.definition import AgentName
-from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen
 
 THINK = "think"

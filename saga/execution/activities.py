@@ -49,8 +49,6 @@ from countermand.saga.model.values import check_result, load
 from countermand.saga.model.wording import as_one_line
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
-HEARTBEAT_TIMEOUT = timedelta(seconds=3)
-"""A lost worker is noticed after this time; an activity learns of its cancellation with its next heartbeat."""
 
 QUICK = timedelta(seconds=1)
 """How long after its start an undo's activity may undo further steps."""
@@ -108,7 +106,7 @@ def _forward(tool: AnyTool, watcher: Watcher | None, attempts: LateAttempts) -> 
         async with _watched(watcher, call), _attempt(step if activity.info().is_local else None):
             work = attempt(call, load(tool.args, step.args))
             try:
-                payload = await (attempts.run(tool.name, call, work) if may_land_late else work)
+                payload = await (attempts.run(tool, call, work) if may_land_late else work)
             except StillPending as accepted:
                 if activity.info().is_local:
                     raise ToolUnavailable("it is pending, which a regular activity has to record") from None
@@ -181,8 +179,8 @@ def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, att
     async def undo(step: UndoInput) -> UndoOutput:
         began = asyncio.get_running_loop().time()
         async with _attempt():
-            if step.second_check and attempts.still_runs(step.call):
-                raise ToolUnavailable("an attempt at the call is still running")
+            if step.second_check and attempts.may_still_land(step.call):
+                raise ToolUnavailable("an attempt at the call may still take effect")
             try:
                 undone = await _undo_step(step, served, watcher)
             except StillPending as accepted:
@@ -240,7 +238,7 @@ def _probe(tool: AnyTool, attempts: LateAttempts) -> Activity:
 
     @activity.defn(name=probe_name(tool))
     async def probe(step: StepInput) -> ProbeOutput:
-        may_still_land = attempts.still_runs(step.call)
+        may_still_land = attempts.may_still_land(step.call)
         async with _attempt():
             args = step.args
             if step.left_out is not None:

@@ -7,7 +7,6 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError, ApplicationError
 
-from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.history.unrecorded import STEP
@@ -22,7 +21,7 @@ from countermand.saga.model.activity_inputs import (
     probe_name,
 )
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.retries import PROBE_POLICY, CallPolicy
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, PROBE_POLICY, CallPolicy
 from countermand.saga.model.sizes import INLINE_BYTES
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, Money, ProbeAnswer

@@ -10,7 +10,10 @@ from temporalio import activity
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.saga.model.pending import StillPending
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.scope import bound
+from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, JsonObject, StepContext
 from countermand.saga.model.workflow_ids import LATE
 
@@ -36,24 +39,36 @@ class LateAttempts:
     """Follows the attempts of one worker to their real end."""
 
     def __init__(self) -> None:
-        self._running: dict[asyncio.Task[JsonObject], str] = {}
+        self._attempts: dict[asyncio.Task[JsonObject], str] = {}
         self._reports: set[asyncio.Task[None]] = set()
 
-    def still_runs(self, call: StepContext) -> bool:
-        """Whether this worker still runs an attempt at a step."""
-        return call.step_key in self._running.values()
+    def may_still_land(self, call: StepContext) -> bool:
+        """Whether this worker still runs an attempt at a step, or a late one's effect may not be visible yet."""
+        return call.step_key in self._attempts.values()
 
-    async def run(self, tool: str, call: StepContext, attempt: Coroutine[None, None, JsonObject]) -> JsonObject:
+    async def run(self, tool: AnyTool, call: StepContext, attempt: Coroutine[None, None, JsonObject]) -> JsonObject:
         """Make an attempt. If it is cancelled and returns a result all the same, that is reported to its saga."""
+        loop = asyncio.get_running_loop()
+        late_after = loop.time() + HEARTBEAT_TIMEOUT.total_seconds()
+
+        def forget(ended: asyncio.Task[JsonObject]) -> None:
+            accepted = not ended.cancelled() and isinstance(ended.exception(), StillPending)
+            if loop.time() > late_after and not accepted:
+                # The saga counts the window from when it gave the attempt up, which may have been long before its end.
+                loop.call_later(tool.late_window.total_seconds(), self._attempts.pop, ended)
+            else:
+                del self._attempts[ended]
+
         with bound(_followed, value=True):
-            task = asyncio.create_task(attempt, name=tool)
-        self._running[task] = call.step_key
-        task.add_done_callback(self._running.pop)
+            task = asyncio.create_task(attempt, name=tool.name)
+        self._attempts[task] = call.step_key
+        task.add_done_callback(forget)
         try:
             return await asyncio.shield(task)
         except asyncio.CancelledError:
             task.cancel()
-            report = asyncio.create_task(_report(tool, call, task))
+            late_after = min(late_after, loop.time() + _CLEAN_UP_SECONDS)
+            report = asyncio.create_task(_report(tool.name, call, task))
             self._reports.add(report)
             report.add_done_callback(self._reports.discard)
             await asyncio.wait([task], timeout=_CLEAN_UP_SECONDS)

@@ -5,14 +5,14 @@ from datetime import timedelta
 from temporalio import activity, workflow
 from temporalio.client import WorkflowExecutionStatus
 
-from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT, heartbeats
+from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.slim_steps import same_call, slim
 from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import all_steps, describe_workflow
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.recorded_answers import recorded_answer
-from countermand.saga.model.retries import PROBE_POLICY
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, PROBE_POLICY
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Cause, CauseKind, Compensation, Outcome
 from countermand.saga.model.workflow_ids import RECOVER

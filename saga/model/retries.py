@@ -24,6 +24,9 @@ UNDO_POLICY = CallPolicy(max_attempts=UNDO_ATTEMPTS, initial_interval=timedelta(
 """The attempts that the saga's caller waits for: 7.5 seconds, in which a provider can restart."""
 PROBE_POLICY = CallPolicy(max_attempts=3)
 
+HEARTBEAT_TIMEOUT = timedelta(seconds=3)
+"""A lost worker is noticed after this time; an activity learns of its cancellation with its next heartbeat."""
+
 LOCK_TIMEOUT = timedelta(seconds=30)
 """How long a call waits for what other sagas hold."""
 

@@ -6,11 +6,10 @@ from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError
 
-from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.activity_inputs import OwnsInput, owns_name
 from countermand.saga.model.errors import PolicyRefused
-from countermand.saga.model.retries import PROBE_POLICY
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, PROBE_POLICY
 from countermand.saga.policy.calls import Call
 from countermand.saga.policy.ownership import MAX_ID, needed_by_owns, used_ids
 from countermand.saga.policy.simulated_values import is_simulated

@@ -15,7 +15,7 @@ from temporalio.exceptions import ActivityError, ApplicationError, ApplicationEr
 from countermand.saga.audit.chain import Signer
 from countermand.saga.audit.entries import digest
 from countermand.saga.audit.signatures import sign
-from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT, heartbeats, result_payload
+from countermand.saga.execution.activities import heartbeats, result_payload
 from countermand.saga.execution.completion_handler import (
     INVALID,
     NOT_AWAITED,
@@ -28,6 +28,7 @@ from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import UNFINISHED, Compensation, Effect, JsonObject, Outcome, SagaOptions, SagaState

@@ -5,7 +5,7 @@ from datetime import timedelta
 from temporalio import workflow
 from temporalio.common import RetryPolicy
 
-from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.sweep import Sweep, SweepInput, sweep_activity
 

@@ -8,7 +8,7 @@ from temporalio.client import Client
 
 from countermand import Frozen, Guarantees, PlannedStep, SagaState, StepContext, Undone, compensable
 from countermand.demo.testing import WorldUnderTest
-from countermand.saga.execution.activities import HEARTBEAT_TIMEOUT
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from tests.support.served_tools import served
 
 
