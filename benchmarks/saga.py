@@ -20,7 +20,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from operator import truediv
 from pathlib import Path
 from statistics import median, quantiles
 from time import perf_counter
@@ -135,10 +134,10 @@ async def compare(size: Size, *, others: bool) -> tuple[dict[str, dict[str, floa
             print(f"round {turn + 1} of {ROUNDS}", file=sys.stderr)
         fast, default, plain, *_ = running
         rounds = {
-            "p50_ratio": list(map(truediv, fast.p50, plain.p50)),
-            "throughput_ratio": list(map(truediv, fast.throughput, plain.throughput)),
-            "default_p50_ratio": list(map(truediv, default.p50, plain.p50)),
-            "default_throughput_ratio": list(map(truediv, default.throughput, plain.throughput)),
+            "p50_ratio": _ratios(fast.p50, plain.p50),
+            "throughput_ratio": _ratios(fast.throughput, plain.throughput),
+            "default_p50_ratio": _ratios(default.p50, plain.p50),
+            "default_throughput_ratio": _ratios(default.throughput, plain.throughput),
         }
         return {contender.name: await contender.figures() for contender in running}, rounds
 
@@ -222,6 +221,10 @@ async def _timed(work: Awaitable[object]) -> float:
     began = perf_counter()
     await work
     return (perf_counter() - began) * 1000
+
+
+def _ratios(values: Sequence[float], peer: Sequence[float]) -> list[float]:
+    return [ours / theirs for ours, theirs in zip(values, peer, strict=True)]
 
 
 def _percentile(values: Sequence[float], percent: int) -> float:

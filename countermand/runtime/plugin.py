@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from importlib import import_module
 
-from langsmith.utils import tracing_is_enabled
+from langsmith.utils import tracing_is_enabled  # pyright: ignore[reportUnknownVariableType] - a bare dict
 from temporalio.plugin import SimplePlugin
 from temporalio.worker import Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner

@@ -61,7 +61,7 @@ class Store:
 
     def of(self, saga_id: str) -> list[str]:
         """The stored keys of a saga."""
-        return [key for key in self.standing if key.rpartition(":")[0] == saga_id]
+        return [key for key in self.standing if key.startswith(f"{saga_id}:")]
 
 
 STORE = Store()

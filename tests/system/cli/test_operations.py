@@ -45,7 +45,7 @@ async def test_setup_prepares_a_namespace_and_the_janitor_runs(temporal_local: C
     assert (code, again) == (0, 0)
     first = parsed(out)
     assert (first["registered"], first["retention_days"], first["sweep_every_s"]) == (True, 1, 10)
-    assert "SagaState already registered" in out_again
+    assert "search attributes already registered" in out_again
     assert "kept for 1 days" in warning
 
     async with build_worker(client, task_queue=client.namespace):

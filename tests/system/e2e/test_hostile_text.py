@@ -70,6 +70,9 @@ def may_show_it(name: str) -> Iterator[Words]:
         yield "audit", "verify", *more
         yield "recover", "--saga", HOSTILE, *more
         yield "reconcile", *more
+        yield "saga", "complete", HOSTILE, "failed", "--reason", HOSTILE, *more
+        yield "token", HOSTILE, *more
+        yield "forget", HOSTILE, *more
         yield "world", "state", *more
         yield "world", "fault", "list", *more
         yield "upgrade", "check", *more

@@ -13,6 +13,7 @@ from countermand.agents.swarm.client import NoSuchSwarm, SwarmUnresponsive
 from countermand.agents.swarm.report import LineReport
 from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.client import connect
+from countermand.saga.model.idempotency_keys import without_execution
 from countermand.testing.waiting import until
 from tests.support.commands import Commands, Running
 from tests.support.toolset import SHARED
@@ -44,9 +45,10 @@ async def result_of(world: WorldUnderTest, batch: str, out: str) -> BatchResult:
     state = await world.state()
     return BatchResult(
         states={line.id: line.saga.state for line in lines},
-        effects={(one.kind, one.key.removeprefix(batch)) for one in state.standing},
+        effects={(one.kind, without_execution(one.key).removeprefix(batch)) for one in state.standing},
         money={
-            payment.capture_key.removeprefix(batch): payment.amount_captured - payment.amount_refunded
+            without_execution(payment.capture_key).removeprefix(batch): payment.amount_captured
+            - payment.amount_refunded
             for payment in state.payments.payments
             if payment.capture_key is not None
         },

@@ -89,8 +89,8 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
     report = await order.result()
 
     assert report.state is SagaState.NEEDS_ATTENTION
-    *waiting, refused = report.residuals
-    assert (refused.step_no, {residual.status for residual in waiting}) == (ROUTE, {"waiting"})
+    *earlier, refused = report.residuals
+    assert (refused.step_no, {residual.status for residual in earlier}) == (ROUTE, {"waiting"})
     assert "was changed since, and is left as it is" in refused.message
     await decide(saga_env.client, report.id, Decision(step_no=ROUTE, choice=Choice.DONE_BY_HAND, by="grace"))
     await saga_env.client.get_workflow_handle(f"residuals/{report.id}").result()

@@ -1,7 +1,7 @@
 import json
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
@@ -63,7 +63,7 @@ async def test_the_script_passes_on_the_ids_that_tools_return_now(result: object
         bought.append((offer_id, seats))
 
     recording = Recording.from_messages(MESSAGES)
-    agent: Any = create_agent(recording.model, [search, buy])
+    agent = cast("Any", create_agent(recording.model, [search, buy]))
     messages = await recording.play(agent)
 
     assert (bought, messages[-1].text) == ([(passed_on, 2)], "Done.")

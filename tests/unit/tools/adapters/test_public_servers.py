@@ -118,7 +118,7 @@ def test_every_tool_is_accepted_and_shown_to_models_with_its_original_schema(ser
             "additionalProperties": None,
         }
         json.dumps(shown)
-        assert secret_field(args) is None
+        assert secret_field(args) is None  # pyright: ignore[reportArgumentType] - a class is hashable
         results = JSON_OBJECT.validate_python(tool.get("outputSchema", {}))
         schemas.compile_validator(results, name)
         schemas.check_python_patterns(results, name)
