@@ -9,8 +9,8 @@ import asyncio
 import json
 import sys
 import tempfile
-from collections.abc import Mapping
-from contextlib import AsyncExitStack
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
@@ -95,8 +95,9 @@ class Bench:
         return speeds
 
 
-async def compare(names: list[str]) -> dict[str, Result]:
-    """Compare contenders, on one Temporal server and one world."""
+@asynccontextmanager
+async def new_bench() -> AsyncGenerator[Bench]:
+    """Run a Temporal server and a world."""
     async with AsyncExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         (folder / "logs").mkdir()
@@ -105,10 +106,20 @@ async def compare(names: list[str]) -> dict[str, Result]:
         await stack.enter_async_context(run_servers(*started))
         endpoints = servers.endpoints_of(settings, ports)
         environment = {"WORLD_URL": endpoints.world_url, "TEMPORAL_HOST": endpoints.temporal_host}
-        bench = Bench(WorldUnderTest(endpoints.world_url), folder, environment)
-        verdicts = {name: await bench.judge_all(name) for name in names}
+        yield Bench(WorldUnderTest(endpoints.world_url), folder, environment)
+
+
+async def compare(names: list[str]) -> dict[str, Result]:
+    """Judge the contenders side by side, since faults mostly wait; then time them on the same servers."""
+    for name in names:
+        # Installing blocks the event loop, so it must not overlap with a fault.
+        interpreter(CONTENDERS[name])
+    async with AsyncExitStack() as stack:
+        benches = [await stack.enter_async_context(new_bench()) for _ in names]
+        verdicts = dict(zip(names, await asyncio.gather(*map(Bench.judge_all, benches, names)), strict=True))
+    async with new_bench() as bench:
         speeds = await bench.time_all(names)
-        return {name: Result.of(CONTENDERS[name], verdicts[name], speeds[name]) for name in names}
+    return {name: Result.of(CONTENDERS[name], verdicts[name], speeds[name]) for name in names}
 
 
 def main() -> None:
