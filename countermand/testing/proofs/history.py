@@ -218,7 +218,7 @@ class _Reader:
         result = event.activity_task_completed_event_attributes.result
         if (await decode(self._converter, result, UndoOutput)).pending if success else no in self._pending_undos:
             self._pending_undos.add(no)
-            self._trace.undo_pending(no, independent=self._independent)
+            self._trace.undo_pending(no, independent=self._independent, blind=self._blind)
             return
         self._trace.undone(no, success=success, independent=self._independent, blind=self._blind)
         if success:

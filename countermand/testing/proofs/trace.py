@@ -88,14 +88,14 @@ class Trace:
 
         self._follow(f"the undo of step {no + 1} ends", self._runs, after)
 
-    def undo_pending(self, no: int, *, independent: Collection[int]) -> None:
+    def undo_pending(self, no: int, *, independent: Collection[int], blind: Collection[int]) -> None:
         """An undo has not finished. A saga that continues checks it again; a rollback hands it over."""
         checked_again = {
             executor.change(run, no, undo="due") if run.steps[no].undo == "sent" else run
             for run in self._runs
             if run.state != "compensating"
         }
-        self.undone(no, success=False, independent=independent)
+        self.undone(no, success=False, independent=independent, blind=blind)
         self._runs |= checked_again
 
     def cancelled(self) -> None:

@@ -51,3 +51,9 @@ def test_a_lagging_probe_does_not_hide_an_attempt_that_has_just_ended() -> None:
     plan = Plan(steps=(PlannedStep(tool="sim_enrol"),))
     for seed in range(24):
         run(plan, Faults(Random(seed), first=("paused",)), cancelled_after=None)  # noqa: S311 - not a secret
+
+
+def test_a_step_in_doubt_does_not_wait_for_a_pending_undo() -> None:
+    plan = Plan(steps=((PlannedStep(tool="sim_write"), PlannedStep(tool="sim_build")),))
+    for seed in range(24):
+        run(plan, Faults(Random(seed), first=("no answer",)), cancelled_after=None)  # noqa: S311 - not a secret
