@@ -39,7 +39,7 @@ class Mark:
     resource: str
     name: str
     shared: bool
-    change: Change | None = None
+    change: Change | None = field(default=None, repr=False)  # a logged exception must not show the row
 
 
 @dataclass
