@@ -53,7 +53,7 @@ class LockService:
                 id=LOCKS,
                 task_queue=LOCKS,
                 id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
-                task_timeout=timedelta(seconds=3),
+                task_timeout=timedelta(seconds=5),
             )
             answer = await client.execute_update_with_start_workflow(
                 LocksWorkflow.request, request, start_workflow_operation=start

@@ -14,6 +14,9 @@ LOCKS = "countermand/locks"
 ANSWER = "countermand.lock_answer"
 """The signal that ends a saga's wait."""
 
+_MAX_EVENTS = 300
+"""After a worker dies, every lock waits until another has replayed the history, which must fit into one task."""
+
 
 @workflow.defn(name="LocksWorkflow")
 class LocksWorkflow:
@@ -30,7 +33,7 @@ class LocksWorkflow:
         """Run forever."""
         # A cancel must not release every lock.
         with suppress(asyncio.CancelledError):
-            await workflow.wait_condition(workflow.info().is_continue_as_new_suggested)
+            await workflow.wait_condition(lambda: workflow.info().get_current_history_length() > _MAX_EVENTS)
         await workflow.wait_condition(lambda: not self._answering and workflow.all_handlers_finished())
         workflow.continue_as_new(table)
 
