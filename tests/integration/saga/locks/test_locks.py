@@ -183,3 +183,22 @@ async def test_a_cancelled_waiter_makes_no_call(env: SagaEnv, tool: str) -> None
     pause.end()
     await holder.result()
     assert pages["a"] == "1"
+
+
+async def test_a_lock_is_kept_when_the_table_starts_a_new_history(env: SagaEnv) -> None:
+    holder = await env.run_plan(append("!"), REFUSED)
+    locks = env.client.get_workflow_handle(LOCKS)
+    first_run = (await locks.describe()).run_id
+
+    for _ in range(300):
+        await locks.signal(LocksWorkflow.release, [])
+
+    async def has_continued() -> bool:
+        return (await locks.describe()).run_id != first_run
+
+    await until(has_continued)
+    await env.run_plan(append("x", tool="append_now"))
+
+    assert pages["a"] == "!"
+    await decide(env.client, holder.id, Decision(step_no=1, choice=Choice.DONE_BY_HAND, by="grace"))
+    await env.client.get_workflow_handle(f"residuals/{holder.id}").result()

@@ -176,7 +176,9 @@ async def test_a_custom_validator_that_raises_refuses_the_call_and_earlier_steps
     started = await desk.start_turn("Do it", model=script(CHARGE, wrong, COMMIT, BYE), team=Team(agents=(clerk,)))
     result = await started.result()
 
-    assert errors(result) == ["not run: the arguments can't be checked: KeyError: 'eve'"]
+    assert errors(result) == [
+        "not run: the arguments can't be checked: KeyError: 'eve'. Next, call look_up_name again, with name."
+    ]
     assert result.saga.state is SagaState.COMMITTED
 
 
