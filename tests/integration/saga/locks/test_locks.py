@@ -191,7 +191,7 @@ async def test_a_lock_is_kept_when_the_table_starts_a_new_history(env: SagaEnv) 
     first_run = (await locks.describe()).run_id
 
     for _ in range(300):
-        await locks.signal(LocksWorkflow.release, [])
+        await locks.signal(LocksWorkflow.release, ["another step"])
 
     async def has_continued() -> bool:
         return (await locks.describe()).run_id != first_run
