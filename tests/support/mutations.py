@@ -81,8 +81,9 @@ EXECUTOR = {
 
 SAMPLE = {
     **EXECUTOR,
-    "simulation without the wait for a provider that accepts late calls": _simulated(
-        Change("saga/execution/undo.py", "if waited < step.tool.late_window:", "if False:")
+    "simulation without the wait for a provider that accepts late calls": Mutation(
+        "tests/integration/simulation/test_simulation.py::test_no_attempt_that_a_retry_overtook_remains",
+        (Change("saga/execution/undo.py", "if waited < step.tool.late_window:", "if False:"),),
     ),
 }
 """Every guarantee of the executor, and one proof that the simulation can fail."""

@@ -19,7 +19,7 @@ PARTS = 8
 
 @pytest.mark.parametrize("part", range(PARTS))
 def test_every_simulated_saga_ends_whole(part: int, full: bool, pytestconfig: pytest.Config) -> None:
-    count = (100_000 if full else 200) // PARTS
+    count = (100_000 if full else 400) // PARTS
     first = int(str(pytestconfig.getoption("--hypothesis-seed"))) + part * count
     for seed in range(first, first + count):
         simulate(seed)
