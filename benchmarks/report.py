@@ -49,7 +49,6 @@ FIGURES = (
     Figure("Your own graph: latency", "own_graph.py", "p50_ratio", 0.6),
     Figure("Your own graph: throughput", "own_graph.py", "throughput_ratio", 1.5),
     Figure("Your own graph in a swarm: throughput", "graph_swarm.py", "throughput_ratio", 1.3),
-    Figure("Your own graph over a batch: throughput", "graph_swarm.py", "throughput_ratio", 1.3),
     Figure("A plan: latency", "saga.py", "default_p50_ratio"),
     Figure("A plan: throughput", "saga.py", "default_throughput_ratio"),
     Figure("A plan, opt-in fast path, no audit: latency", "saga.py", "p50_ratio"),
@@ -58,13 +57,11 @@ FIGURES = (
     Figure(
         "A team's swarm, 500 ms model: throughput", "swarm.py --model-ms 500 --concurrency 6", "throughput_ratio", 0.95
     ),
-    Figure("One hot counter, against separate rows: throughput", "contention.py", "throughput_ratio", 0.8),
-    Figure("An uncontended lock, against a step: latency", "contention.py", "lock_ratio", 2),
-    Figure("A chat among 2,000 waiting sagas, against none: p95", "waiting.py", "p95_ratio", 1.2),
+    Figure("A chat among waiting sagas: p95", "waiting.py", "p95_ratio", 1.2),
     Figure("Context over MCP: latency", "context_cache.py", "mcp_p50_ratio", 1.25),
     Figure("One hot counter: throughput", "contention.py", "throughput_ratio", 0.8),
     Figure("A free lock: latency", "contention.py", "lock_ratio", 2),
-    Figure("Searching 100,000 orders, against 1,000: latency", "order_list.py", "worst_ratio", 2),
+    Figure("Searching many orders: latency", "order_list.py", "worst_ratio", 2),
 )
 
 Results = dict[Figure, list[float]]
