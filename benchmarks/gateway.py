@@ -12,7 +12,7 @@ from pathlib import Path
 
 from countermand import Plan, PlannedSaga, PlannedStep
 from countermand.testing import temporal_local
-from tests.support.gateways import open_gateway, open_store
+from tests.support.mcp.gateways import open_gateway, open_store
 
 ROUNDS, CALLS = 15, 10
 

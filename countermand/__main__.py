@@ -2,7 +2,7 @@
 
 import gc
 
-from countermand.cli.signals import exit_on_signal
+from countermand.cli.terminal.signals import exit_on_signal
 
 
 def main() -> None:

@@ -19,12 +19,19 @@ from typing import TYPE_CHECKING, cast
 from cyclopts import App, CycloptsError, Parameter, UnknownCommandError
 
 from countermand._extras import install_command
-from countermand.cli import interruption
-from countermand.cli.console import BROKEN_PIPE, ERROR, EXIT_CODES, USAGE, CommandError, stderr
-from countermand.cli.escaping import one_line
-from countermand.cli.secrets_folder import load_secrets
-from countermand.cli.streams import DEBUG, OutputBroken, TerminalClosed, debugging, prepare_streams, silence_libraries
-from countermand.cli.utf8_input import check_arguments, check_environment
+from countermand.cli.options.secrets_folder import load_secrets
+from countermand.cli.terminal import interruption
+from countermand.cli.terminal.console import BROKEN_PIPE, ERROR, EXIT_CODES, USAGE, CommandError, stderr
+from countermand.cli.terminal.escaping import one_line
+from countermand.cli.terminal.streams import (
+    DEBUG,
+    OutputBroken,
+    TerminalClosed,
+    debugging,
+    prepare_streams,
+    silence_libraries,
+)
+from countermand.cli.terminal.utf8_input import check_arguments, check_environment
 
 if TYPE_CHECKING:
     from pydantic_core import ErrorDetails
@@ -41,7 +48,7 @@ Example: countermand chat""",
 # The help texts are here so that the overview does not import the commands.
 for _place, _help in (
     (
-        "chat:chat",
+        "chat.command:chat",
         """Chat with a team of agents. Each turn is one saga: committed, or undone completely.
 
         The exit code is that of the worst turn; 5 if no turn had an effect, for example because it only quoted a price.
@@ -57,7 +64,7 @@ for _place, _help in (
         """,
     ),
     (
-        "users:token",
+        "token:token",
         """Create a static token for a script or a person. The file of users gets only its hash.
 
         Example: countermand token ada --role approver >> users.yaml
@@ -96,7 +103,7 @@ for _place, _help in (
         """,
     ),
     (
-        "resolve:saga",
+        "saga:saga",
         """List and show sagas, revoke committed ones, and resolve steps that could not be undone.
 
         Example: countermand saga show chat-1a2b3c4d/t2
@@ -124,7 +131,7 @@ for _place, _help in (
         """,
     ),
     (
-        "swarm:swarm",
+        "swarm.command:swarm",
         """Run a batch file, one saga per line: resumable, with a concurrency limit and a report.
 
         The exit code is that of the worst line: 0 committed, 5 no effect, 2 invalid line, 3 compensated, 4 needs
@@ -230,7 +237,7 @@ for _place, _help in (
         """,
     ),
 ):
-    app.command(f"countermand.cli.{_place}", name=_place.partition(":")[2].replace("_", "-"), help=_help)
+    app.command(f"countermand.cli.commands.{_place}", name=_place.partition(":")[2].replace("_", "-"), help=_help)
 for _entry in entry_points(group="countermand.commands"):
     _entry.load()(app)
 

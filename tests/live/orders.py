@@ -8,7 +8,7 @@ from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.turn.ending import Ending
 from countermand.demo.teams import WHOLE_ORDERS
 from countermand.demo.testing import DemoEnv
-from tests.support.planned_orders import active_kinds
+from tests.support.sagas.planned_orders import active_kinds
 
 ORDER = "I order a small environment in eu-west for ada@example.com at ada.example.dev, with one load balancer."
 WHOLE_ORDER = ["cluster", "load_balancer", "message", "payment", "reservation", "route"]

@@ -16,7 +16,15 @@ from typing import NamedTuple
 from countermand.__main__ import main
 
 _FORKS = multiprocessing.get_context("forkserver")
-_FORKS.set_forkserver_preload([__name__, *(f"countermand.cli.{name}" for name in ("main", "chat", "swarm", "worker"))])
+_FORKS.set_forkserver_preload(
+    [
+        __name__,
+        *(
+            f"countermand.cli.{name}"
+            for name in ("main", "commands.chat.command", "commands.swarm.command", "commands.worker")
+        ),
+    ]
+)
 
 
 class Launch(NamedTuple):

@@ -3,16 +3,9 @@
 from countermand.agents.team.packs import Pack
 from countermand.demo.pack import DEMO
 from countermand.tools.builtin.toolset import BUILTIN
-from tests.support import (
-    account_payments,
-    bulky_tools,
-    cashier,
-    custom_pack,
-    faulty_tools,
-    row_tools,
-    sql_shop,
-    unfenced_tools,
-)
+from tests.support.models import cashier
+from tests.support.providers import account_payments, bulky_tools, custom_pack, faulty_tools, row_tools, unfenced_tools
+from tests.support.sql import shop as sql_shop
 
 SHARED = Pack(
     BUILTIN,

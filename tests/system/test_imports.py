@@ -24,7 +24,7 @@ def test_an_import_does_not_load_unneeded_packages(imported: str, absent: set[st
 
 def test_a_worker_with_its_own_tools_does_not_import_the_demo() -> None:
     program = (
-        "import sys, countermand.cli.main, countermand.cli.worker as worker;"
+        "import sys, countermand.cli.main, countermand.cli.commands.worker as worker;"
         "countermand.CountermandPlugin(worker.load_tools('countermand.tools.builtin.toolset:BUILTIN'));"
         "print(*sorted(name for name in sys.modules if name.startswith('countermand.demo.')))"
     )

@@ -2,7 +2,7 @@
 
 from cyclopts import App
 
-from countermand.cli.replay import replay
+from countermand.cli.commands.replay import replay
 
 
 def add_commands(app: App) -> None:

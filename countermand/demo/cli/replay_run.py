@@ -8,9 +8,18 @@ from cyclopts import Parameter
 from pydantic import ValidationError
 
 from countermand.agents.team.loading import load_tools
-from countermand.cli.console import COMMITTED, ERROR, USAGE, CommandError, Json, exit_code_of, print_json, stdout
-from countermand.cli.escaping import one_line
-from countermand.cli.replay_bundles import Workflows, workflow_named
+from countermand.cli.commands.replay_bundles import Workflows, workflow_named
+from countermand.cli.terminal.console import (
+    COMMITTED,
+    ERROR,
+    USAGE,
+    CommandError,
+    Json,
+    exit_code_of,
+    print_json,
+    stdout,
+)
+from countermand.cli.terminal.escaping import one_line
 from countermand.demo.rerun import WorldRerun, run_in_world
 from countermand.demo.world.control import list_operations
 from countermand.demo.world.faults import FaultRequest

@@ -12,9 +12,9 @@ from pydantic import JsonValue, TypeAdapter, ValidationError
 from rich.table import Table
 from sqlalchemy.exc import DatabaseError
 
-from countermand.cli import interruption
-from countermand.cli.console import USAGE, CommandError, Json, print_json, print_progress, stdout
-from countermand.cli.listening import listen_on
+from countermand.cli.options.listening import listen_on
+from countermand.cli.terminal import interruption
+from countermand.cli.terminal.console import USAGE, CommandError, Json, print_json, print_progress, stdout
 from countermand.demo.world.access import LOOPBACK
 from countermand.demo.world.control import State, known_operation, list_operations, unknown_operation
 from countermand.demo.world.errors import ErrorBody

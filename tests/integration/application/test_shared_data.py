@@ -8,8 +8,8 @@ import pytest
 from countermand import Countermand, Execution, SagaRolledBack, ToolRefused, tool_for
 from tests.integration.tools.sql.conftest import other, url
 from tests.support.own_graphs import GO, Desk, chain
-from tests.support.sql_bank import SCHEMA, set_balance_now
-from tests.support.sql_calls import OtherProgram
+from tests.support.sql.bank import SCHEMA, set_balance_now
+from tests.support.sql.calls import OtherProgram
 
 __all__ = ["other", "url"]
 

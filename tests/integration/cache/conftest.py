@@ -9,7 +9,7 @@ from redis.asyncio import Redis
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from tests.support.redis_servers import PATIENT, RedisServer, valkey_program
+from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
 
 @pytest.fixture(scope="package")

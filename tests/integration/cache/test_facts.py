@@ -12,8 +12,8 @@ from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
 from countermand.cache.values import CacheCounters, Fact, Facts, PutFact
 from countermand.saga.model.types import JsonObject
-from tests.support.redis_servers import RedisServer
-from tests.support.sessions import Sessions
+from tests.support.mcp.sessions import Sessions
+from tests.support.servers.redis_servers import RedisServer
 
 KEY = "cm:{default/s1}:facts:2"
 

@@ -11,7 +11,7 @@ from countermand.cache.feed import Feed
 from countermand.cache.values import CacheCounters, ContextRef, FeedLost
 from countermand.testing.waiting import until
 from tests.support.contexts import KEY, context
-from tests.support.redis_servers import PATIENT, RedisServer
+from tests.support.servers.redis_servers import PATIENT, RedisServer
 
 GOOD = context()
 

@@ -10,7 +10,7 @@ from countermand.cache.connection import Connection
 from countermand.cache.encoding import Encoding
 from countermand.cache.feed import Feed
 from countermand.cache.values import FeedEvent, FeedLost
-from tests.support.redis_servers import PATIENT, RedisServer
+from tests.support.servers.redis_servers import PATIENT, RedisServer
 
 KEY = "cm:{default/s1}:feed:1"
 

@@ -14,8 +14,8 @@ from countermand.cache.mcp_server import create_server
 from countermand.cache.values import CacheCounters
 from countermand.saga.model.types import JsonObject
 from tests.support.contexts import context
-from tests.support.redis_servers import PATIENT, RedisServer
-from tests.support.sessions import SAGA, Sessions
+from tests.support.mcp.sessions import SAGA, Sessions
+from tests.support.servers.redis_servers import PATIENT, RedisServer
 
 Mcp = Client[FastMCPTransport]
 

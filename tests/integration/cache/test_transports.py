@@ -22,11 +22,11 @@ from countermand.servers.access.tokens import token_hash
 from countermand.servers.access.users import Permission, Role, User
 from countermand.servers.sessions import TOOL_RULES
 from tests.support.contexts import context
-from tests.support.redis_servers import RedisServer
-from tests.support.sessions import Sessions
+from tests.support.mcp.sessions import Sessions
+from tests.support.servers.redis_servers import RedisServer
 
 TOKEN = "a token for tests"  # noqa: S105 - only for this test's server
-MODULE = ["-m", "tests.support.mcp_client"]
+MODULE = ["-m", "tests.support.mcp.cache_server"]
 LIST_TOOLS: JsonObject = {"jsonrpc": "2.0", "id": 1, "method": "tools/list"}
 INITIALIZE: JsonObject = {
     "jsonrpc": "2.0",

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from countermand.cli import interruption
+from countermand.cli.terminal import interruption
 
 
 @pytest.fixture(autouse=True)

@@ -21,8 +21,8 @@ from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.testing.waiting import until
 from tests.support.commands import Commands
-from tests.support.planned_orders import EFFECTS
-from tests.support.redis_servers import RedisServer, valkey_program
+from tests.support.sagas.planned_orders import EFFECTS
+from tests.support.servers.redis_servers import RedisServer, valkey_program
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 

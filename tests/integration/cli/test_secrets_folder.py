@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from countermand.cli.console import CommandError
-from countermand.cli.secrets_folder import SECRETS_FOLDER, load_secrets
+from countermand.cli.options.secrets_folder import SECRETS_FOLDER, load_secrets
+from countermand.cli.terminal.console import CommandError
 
 
 def test_each_file_named_like_a_variable_sets_it(tmp_path: Path) -> None:

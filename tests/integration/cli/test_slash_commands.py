@@ -6,7 +6,7 @@ import pytest
 from rich.console import Console
 
 from countermand import CountermandError
-from countermand.cli.slash_commands import run_command
+from countermand.cli.commands.chat.slash_commands import run_command
 from countermand.demo.simulator import WorldSimulator
 from countermand.demo.testing import WorldUnderTest
 

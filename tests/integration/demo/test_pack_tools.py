@@ -14,7 +14,7 @@ from countermand.demo.payments import AuthorizePayment, CapturePayment, authoriz
 from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import ProbeAnswer
-from tests.support.demo_packs import (
+from tests.support.providers.demo_packs import (
     ORDER,
     authorization_args,
     balancers,

@@ -8,7 +8,16 @@ from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, ProbeAnswer, Probed
-from tests.support.demo_packs import COMPENSABLE, IRREVERSIBLE, Arguments, forward, probe, reservation_args, step, undo
+from tests.support.providers.demo_packs import (
+    COMPENSABLE,
+    IRREVERSIBLE,
+    Arguments,
+    forward,
+    probe,
+    reservation_args,
+    step,
+    undo,
+)
 
 pytestmark = pytest.mark.usefixtures("providers")
 

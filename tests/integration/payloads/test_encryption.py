@@ -30,8 +30,8 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.replay.bundle import record
 from countermand.testing.replay.check import check
-from tests.support.namespaces import new_namespace
-from tests.support.planned_orders import ORDER_PLAN
+from tests.support.sagas.planned_orders import ORDER_PLAN
+from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
 
 OLD, NEW = os.urandom(32), os.urandom(32)

@@ -23,8 +23,8 @@ from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.replay.bundle import record
 from countermand.testing.waiting import until
-from tests.support.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
-from tests.support.namespaces import new_namespace
+from tests.support.providers.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
+from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
 
 SIZE = 5_000_000

@@ -21,7 +21,7 @@ from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.types import Compensation
 from countermand.saga.recovery.namespace import register_search_attributes
-from tests.support.namespaces import new_namespace
+from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
 
 

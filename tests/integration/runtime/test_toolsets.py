@@ -14,8 +14,8 @@ from temporalio.worker import Replayer, Worker
 
 from countermand import CountermandPlugin, StepContext, Toolset
 from countermand.saga.model.scope import bound
-from tests.support.account_tools import CHARGES, Charge, charged
-from tests.support.account_workflow import ChargeAccount
+from tests.support.providers.account_tools import CHARGES, Charge, charged
+from tests.support.sagas.account_workflow import ChargeAccount
 
 
 async def worker_of(server: Client, tools: Toolset) -> Worker:

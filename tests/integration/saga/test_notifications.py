@@ -15,7 +15,7 @@ from countermand.saga.recovery.stuck import StuckCause, stuck_workflows
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from tests.support.webhooks import webhook
+from tests.support.servers.webhooks import webhook
 
 ENTRIES = SagaEntries(saga_id="order-7", entries=(RevokeEntry(seq=1, time=datetime.now(UTC), actor="user"),))
 """The workers of these tests have no log, so every append fails."""

@@ -22,7 +22,7 @@ from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
 from countermand.testing.env import Steps
 from countermand.testing.waiting import until
-from tests.support.planned_orders import CAPTURE, ORDER_PLAN, QUOTE
+from tests.support.sagas.planned_orders import CAPTURE, ORDER_PLAN, QUOTE
 
 FIRST = ORDER_PLAN[:3]
 

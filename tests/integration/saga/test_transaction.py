@@ -7,7 +7,7 @@ from temporalio.exceptions import ApplicationError
 from countermand import Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.types import Outcome
 from countermand.testing.waiting import until
-from tests.support.hand_written import (
+from tests.support.sagas.hand_written import (
     ContinuesAsNew,
     DoesNotCatchTheRollback,
     HasTwoTransactions,
@@ -16,7 +16,7 @@ from tests.support.hand_written import (
     TimesOut,
     WaitsForAnUnregisteredActivity,
 )
-from tests.support.saga_runner import SagaRunner
+from tests.support.sagas.runner import SagaRunner
 
 
 async def test_a_bug_is_reported_and_rolls_the_saga_back(runner: SagaRunner) -> None:

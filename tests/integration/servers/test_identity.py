@@ -12,7 +12,8 @@ from joserfc import jwt
 from joserfc.jwk import ECKey, KeySet, OctKey
 from starlette.responses import JSONResponse
 
-from countermand.cli.users import open_door, token
+from countermand.cli.commands.token import token
+from countermand.cli.options.users import open_door
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.door import Door

@@ -36,8 +36,8 @@ from tests.integration.simulation.server import Server
 from tests.integration.simulation.tools import REFUSES_UNDOS, TOOLS
 from tests.integration.simulation.worker import Workers
 from tests.integration.simulation.workflow import replayed
-from tests.support.invariants import Judge
-from tests.support.scripted_saga import Do, Script
+from tests.support.sagas.invariants import Judge
+from tests.support.sagas.scripted_saga import Do, Script
 
 ENDS_WITHIN = 6 * 3600.0
 """Simulated seconds within which every saga must end, and after which nothing is on its way any more."""

@@ -14,8 +14,8 @@ from temporalio.client import Client
 
 from countermand.agents.conversation.state import Say
 from countermand.agents.models.usage import ModelCost
-from tests.support.own_team import chat_with
-from tests.support.signing_providers import SigningProviders, serve_signing_providers, signature_of
+from tests.support.models.own_team import chat_with
+from tests.support.models.signing_providers import SigningProviders, serve_signing_providers, signature_of
 
 MODELS: dict[str, tuple[str, dict[str, Any]]] = {
     "anthropic": ("anthropic:claude-haiku-4-5", {"thinking": {"type": "enabled", "budget_tokens": 2_000}}),

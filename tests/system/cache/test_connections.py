@@ -13,9 +13,9 @@ from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.values import CacheCounters, FeedEvent
 from countermand.testing.waiting import until
-from tests.support.certificates import write_certificate
 from tests.support.contexts import context
-from tests.support.redis_servers import (
+from tests.support.servers.certificates import write_certificate
+from tests.support.servers.redis_servers import (
     HOST,
     PATIENT,
     RedisServer,

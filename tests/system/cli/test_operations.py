@@ -14,7 +14,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.reconcile import Reconciliation
 from countermand.testing.waiting import until
 from tests.support.commands import Commands
-from tests.support.namespaces import new_namespace
+from tests.support.servers.namespaces import new_namespace
 
 
 async def countermand(client: Client, world: str, *arguments: str) -> tuple[int, str, str]:

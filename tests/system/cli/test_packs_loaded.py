@@ -18,11 +18,11 @@ from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.testing.replay import bundle as bundles
 from countermand.testing.waiting import until
-from tests.support import custom_pack
 from tests.support.commands import CommandResult, Commands
-from tests.support.namespaces import new_namespace
+from tests.support.providers import custom_pack
+from tests.support.servers.namespaces import new_namespace
 
-PACK = "tests.support.custom_pack:TOOLS"
+PACK = "tests.support.providers.custom_pack:TOOLS"
 MISSING = (
     "unknown tool 'spend': load the pack that declares it, by COUNTERMAND_TOOLS=<module:attribute> or by "
     "installing it, for the worker and for this command"

@@ -11,8 +11,8 @@ from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariab
 from langgraph.checkpoint.sqlite import SqliteSaver
 
 from countermand import Countermand, Pack, SagaRolledBack, Team, ToolRefused, compensable
+from tests.support.models.travel import DESK
 from tests.support.own_graphs import GO, THREAD, Scripted
-from tests.support.travel import DESK
 
 HOUR = timedelta(hours=1)
 

@@ -5,8 +5,8 @@ from collections.abc import Awaitable, Callable
 from temporalio.client import WorkflowExecutionStatus
 
 from countermand.testing.waiting import until
-from tests.support.resetting import reset, reset_points
-from tests.support.tcp_proxy import TcpProxy
+from tests.support.sagas.resetting import reset, reset_points
+from tests.support.servers.tcp_proxy import TcpProxy
 from tests.system.crash.cases import Disruption
 from tests.system.crash.holding import Held, NotHeld, described
 from tests.system.crash.testbed import CrashTestbed, elapse

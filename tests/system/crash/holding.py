@@ -16,7 +16,7 @@ from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.world.faults import Fault
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.testing.waiting import DEADLINE, until
-from tests.support.planned_orders import order_plan
+from tests.support.sagas.planned_orders import order_plan
 from tests.system.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Order, Phase
 from tests.system.crash.testbed import CrashTestbed
 

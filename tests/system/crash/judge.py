@@ -8,7 +8,7 @@ from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.types import SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.sagas import read_saga
-from tests.support.planned_orders import EFFECTS
+from tests.support.sagas.planned_orders import EFFECTS
 from tests.system.crash.cases import Disruption, Phase
 from tests.system.crash.holding import Held, described
 from tests.system.crash.testbed import CrashTestbed

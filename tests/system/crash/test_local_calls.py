@@ -11,7 +11,7 @@ from temporalio.api.enums.v1 import PendingWorkflowTaskState
 
 from countermand import Plan, PlannedSaga, SagaOptions
 from countermand.testing.waiting import until
-from tests.support.planned_orders import AUTHORIZE, BALANCER, BALANCER_2, CAPTURE, order_plan
+from tests.support.sagas.planned_orders import AUTHORIZE, BALANCER, BALANCER_2, CAPTURE, order_plan
 from tests.system.crash.cases import SINGLE_ORDER, Case, Disruption, Moment, Order, Phase
 from tests.system.crash.disruptions import disrupt_all, disrupt_one
 from tests.system.crash.holding import TIME_OUT, Held, NotHeld, described

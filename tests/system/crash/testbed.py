@@ -22,7 +22,7 @@ from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor_schedule import schedule_janitor
 from countermand.settings import Settings
 from countermand.testing.waiting import until
-from tests.support.tcp_proxy import TcpProxy, tcp_proxy
+from tests.support.servers.tcp_proxy import TcpProxy, tcp_proxy
 from tests.support.toolset import SHARED
 
 JANITOR_EVERY = timedelta(seconds=1)

@@ -18,9 +18,9 @@ from temporalio.client import Client
 
 from countermand.demo.testing import WorldUnderTest
 from countermand.testing.waiting import until
-from tests.support.compose_services import METRICS_PORT, ROOT, Machine
-from tests.support.postgres import USER, dsn, postgresql_program, serve_postgresql
-from tests.support.redis_servers import RedisServer, free_port, valkey_program
+from tests.support.servers.compose_services import METRICS_PORT, ROOT, Machine
+from tests.support.servers.postgres import USER, dsn, postgresql_program, serve_postgresql
+from tests.support.servers.redis_servers import RedisServer, free_port, valkey_program
 from tests.unit.deploy.test_compose import COMPOSITION, SERVICES, metrics_of_the_dashboard
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"

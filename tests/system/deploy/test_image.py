@@ -4,7 +4,7 @@ import re
 import shutil
 from pathlib import Path
 
-from tests.support.compose_services import ROOT
+from tests.support.servers.compose_services import ROOT
 from tests.system.test_packaging import contents, in_tree, run
 
 DOCKERFILE = (ROOT / "deploy" / "Dockerfile").read_text("utf-8")

@@ -12,7 +12,7 @@ from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.types import ApprovalRequest
 from countermand.testing.waiting import until
 from tests.support.commands import Commands
-from tests.support.planned_orders import EFFECTS
+from tests.support.sagas.planned_orders import EFFECTS
 from tests.system.e2e.test_chat import ORDER, kinds
 
 

@@ -22,7 +22,7 @@ from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.control import State
 from countermand.testing.waiting import until
 from tests.support.commands import CommandResult, Commands, Running
-from tests.support.planned_orders import EFFECTS
+from tests.support.sagas.planned_orders import EFFECTS
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 
@@ -137,7 +137,8 @@ async def test_refused_calls_are_shown_with_their_reason(commands: Commands, scr
 
 async def test_without_a_default_model_the_command_says_how_to_choose_one(tmp_path: Path) -> None:
     commands = Commands(
-        tmp_path / "state", {"COUNTERMAND_TOOLS": "tests.support.custom_pack:TOOLS", "PYTHONPATH": str(Path.cwd())}
+        tmp_path / "state",
+        {"COUNTERMAND_TOOLS": "tests.support.providers.custom_pack:TOOLS", "PYTHONPATH": str(Path.cwd())},
     )
 
     ran = await commands.run("chat", "-m", "hello")

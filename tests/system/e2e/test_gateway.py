@@ -18,7 +18,7 @@ from mcp.client.streamable_http import streamable_http_client
 
 from countermand.testing.waiting import DEADLINE, until
 from tests.support.commands import Commands, Running, pids_of
-from tests.support.mcp_store import Store
+from tests.support.mcp.store import Store
 
 TOKEN = "a token for tests"  # noqa: S105 - only for the test's own server
 REPOSITORY = Path(__file__).parents[3]
@@ -40,7 +40,7 @@ def config(tmp_path_factory: pytest.TempPathFactory, stores: tuple[Store, Store]
     servers = {
         name: {
             "command": sys.executable,
-            "args": ["-m", "tests.support.mcp_store", str(store.folder)],
+            "args": ["-m", "tests.support.mcp.store", str(store.folder)],
             "cwd": str(REPOSITORY),
             "prefix": f"{name}_",
             "tools": [reserve],
@@ -100,7 +100,7 @@ async def test_a_transaction_survives_its_worker_and_a_foreign_server(
     async with Client(served[0], auth=BearerAuth(TOKEN), timeout=DEADLINE) as client:
         await client.call_tool("begin")
         await client.call_tool("one_reserve", {"item": "chair"})
-        for pid in pids_of("tests.support.mcp_store", str(one.folder)):
+        for pid in pids_of("tests.support.mcp.store", str(one.folder)):
             os.kill(pid, signal.SIGKILL)
         await client.call_tool("two_reserve", {"item": "table"})
         for pid in pids_of("gateway worker", str(config)):
@@ -118,7 +118,7 @@ async def test_a_killed_client_leaves_nothing_behind(
 ) -> None:
     one = stores[0].emptied()
     client = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "tests.support.gateway_client", str(config),
+        sys.executable, "-m", "tests.support.mcp.gateway_client", str(config),
         stdout=asyncio.subprocess.PIPE, cwd=REPOSITORY,
         env={**os.environ, "COUNTERMAND_STATE_FOLDER": str(commands.folder)},
     )  # fmt: skip

@@ -9,7 +9,7 @@ from countermand.cli import main
 from countermand.demo.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.model_server import Provider
-from tests.support.planned_orders import EFFECTS
+from tests.support.sagas.planned_orders import EFFECTS
 from tests.system.e2e.test_chat import ORDER, kinds
 
 

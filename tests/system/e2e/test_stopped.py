@@ -16,7 +16,7 @@ import pytest
 from countermand.demo.testing import WorldUnderTest
 from countermand.testing.waiting import DEADLINE, until
 from tests.support.commands import CommandResult, Commands, Process, Running
-from tests.support.planned_orders import EFFECTS
+from tests.support.sagas.planned_orders import EFFECTS
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 NOISE = ("Traceback", "never retrieved", "never awaited", "was destroyed", "Exception ignored", "CancelledError")

@@ -10,8 +10,8 @@ from temporalio.client import Client
 
 from countermand.runtime.client import TemporalUnreachable, connect
 from countermand.runtime.embedded import Endpoints
-from tests.support.certificates import write_certificate
-from tests.support.tcp_proxy import tcp_proxy
+from tests.support.servers.certificates import write_certificate
+from tests.support.servers.tcp_proxy import tcp_proxy
 
 
 @dataclass(frozen=True)

@@ -21,10 +21,10 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.stranded import stranded_steps
 from countermand.testing.waiting import until
-from tests.support.namespaces import new_namespace
-from tests.support.planned_orders import ORDER_PLAN
+from tests.support.sagas.planned_orders import ORDER_PLAN
+from tests.support.sagas.versioned_order import PayFirst, ReserveFirst
+from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
-from tests.support.versioned_order import PayFirst, ReserveFirst
 
 
 def worker(client: Client, queue: str, build: str, order: type) -> Worker:

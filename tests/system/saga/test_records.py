@@ -7,7 +7,7 @@ from sqlalchemy import Engine, delete
 
 from countermand.saga.audit.database import LogTables, open_database, writing
 from tests.integration.saga.records.test_store import *  # noqa: F403 - the same tests, with another engine
-from tests.support.postgres import USER, serve_postgresql
+from tests.support.servers.postgres import USER, serve_postgresql
 
 
 @pytest.fixture(scope="module")

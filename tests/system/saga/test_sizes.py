@@ -22,9 +22,9 @@ from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import revoke
 from countermand.testing.waiting import until
-from tests.support.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
-from tests.support.namespaces import new_namespace
-from tests.support.resetting import reset, reset_points
+from tests.support.providers.bulky_tools import STORE, Bulk, BulkPlan, BulkSaga
+from tests.support.sagas.resetting import reset, reset_points
+from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
 
 KB = 1_000

@@ -18,7 +18,7 @@ from countermand.demo.client import providers_at
 from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.server import serve_world
 from countermand.testing import SagaEnv, temporal_local
-from tests.support.chat_orders import TEXT
+from tests.support.models.chat_orders import TEXT
 
 async def main():
     async with serve_world() as world, providers_at(world.url), temporal_local() as client:

@@ -11,7 +11,7 @@ import asyncio, os, sys
 from temporalio.client import Client
 from temporalio.service import RPCError
 from countermand.telemetry.runtimes import create_runtime
-from tests.support.tcp_proxy import tcp_proxy
+from tests.support.servers.tcp_proxy import tcp_proxy
 
 async def main():
     async with tcp_proxy(int(sys.argv[1])) as proxy:

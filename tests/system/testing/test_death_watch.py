@@ -7,7 +7,7 @@ import subprocess
 import sys
 
 from countermand.testing.waiting import until
-from tests.support import mid_flight
+from tests.system.testing import mid_flight
 
 SERVERS = (
     "bin/temporal ",

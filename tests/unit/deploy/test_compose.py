@@ -11,7 +11,7 @@ from jsonschema import Draft202012Validator
 from countermand.cli.main import app
 from countermand.runtime.embedded.servers import LOW_LATENCY
 from countermand.servers.gateway.config import load_config
-from tests.support.compose_services import ROOT, read_composition
+from tests.support.servers.compose_services import ROOT, read_composition
 
 COMPOSITION = read_composition()
 SERVICES = COMPOSITION.services

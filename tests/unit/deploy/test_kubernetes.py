@@ -11,7 +11,7 @@ from countermand.agents.swarm.client import queue_of_swarms
 from countermand.agents.turn.think import queue_of_models
 from countermand.cli.main import app
 from countermand.settings import Settings
-from tests.support.compose_services import ROOT
+from tests.support.servers.compose_services import ROOT
 
 FOLDER = ROOT / "deploy" / "kubernetes"
 

@@ -18,9 +18,9 @@ from countermand.cache.connection import ConnectionOptions
 from countermand.cache.feed import BEGINNING
 from countermand.cache.values import FeedEvent
 from countermand.demo.testing import WorldUnderTest
-from tests.support.planned_orders import EFFECTS, active_kinds
-from tests.support.redis_servers import RedisServer, valkey_program
-from tests.support.shared_cache import worker
+from tests.support.sagas.planned_orders import EFFECTS, active_kinds
+from tests.support.servers.redis_servers import RedisServer, valkey_program
+from tests.support.servers.shared_cache import worker
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 TALK = [

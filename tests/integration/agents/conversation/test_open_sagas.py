@@ -8,8 +8,8 @@ from countermand import Ending, Team
 from countermand.agents.conversation.client import TurnLost
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.testing.env import SagaEnv
-from tests.support.slow_bank import BOOKS, Books
-from tests.support.travel import DESK, PACK, TRAVEL
+from tests.support.models.travel import DESK, PACK, TRAVEL
+from tests.support.providers.slow_bank import BOOKS, Books
 
 SERVED = PACK
 

@@ -13,9 +13,9 @@ from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.testing import DemoEnv
 from countermand.testing.waiting import until
-from tests.support.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, TEXT, calls
-from tests.support.planned_orders import EFFECTS, active_kinds
-from tests.support.resetting import reset, reset_points
+from tests.support.models.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, TEXT, calls
+from tests.support.sagas.planned_orders import EFFECTS, active_kinds
+from tests.support.sagas.resetting import reset, reset_points
 
 Script = Callable[..., str]
 Handle = WorkflowHandle[AgentSaga, TurnResult]

@@ -16,8 +16,8 @@ from typing_extensions import override
 
 from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.types import JsonObject
-from tests.support.chat_orders import ORDER
-from tests.support.own_team import chat_with
+from tests.support.models.chat_orders import ORDER
+from tests.support.models.own_team import chat_with
 
 TOOLS = ("quote_order", "reserve_stock", "revoke_transaction")
 

@@ -17,7 +17,7 @@ from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.testing import DemoEnv
 from countermand.testing.env import Talk
 from countermand.testing.waiting import until
-from tests.support.planned_orders import EFFECTS, active_kinds
+from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 

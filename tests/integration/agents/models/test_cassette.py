@@ -20,9 +20,9 @@ from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptSte
 from countermand.demo.pack import DEMO
 from countermand.demo.testing import DemoEnv
 from tests.support import served_tools
-from tests.support.chat_orders import TEXT
 from tests.support.model_server import serve_provider
-from tests.support.openai_server import SECRET, OpenAIServer, openai_server
+from tests.support.models.chat_orders import TEXT
+from tests.support.models.openai_server import SECRET, OpenAIServer, openai_server
 
 
 class QuoteOrder(BaseModel):

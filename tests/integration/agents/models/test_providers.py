@@ -20,10 +20,10 @@ from countermand.agents.turn.thinker import tool_schemas
 from countermand.demo.pack import DEMO
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
-from tests.support.chat_orders import KINDS, TEXT
-from tests.support.model_providers import model_at, use_provider
 from tests.support.model_server import Provider, serve_provider
-from tests.support.planned_orders import active_kinds
+from tests.support.models.chat_orders import KINDS, TEXT
+from tests.support.models.model_providers import model_at, use_provider
+from tests.support.sagas.planned_orders import active_kinds
 from tests.support.toolset import SHARED
 
 PATHS = {"openai": "/v1/chat/completions", "anthropic": "/v1/messages", "ollama": "/api/chat"}

@@ -18,7 +18,7 @@ from countermand.agents.swarm.report import ReportLine, SwarmReport, read_report
 from countermand.agents.swarm.state import SwarmState
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import TurnResult
-from countermand.cli.swarm_report_files import as_csv, as_html
+from countermand.cli.commands.swarm.report_files import as_csv, as_html
 from countermand.demo.payments import authorize_payment, capture_payment
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv

@@ -8,8 +8,8 @@ from countermand.agents.swarm.state import SwarmState, status_of
 from countermand.operations import Completion, complete
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from tests.support.slow_bank import awaited
-from tests.support.travel import PACK, TRAVEL
+from tests.support.models.travel import PACK, TRAVEL
+from tests.support.providers.slow_bank import awaited
 
 SERVED = PACK
 

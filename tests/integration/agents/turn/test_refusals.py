@@ -6,8 +6,8 @@ from datetime import timedelta
 from countermand import Agent, Policy, SagaState, Team
 from countermand.demo.teams import WHOLE_ORDERS
 from countermand.demo.testing import DemoEnv
-from tests.support.bank import BANK, DECLINED, booked
-from tests.support.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, calls
+from tests.support.models.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, calls
+from tests.support.providers.bank import BANK, DECLINED, booked
 
 SERVED = BANK
 TELLER = Agent(name="teller", instructions="Post.", tools=tuple(BANK))

@@ -6,7 +6,7 @@ import httpx2
 import pytest
 
 from countermand.demo.world.server import World, serve_world
-from tests.support.world_caller import Caller
+from tests.support.providers.world_caller import Caller
 
 TLS = httpx2.create_ssl_context()
 """Shared, because loading the CA certificates takes longer than most of these tests."""

@@ -5,7 +5,7 @@ import pytest
 
 from countermand.demo.testing import WorldUnderTest
 from countermand.demo.world.server import serve_world
-from tests.support.world_caller import Caller, error
+from tests.support.providers.world_caller import Caller, error
 
 
 @pytest.mark.parametrize(

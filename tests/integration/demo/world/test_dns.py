@@ -3,7 +3,7 @@
 from pydantic import JsonValue
 
 from countermand.demo.world.models.dns import Record, Registered, Resolved
-from tests.support.world_caller import Caller, error, outcome, parsed
+from tests.support.providers.world_caller import Caller, error, outcome, parsed
 
 NAME: dict[str, str | int] = {"name": "app.example.com", "type": "A"}
 PREVIOUS: dict[str, JsonValue] = {**NAME, "values": ["192.0.2.7", "192.0.2.8"], "ttl": 60}

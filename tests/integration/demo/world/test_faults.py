@@ -7,7 +7,7 @@ import pytest
 from pydantic import JsonValue
 
 from countermand.demo.world.server import serve_world
-from tests.support.world_caller import Caller, error
+from tests.support.providers.world_caller import Caller, error
 
 BODY: dict[str, JsonValue] = {"plan": "small"}
 WIRE_ERRORS = {"drop": httpx2.RemoteProtocolError, "reset": httpx2.ReadError, "hang": httpx2.ReadTimeout}

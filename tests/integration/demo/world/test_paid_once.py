@@ -4,7 +4,7 @@ import asyncio
 
 import httpx2
 
-from tests.support.world_caller import Caller, error, outcome
+from tests.support.providers.world_caller import Caller, error, outcome
 
 
 async def authorize(world: Caller, key: str, *, order: str = "chat/t1", reference: str = "quo_1") -> httpx2.Response:

@@ -7,7 +7,7 @@ from countermand.demo.world.models.cloud import Cluster, LoadBalancer
 from countermand.demo.world.models.common import Page
 from countermand.demo.world.models.inventory import Catalogue, Quote, Reservation
 from countermand.demo.world.models.mail import Message
-from tests.support.world_caller import Caller, error, outcome, parsed
+from tests.support.providers.world_caller import Caller, error, outcome, parsed
 
 ORDER: dict[str, JsonValue] = {
     "plan": "medium",

@@ -8,7 +8,7 @@ import httpx2
 import pytest
 
 from countermand.demo.world.server import serve_world
-from tests.support.world_caller import Caller, outcome
+from tests.support.providers.world_caller import Caller, outcome
 
 
 async def test_concurrent_calls_each_land_once(tmp_path: Path) -> None:

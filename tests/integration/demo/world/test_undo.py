@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 from pydantic import JsonValue
 
-from tests.support.world_caller import Caller, error, outcome
+from tests.support.providers.world_caller import Caller, error, outcome
 
 FORWARD, UNDO, OTHER_UNDO = "saga/t1:1", "saga/t1:1:undo", "saga/t1:1:undo-again"
 

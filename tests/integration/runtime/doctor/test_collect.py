@@ -15,8 +15,8 @@ from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor_schedule import schedule_janitor
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.settings import Settings
-from tests.support.namespaces import new_namespace
-from tests.support.redis_servers import RedisServer, valkey_program
+from tests.support.servers.namespaces import new_namespace
+from tests.support.servers.redis_servers import RedisServer, valkey_program
 
 
 async def problems(settings: Settings) -> dict[str, str]:

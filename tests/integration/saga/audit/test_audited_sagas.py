@@ -33,10 +33,10 @@ from countermand.saga.recovery.sagas import final_states
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.testing.env import Talk, replay_workflows
 from countermand.testing.waiting import until
-from tests.support.approvals import wait_for_approvals
-from tests.support.audited_sagas import audited_sagas, entries_of, in_the_log
-from tests.support.chat_orders import BYE, QUOTE, calls
-from tests.support.planned_orders import ORDER_PLAN, ROUTE
+from tests.support.audit.audited_sagas import audited_sagas, entries_of, in_the_log
+from tests.support.models.chat_orders import BYE, QUOTE, calls
+from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.planned_orders import ORDER_PLAN, ROUTE
 
 ORDER_TEXT = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers, tok_visa"
 

@@ -11,12 +11,12 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from countermand.cli.audit import check
+from countermand.cli.commands.audit import check
 from countermand.cli.main import run
 from countermand.saga.audit.keys import KEY_VARIABLE, KEYRING_FILE, create_development_key, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, AuditLog
 from countermand.saga.model.types import SagaState
-from tests.support.audit_trails import Trail, order
+from tests.support.audit.trails import Trail, order
 
 ReadOutput = Callable[[], tuple[str, str]]
 EDIT = "update audit_entries set body = replace(body, 'committed', 'compensated') where leaf = 4 and seq = 6"

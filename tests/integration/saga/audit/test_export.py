@@ -13,7 +13,7 @@ from countermand.saga.audit.export import export, prove
 from countermand.saga.audit.keys import KEYRING_FILE
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.audit.reader import read_log
-from tests.support.audit_trails import Trail
+from tests.support.audit.trails import Trail
 
 VERIFIER = Path(__file__).parents[4] / "examples/verify_audit.py"
 

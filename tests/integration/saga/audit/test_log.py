@@ -16,9 +16,9 @@ from countermand.saga.audit.log import HEADS_FILE, SALTS_FILE, AuditLog
 from countermand.saga.audit.merkle import range_hash
 from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.salts import Salts
-from tests.support.audit_trails import Trail, done_by_hand, order
-from tests.support.merkle_proofs import consistency_ranges, verify_consistency
-from tests.support.redis_servers import free_port
+from tests.support.audit.merkle_proofs import consistency_ranges, verify_consistency
+from tests.support.audit.trails import Trail, done_by_hand, order
+from tests.support.servers.redis_servers import free_port
 
 
 def test_workers_that_start_at_once_can_all_open_the_database(tmp_path: Path) -> None:

@@ -3,8 +3,8 @@
 import pytest
 
 from countermand import CauseKind, SagaState
-from tests.support.saga_runner import FinishedSaga, SagaRunner, call
-from tests.support.scripted_saga import UndoTo
+from tests.support.sagas.runner import FinishedSaga, SagaRunner, call
+from tests.support.sagas.scripted_saga import UndoTo
 
 PLAN = (call("hold_stock"), (call("hold_money"), call("make_cluster")), call("write_route"))
 MOMENTS = [f"{no} do {edge}" for no in range(1, 5) for edge in ("begins", "ends")]

@@ -34,9 +34,9 @@ from countermand.saga.recovery.recover import recover
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from tests.support.chat_orders import calls
+from tests.support.models.chat_orders import calls
 from tests.support.served_tools import served
-from tests.support.webhooks import webhook
+from tests.support.servers.webhooks import webhook
 
 
 class Entry(Frozen):

@@ -1,6 +1,6 @@
 from countermand import SagaState
 from countermand.demo.testing import DemoEnv
-from tests.support.planned_orders import EFFECTS, MAIL, ORDER_PLAN, active_kinds
+from tests.support.sagas.planned_orders import EFFECTS, MAIL, ORDER_PLAN, active_kinds
 
 
 async def test_a_mail_that_lands_after_its_timeout_commits_the_order(saga_env: DemoEnv) -> None:

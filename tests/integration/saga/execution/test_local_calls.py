@@ -15,10 +15,10 @@ from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.waiting import until
-from tests.support.moments import recorded_moments
-from tests.support.planned_orders import CLUSTER, MAIL, ORDER_PLAN, RESERVE, ROUTE
-from tests.support.saga_runner import Call, FinishedSaga, SagaRunner, call, local_plan
-from tests.support.slow_tasks import with_slow_task
+from tests.support.sagas.moments import recorded_moments
+from tests.support.sagas.planned_orders import CLUSTER, MAIL, ORDER_PLAN, RESERVE, ROUTE
+from tests.support.sagas.runner import Call, FinishedSaga, SagaRunner, call, local_plan
+from tests.support.sagas.slow_tasks import with_slow_task
 from tests.support.toolset import SHARED
 
 TOOLS = ("hold_stock", "hold_money", "make_cluster")

@@ -10,8 +10,8 @@ from countermand.saga.recovery.sagas import read_report
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from tests.support.chat_orders import BYE, COMMIT, calls
-from tests.support.slow_bank import BOOKS, SLOW_BANK, Books
+from tests.support.models.chat_orders import BYE, COMMIT, calls
+from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books
 
 SERVED = SLOW_BANK
 TEAM = Team(agents=(Agent(name="desk", instructions="Go.", tools=tuple(SLOW_BANK)),))

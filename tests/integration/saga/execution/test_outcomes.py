@@ -4,8 +4,8 @@ import pytest
 
 from countermand import CauseKind, SagaState
 from countermand.saga.model.types import Compensation, Outcome
-from tests.support.faulty_tools import CallFault
-from tests.support.saga_runner import SagaRunner, call
+from tests.support.providers.faulty_tools import CallFault
+from tests.support.sagas.runner import SagaRunner, call
 
 
 async def test_steps_are_undone_in_reverse(runner: SagaRunner) -> None:

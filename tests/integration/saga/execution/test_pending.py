@@ -29,8 +29,8 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from tests.support.chat_orders import BYE, COMMIT, calls
-from tests.support.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer, awaited
+from tests.support.models.chat_orders import BYE, COMMIT, calls
+from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, Paid, Transfer, awaited
 
 
 @compensable(undo=lambda: None)

@@ -3,9 +3,9 @@
 import pytest
 
 from countermand import SagaState
-from tests.support.hand_written import RaisesAfterThePivot
-from tests.support.saga_runner import SagaRunner, call
-from tests.support.scripted_saga import UndoTo
+from tests.support.sagas.hand_written import RaisesAfterThePivot
+from tests.support.sagas.runner import SagaRunner, call
+from tests.support.sagas.scripted_saga import UndoTo
 
 
 async def test_a_cancel_after_the_pivot_does_not_undo_anything(runner: SagaRunner) -> None:

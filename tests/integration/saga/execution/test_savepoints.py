@@ -3,9 +3,9 @@
 import pytest
 
 from countermand import SagaState
-from tests.support.hand_written import UndoesDuringAFailure, WaitsAfterAnUndo
-from tests.support.saga_runner import SagaRunner, call
-from tests.support.scripted_saga import UndoTo
+from tests.support.sagas.hand_written import UndoesDuringAFailure, WaitsAfterAnUndo
+from tests.support.sagas.runner import SagaRunner, call
+from tests.support.sagas.scripted_saga import UndoTo
 
 
 async def test_the_steps_after_a_savepoint_are_undone_and_the_saga_continues(runner: SagaRunner) -> None:

@@ -6,9 +6,9 @@ from typing import get_args
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.faulty_tools import CallFault, CallFaults
-from tests.support.saga_runner import Action, Call, SagaRunner
-from tests.support.scripted_saga import UndoTo
+from tests.support.providers.faulty_tools import CallFault, CallFaults
+from tests.support.sagas.runner import Action, Call, SagaRunner
+from tests.support.sagas.scripted_saga import UndoTo
 
 ALL: list[CallFault] = list(get_args(CallFault))
 # No saga can undo a mail that is sent after its timeout, and the provider accepts it.

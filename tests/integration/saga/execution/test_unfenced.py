@@ -9,9 +9,9 @@ from temporalio.testing import ActivityEnvironment
 from countermand import SagaState, StepContext
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, activities_of
 from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput
-from tests.support.faulty_tools import hold_stock
-from tests.support.saga_runner import SagaRunner, call
-from tests.support.unfenced_tools import hold_unfenced
+from tests.support.providers.faulty_tools import hold_stock
+from tests.support.providers.unfenced_tools import hold_unfenced
+from tests.support.sagas.runner import SagaRunner, call
 
 
 async def test_a_call_that_lands_after_its_timeout_is_found_by_the_second_check(runner: SagaRunner) -> None:

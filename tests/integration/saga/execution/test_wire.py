@@ -3,8 +3,8 @@
 from countermand import SagaState
 from countermand.demo.testing import DemoEnv
 from countermand.testing.waiting import until
-from tests.support.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
-from tests.support.saga_runner import SagaRunner, call
+from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
+from tests.support.sagas.runner import SagaRunner, call
 
 
 async def test_a_429_is_retried_no_sooner_than_its_retry_after(saga_env: DemoEnv) -> None:

@@ -10,7 +10,7 @@ from countermand.saga.model.workflow_ids import REVOKE
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.sagas import list_saga_ids
 from countermand.testing.waiting import until
-from tests.support.namespaces import new_namespace
+from tests.support.servers.namespaces import new_namespace
 
 
 async def test_transactions_of_the_gateway_are_left_to_it_even_if_revoked(temporal_local: Client) -> None:

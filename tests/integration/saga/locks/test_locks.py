@@ -30,8 +30,8 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.servers.web.sagas import read_view
 from countermand.testing import SagaEnv, until
-from tests.support import pauses
-from tests.support.pauses import REFUSED, Handle, paused_after
+from tests.support.providers import pauses
+from tests.support.providers.pauses import REFUSED, Handle, paused_after
 
 pages: dict[str, str] = defaultdict(str)
 

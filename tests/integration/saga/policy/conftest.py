@@ -8,9 +8,9 @@ from temporalio.client import Client
 from temporalio.worker import Worker
 
 from countermand import CountermandPlugin
-from tests.support.bank import BANK, GATEWAY_RULES, mcp_bank
-from tests.support.entry_points import EntryPoints, OwnWorkflow
-from tests.support.gateways import Gateway, open_gateway, serve_mcp
+from tests.support.mcp.gateways import Gateway, open_gateway, serve_mcp
+from tests.support.providers.bank import BANK, GATEWAY_RULES, mcp_bank
+from tests.support.sagas.entry_points import EntryPoints, OwnWorkflow
 
 
 @pytest.fixture(scope="package")

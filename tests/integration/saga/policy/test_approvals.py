@@ -21,9 +21,21 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import ApprovalStatus, NotApprovable, decide_approval, pending_approvals
-from tests.support.approvals import wait_for_approvals
-from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, KINDS, ORDER, QUOTE, QUOTED, RESERVE, TEXT, calls
-from tests.support.planned_orders import active_kinds
+from tests.support.models.chat_orders import (
+    BYE,
+    CHARGE,
+    CLUSTER,
+    COMMIT,
+    KINDS,
+    ORDER,
+    QUOTE,
+    QUOTED,
+    RESERVE,
+    TEXT,
+    calls,
+)
+from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.planned_orders import active_kinds
 
 
 def team_with_approvals(**policies: str) -> Team:

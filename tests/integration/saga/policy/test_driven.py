@@ -10,10 +10,10 @@ from countermand import Limit, Limits, Policy, Principal, SagaState
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallRequest, OpenTransaction
 from countermand.testing.env import replay_workflows
-from tests.support.approvals import wait_for_approvals
-from tests.support.bank import booked
-from tests.support.entry_points import EntryPoints
-from tests.support.gateways import Gateway, call
+from tests.support.mcp.gateways import Gateway, call
+from tests.support.providers.bank import booked
+from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.entry_points import EntryPoints
 
 Open = Callable[..., DrivenTransaction]
 

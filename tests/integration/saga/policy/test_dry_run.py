@@ -8,7 +8,7 @@ from countermand.demo.teams import FOUR_AGENTS
 from countermand.demo.testing import DemoEnv
 from countermand.saga.model.types import Frozen
 from countermand.saga.policy.simulated_values import simulated_result
-from tests.support.chat_orders import TEXT
+from tests.support.models.chat_orders import TEXT
 
 
 async def planned(env: DemoEnv, team: Team) -> TurnResult:

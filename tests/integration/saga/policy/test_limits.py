@@ -18,9 +18,9 @@ from countermand.saga.policy.daily_limits import LimitsInput, LimitsWorkflow, Re
 from countermand.saga.policy.limits import Expense, purchases_in
 from countermand.saga.recovery.recover import recover
 from countermand.testing.waiting import until
-from tests.support.approvals import wait_for_approvals
-from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
-from tests.support.planned_orders import active_kinds
+from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
+from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.planned_orders import active_kinds
 
 
 def team_with_limits(**limits: Limit) -> Team:

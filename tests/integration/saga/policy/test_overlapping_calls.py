@@ -12,8 +12,8 @@ from countermand import Limit, Limits, Money, Policy, transaction
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing.env import replay_workflows
 from countermand.testing.waiting import until
-from tests.support.bank import BANK, DECLINED, Posting, booked
-from tests.support.entry_points import EntryPoints
+from tests.support.providers.bank import BANK, DECLINED, Posting, booked
+from tests.support.sagas.entry_points import EntryPoints
 
 Calls = list[tuple[str, int]]
 Start = Callable[[Calls], Awaitable[WorkflowHandle["Concurrent", None]]]

@@ -21,10 +21,10 @@ from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import revoke
 from countermand.testing.waiting import until
-from tests.support.approvals import wait_for_approvals
-from tests.support.audited_sagas import in_the_log
-from tests.support.bank import DECLINED, UNANSWERED, booked, principals
-from tests.support.entry_points import EntryPoints, Groups, Job, OwnWorkflow
+from tests.support.audit.audited_sagas import in_the_log
+from tests.support.providers.bank import DECLINED, UNANSWERED, booked, principals
+from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.entry_points import EntryPoints, Groups, Job, OwnWorkflow
 
 
 def in_turn(account: str, *tools: str, amount: int = 100) -> Groups:

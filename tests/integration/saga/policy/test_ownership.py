@@ -23,7 +23,7 @@ from countermand.demo.world.models.inventory import QuoteRequest
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.policy.ownership import foreign_id, kind_of, owned_ids
 from countermand.testing.env import Talk
-from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, ORDER, QUOTE, RESERVE, calls
+from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, ORDER, QUOTE, RESERVE, calls
 
 Script = Callable[..., str]
 ABORT = calls(("abort", {"reason": "no"}))

@@ -24,9 +24,9 @@ from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.servers.web.sagas import read_view
 from countermand.settings import Settings
 from countermand.testing.waiting import until
-from tests.support.audited_sagas import audited_sagas, in_the_log
-from tests.support.namespaces import new_namespace
-from tests.support.planned_orders import ORDER_PLAN, active_kinds
+from tests.support.audit.audited_sagas import audited_sagas, in_the_log
+from tests.support.sagas.planned_orders import ORDER_PLAN, active_kinds
+from tests.support.servers.namespaces import new_namespace
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.waiting import until
-from tests.support.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
+from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
 
 PlantOrphan = Callable[[DemoEnv, str, str], Awaitable[None]]
 

@@ -12,8 +12,8 @@ from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.waiting import until
-from tests.support.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
-from tests.support.resetting import reset, reset_points
+from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
+from tests.support.sagas.resetting import reset, reset_points
 
 Handle = WorkflowHandle[PlannedSaga, SagaReport]
 

@@ -21,12 +21,12 @@ from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.waiting import until
-from tests.support.hand_written import ChangesItsMind
-from tests.support.moments import Act, recorded_moments
-from tests.support.planned_orders import EFFECTS, ORDER_PLAN
-from tests.support.resetting import reset, reset_points
-from tests.support.saga_runner import FinishedSaga, SagaRunner, call
-from tests.support.scripted_saga import ScriptedSaga
+from tests.support.sagas.hand_written import ChangesItsMind
+from tests.support.sagas.moments import Act, recorded_moments
+from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN
+from tests.support.sagas.resetting import reset, reset_points
+from tests.support.sagas.runner import FinishedSaga, SagaRunner, call
+from tests.support.sagas.scripted_saga import ScriptedSaga
 
 
 class SlowJanitor(Interceptor):

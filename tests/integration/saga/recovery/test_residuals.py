@@ -20,7 +20,7 @@ from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import list_sagas, read_residuals, read_saga
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.testing.waiting import until
-from tests.support.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds
+from tests.support.sagas.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds
 
 WAITING = (2, 4, 5, 6)
 """The steps whose undos wait for that of the route."""

@@ -7,8 +7,8 @@ from countermand.operations import revoke
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.testing.waiting import until
-from tests.support.saga_runner import Call, SagaRunner, call
-from tests.support.scripted_saga import ScriptedSaga
+from tests.support.sagas.runner import Call, SagaRunner, call
+from tests.support.sagas.scripted_saga import ScriptedSaga
 
 HOLD = call("hold_stock_slowly")
 

@@ -7,7 +7,7 @@ from countermand.demo.testing import DemoEnv
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import NotRevocable, revoke
 from tests.integration.saga.recovery.test_recovery import recovered, terminated_at
-from tests.support.planned_orders import MAIL, ORDER_PLAN
+from tests.support.sagas.planned_orders import MAIL, ORDER_PLAN
 
 
 async def test_revoking_a_committed_saga_undoes_all_but_the_mail(saga_env: DemoEnv) -> None:

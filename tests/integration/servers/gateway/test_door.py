@@ -11,8 +11,8 @@ from countermand import Principal
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.servers.access.mcp import http_config
 from countermand.servers.access.owners import owner_of_saga
-from tests.support.callers import EVERYONE, bearer, door_of
-from tests.support.gateways import open_gateway, open_store
+from tests.support.mcp.gateways import open_gateway, open_store
+from tests.support.servers.callers import EVERYONE, bearer, door_of
 
 
 async def test_no_one_else_reaches_an_operators_transaction(temporal_local: Client, tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ from fastmcp import Context, FastMCP
 from temporalio.client import Client
 
 from countermand.testing.waiting import until
-from tests.support.gateways import call, open_gateway, serve_mcp
+from tests.support.mcp.gateways import call, open_gateway, serve_mcp
 
 
 async def test_an_undo_is_repeated_in_a_new_session(temporal_local: Client, tmp_path: Path) -> None:

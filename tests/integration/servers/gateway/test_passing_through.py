@@ -23,8 +23,8 @@ from countermand import ApprovalRequest
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.servers.gateway.foreign import contents_of
 from countermand.testing.waiting import until
-from tests.support.gateways import Gateway, call, open_gateway, open_store, text_of
-from tests.support.mcp_store import PNG, Store
+from tests.support.mcp.gateways import Gateway, call, open_gateway, open_store, text_of
+from tests.support.mcp.store import PNG, Store
 
 
 @pytest.fixture(scope="module")

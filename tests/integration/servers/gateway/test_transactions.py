@@ -12,8 +12,8 @@ from countermand.saga.recovery.revoke import revoke
 from countermand.servers.gateway.recorded import gateway_tools
 from countermand.servers.web.sagas import read_view
 from countermand.testing.waiting import until
-from tests.support.gateways import Gateway, Mcp, call, open_gateway, open_store, text_of
-from tests.support.mcp_store import Store
+from tests.support.mcp.gateways import Gateway, Mcp, call, open_gateway, open_store, text_of
+from tests.support.mcp.store import Store
 
 RESERVE = {"do": "reserve", "undo": {"tool": "release", "args": {"id": "$.result.id"}}}
 LABEL = {

@@ -22,10 +22,10 @@ from countermand.servers.sessions import TOOL_RULES, TemporalSessions
 from countermand.servers.web.app import PAGES, create_app
 from countermand.servers.web.events import TOPICS
 from countermand.testing.waiting import until
-from tests.support.callers import EVERYONE, bearer, callers, door_of
-from tests.support.redis_servers import PATIENT, RedisServer
-from tests.support.web_servers import Served, with_policy
-from tests.support.web_shop import Shop, rpc
+from tests.support.servers.callers import EVERYONE, bearer, callers, door_of
+from tests.support.servers.redis_servers import PATIENT, RedisServer
+from tests.support.servers.web_servers import Served, with_policy
+from tests.support.servers.web_shop import Shop, rpc
 
 OWNER = callers("customer operator", "own")
 STAFF = callers("viewer approver operator")

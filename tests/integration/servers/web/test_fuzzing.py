@@ -10,8 +10,8 @@ from countermand.agents.conversation.workflow import ChatSession
 from countermand.saga.records.lines import Search
 from countermand.servers.web.app import ENDPOINTS
 from countermand.servers.web.events import TOPICS
-from tests.support.callers import bearer
-from tests.support.web_shop import Shop, rpc
+from tests.support.servers.callers import bearer
+from tests.support.servers.web_shop import Shop, rpc
 
 TEXTS = ("", " ", "\x00", "\ud800", "é/../..", "' OR '1'='1", "a/t²", "a/t" + "9" * 5000, ":", "0001-01-01T00:00+23:00")
 VALUES: tuple[JsonValue, ...] = (None, True, -1, 10**30, float("nan"), [], [[]], {}, {"": None}, *TEXTS)

@@ -16,10 +16,10 @@ from countermand.saga.audit.salts import Salts
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
-from tests.support.redis_servers import PATIENT, RedisServer
-from tests.support.travel import PACK, TRAVEL
-from tests.support.web_servers import serve
-from tests.support.web_shop import Shop, rpc
+from tests.support.models.travel import PACK, TRAVEL
+from tests.support.servers.redis_servers import PATIENT, RedisServer
+from tests.support.servers.web_servers import serve
+from tests.support.servers.web_shop import Shop, rpc
 
 SERVED = PACK
 

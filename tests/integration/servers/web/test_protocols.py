@@ -25,7 +25,7 @@ from pydantic import JsonValue, TypeAdapter
 
 from countermand import Policy
 from countermand.testing.waiting import until
-from tests.support.web_servers import HEADERS, TOKEN, Served, with_policy
+from tests.support.servers.web_servers import HEADERS, TOKEN, Served, with_policy
 
 ItemT = TypeVar("ItemT")
 

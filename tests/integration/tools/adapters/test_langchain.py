@@ -20,7 +20,7 @@ from countermand import (
 )
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepContext
-from tests.support.mcp_shop import Shop
+from tests.support.mcp.shop import Shop
 from tests.support.served_tools import served
 
 SHOP = Shop()

@@ -13,7 +13,7 @@ from countermand.saga.model.types import Compensation, JsonObject, Outcome, Prob
 from countermand.testing.contract import check_tool
 from countermand.tools.adapters.external_tools import Args
 from countermand.tools.options import Guarantees
-from tests.support.mcp_shop import Shop, open_shop
+from tests.support.mcp.shop import Shop, open_shop
 from tests.support.served_tools import served
 
 REFUSED = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})

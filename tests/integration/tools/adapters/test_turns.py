@@ -22,7 +22,7 @@ from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.adapters.external_tools import ExternalTool, adapt
 from countermand.tools.decorator import read_only
 from countermand.tools.options import Execution, Guarantees
-from tests.support.chat_orders import BYE, COMMIT, calls
+from tests.support.models.chat_orders import BYE, COMMIT, calls
 from tests.support.served_tools import served
 from tests.support.toolset import SHARED
 

@@ -16,8 +16,8 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.builtin.facts import get_fact, put_fact
 from countermand.tools.decorator import read_only
-from tests.support.redis_servers import RedisServer, valkey_program
-from tests.support.shared_cache import Shared, worker
+from tests.support.servers.redis_servers import RedisServer, valkey_program
+from tests.support.servers.shared_cache import Shared, worker
 
 Script = Callable[..., str]
 

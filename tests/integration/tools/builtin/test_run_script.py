@@ -11,7 +11,7 @@ from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.builtin.run_script import Script, run_script
-from tests.support.chat_orders import BYE, TEXT, calls
+from tests.support.models.chat_orders import BYE, TEXT, calls
 
 CALL = StepContext(saga_id="test", step_no=1, key="test:1")
 

@@ -22,8 +22,8 @@ from countermand.tools.providers.mail.smtp import MailAccount
 from countermand.tools.providers.mail.smtp import use_account as use_mail
 from countermand.tools.providers.stripe.connection import StripeAccount
 from countermand.tools.providers.stripe.connection import use_account as use_stripe
-from tests.support.audited_sagas import audited_sagas, in_the_log
-from tests.support.tool_calls import a_call
+from tests.support.audit.audited_sagas import audited_sagas, in_the_log
+from tests.support.providers.tool_calls import a_call
 
 SENDER, SESSION_TOKEN = "orders@example.com", "IQoJb3JpZ2luX2VjEXAMPLE"
 REJECTED_KEY, REJECTED_PASSWORD = "sk_live_5126rejected0341", "tr0ub4dor&3"

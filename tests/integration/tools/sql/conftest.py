@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from countermand.testing.databases import DatabaseUnderTest
-from tests.support import sql_shop
-from tests.support.sql_calls import OtherProgram
+from tests.support.sql import shop as sql_shop
+from tests.support.sql.calls import OtherProgram
 
 
 @pytest.fixture

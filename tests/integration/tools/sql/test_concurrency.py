@@ -8,9 +8,9 @@ from countermand import PlannedStep, SagaState
 from countermand.operations import Choice, Decision, decide, revoke
 from countermand.saga.recovery.recover import recover
 from countermand.testing import SagaEnv, until
-from tests.support.pauses import REFUSED, Handle, paused_after
-from tests.support.sql_bank import SCHEMA, TOOLS, step
-from tests.support.sql_calls import OtherProgram
+from tests.support.providers.pauses import REFUSED, Handle, paused_after
+from tests.support.sql.bank import SCHEMA, TOOLS, step
+from tests.support.sql.calls import OtherProgram
 
 SERVED = TOOLS
 

@@ -19,7 +19,7 @@ from sqlalchemy.exc import IntegrityError
 
 from countermand import ToolRefused
 from countermand.tools.sql import Rows
-from tests.support.sql_calls import OtherProgram, call
+from tests.support.sql.calls import OtherProgram, call
 
 ACTIONS = ("CASCADE", "CASCADE", "SET NULL", "SET DEFAULT", "RESTRICT", "NO ACTION")
 FRESH = count(100)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.sql_calls import OtherProgram
-from tests.support.sql_schemas import SQLITE
+from tests.support.sql.calls import OtherProgram
+from tests.support.sql.schemas import SQLITE
 
 
 @pytest.mark.parametrize("name", SQLITE)

@@ -15,8 +15,8 @@ from countermand.saga.model.types import ProbeAnswer, StepContext
 from countermand.testing.contract import check_tool
 from countermand.testing.databases import DatabaseUnderTest
 from countermand.tools.sql import Rows, sql_tool
-from tests.support import sql_calls
-from tests.support.sql_shop import DATABASE, Nothing, Rework, Sell, Sold, fill, list_stock, rework, sell
+from tests.support.sql import calls as sql_calls
+from tests.support.sql.shop import DATABASE, Nothing, Rework, Sell, Sold, fill, list_stock, rework, sell
 
 CALLS = count(1)
 

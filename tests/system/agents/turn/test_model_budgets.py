@@ -18,11 +18,11 @@ from countermand.saga.model.types import Money
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.model_budgets import Budget, Used
 from countermand.testing.env import Talk
-from tests.support.approvals import wait_for_approvals
-from tests.support.chat_orders import KINDS, TEXT
-from tests.support.model_providers import model_at, use_provider
 from tests.support.model_server import Provider, serve_provider
-from tests.support.planned_orders import active_kinds
+from tests.support.models.chat_orders import KINDS, TEXT
+from tests.support.models.model_providers import model_at, use_provider
+from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.planned_orders import active_kinds
 
 FIVE_CALLS = Budget(tokens=300)
 """Then the stub has authorized the payment and created the cluster with its load balancers."""

@@ -15,9 +15,9 @@ from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.workflow import TurnResult
 from countermand.demo.testing import DemoEnv
 from countermand.saga.model.types import JsonObject
-from tests.support.account_payments import CLERK, PAYMENTS
-from tests.support.chat_orders import BYE, COMMIT, ORDER, QUOTE, RESERVE, calls
-from tests.support.provider_rules import complaints
+from tests.support.models.chat_orders import BYE, COMMIT, ORDER, QUOTE, RESERVE, calls
+from tests.support.models.provider_rules import complaints
+from tests.support.providers.account_payments import CLERK, PAYMENTS
 
 Script = Callable[..., str]
 

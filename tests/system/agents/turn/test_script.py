@@ -17,9 +17,9 @@ from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
-from tests.support.approvals import wait_for_approvals
-from tests.support.chat_orders import BYE, COMMIT, KINDS, ORDER, TEXT, calls
-from tests.support.planned_orders import active_kinds
+from tests.support.models.chat_orders import BYE, COMMIT, KINDS, ORDER, TEXT, calls
+from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.planned_orders import active_kinds
 
 PLACE = f"""
 quote = quote_order(**{ORDER})["quote_id"]

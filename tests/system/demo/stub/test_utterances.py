@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.support.models.stub_customer import StubCustomer
 from tests.support.shared_cases import read_lines
-from tests.support.stub_customer import StubCustomer
 
 UTTERANCES = [
     str(case["text"])

@@ -7,8 +7,8 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from tests.support.world_caller import Caller
-from tests.support.world_process import world_process
+from tests.support.providers.world_caller import Caller
+from tests.support.servers.world_process import world_process
 
 
 async def test_state_keys_tombstones_faults_and_clock_survive_a_kill(tmp_path: Path) -> None:

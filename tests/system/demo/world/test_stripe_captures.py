@@ -4,9 +4,9 @@ import pytest
 
 from countermand.demo.world.cards import CARDS
 from countermand.demo.world.models.payments import Payment
+from tests.support.providers.world_caller import Caller, error, outcome, parsed
 from tests.support.shared_cases import read_json
-from tests.support.stripe_cases import Coverage, StripeCard, authorized, captured, only_payment
-from tests.support.world_caller import Caller, error, outcome, parsed
+from tests.system.demo.world.stripe_cases import Coverage, StripeCard, authorized, captured, only_payment
 
 _COVERAGE = Coverage(read_json("stripe/stripe_behaviours.json"), "cap-", "can-", "err-01")
 covers = _COVERAGE.covers

@@ -6,9 +6,9 @@ import httpx2
 import pytest
 
 from countermand.demo.world.models.payments import Payment
+from tests.support.providers.world_caller import Caller, error, parsed
 from tests.support.shared_cases import read_json
-from tests.support.stripe_cases import Coverage, authorized, only_payment
-from tests.support.world_caller import Caller, error, parsed
+from tests.system.demo.world.stripe_cases import Coverage, authorized, only_payment
 
 # idem-12 is API v2's retries; the world follows v1, where idem-03 holds instead.
 _COVERAGE = Coverage(read_json("stripe/stripe_behaviours.json"), "idem-", "err-02", unsupported={"idem-12"})

@@ -1,8 +1,8 @@
 """Stripe's documented behaviour for refunds, tested against the simulator over HTTP."""
 
+from tests.support.providers.world_caller import Caller, error, outcome
 from tests.support.shared_cases import read_json
-from tests.support.stripe_cases import Coverage, authorized, captured, only_payment, only_refund
-from tests.support.world_caller import Caller, error, outcome
+from tests.system.demo.world.stripe_cases import Coverage, authorized, captured, only_payment, only_refund
 
 _COVERAGE = Coverage(read_json("stripe/stripe_behaviours.json"), "ref-")
 covers = _COVERAGE.covers

@@ -16,10 +16,10 @@ from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE, AuditLo
 from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.salts import Salts
 from countermand.saga.audit.verify import verify
-from tests.support.audit_trails import done_by_hand, order
-from tests.support.postgres import dsn, serve_postgresql
+from tests.support.audit.trails import done_by_hand, order
+from tests.support.servers.postgres import dsn, serve_postgresql
 
-WRITER = Path(__file__).parents[3] / "support" / "audit_writer.py"
+WRITER = Path(__file__).parents[3] / "support" / "audit" / "writer.py"
 
 
 def append_from_four_processes(folder: Path, log: str, salts: str) -> None:

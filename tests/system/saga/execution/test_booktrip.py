@@ -13,8 +13,8 @@ from countermand.demo.client import providers_at
 from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.types import Compensation, Outcome
 from countermand.saga.recovery.sagas import read_saga
-from tests.support.faulty_tools import CallFault
-from tests.support.saga_runner import Call, SagaRunner, call
+from tests.support.providers.faulty_tools import CallFault
+from tests.support.sagas.runner import Call, SagaRunner, call
 from tests.support.shared_cases import read_json
 
 

@@ -11,7 +11,7 @@ from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport,
 from countermand.saga.execution import activities
 from countermand.saga.model.activity_inputs import UndoInput
 from countermand.saga.model.types import Compensation
-from tests.support.row_tools import DROPPED, Keep
+from tests.support.providers.row_tools import DROPPED, Keep
 
 LARGE = 430
 """Rows of a result that is just below the default limit."""

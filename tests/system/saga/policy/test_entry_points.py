@@ -8,10 +8,10 @@ import pytest
 
 from countermand import JsonObject, Limit, Limits, Money, Policy
 from countermand.saga.policy.approvals import NotApprovable
-from tests.support.approvals import wait_for_approvals
-from tests.support.audited_sagas import in_the_log
-from tests.support.bank import booked
-from tests.support.entry_points import EntryPoints, Groups, Job
+from tests.support.audit.audited_sagas import in_the_log
+from tests.support.providers.bank import booked
+from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.entry_points import EntryPoints, Groups, Job
 
 DEBIT: tuple[str, JsonObject] = ("debit", {"amount": 100})
 WIRE: tuple[str, JsonObject] = ("wire", {"amount": 9_000_000})

@@ -12,7 +12,7 @@ from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.workflow import TurnResult
 from countermand.demo.testing import DemoEnv
 from countermand.saga.model.types import JsonObject
-from tests.support.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, MAIL, ORDER, QUOTE, QUOTED, RESERVE, calls
+from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, MAIL, ORDER, QUOTE, QUOTED, RESERVE, calls
 
 Script = Callable[..., str]
 HUGE = 2_000_000

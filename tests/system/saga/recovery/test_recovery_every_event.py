@@ -21,8 +21,8 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.waiting import until
-from tests.support.planned_orders import AUTHORIZE, CAPTURE, EFFECTS, QUOTE, ROUTE, order_plan
-from tests.support.resetting import reset, reset_points
+from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, EFFECTS, QUOTE, ROUTE, order_plan
+from tests.support.sagas.resetting import reset, reset_points
 
 Handle = WorkflowHandle[PlannedSaga, SagaReport]
 Begin = Callable[[DemoEnv], Awaitable[Handle]]

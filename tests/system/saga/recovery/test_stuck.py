@@ -11,7 +11,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.recovery.stuck import STUCK_AT_ATTEMPT, Stuck, StuckCause, stuck_workflows
 from countermand.testing.waiting import until
-from tests.support.planned_orders import ORDER_PLAN
+from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.toolset import SHARED
 
 

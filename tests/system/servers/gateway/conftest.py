@@ -7,7 +7,7 @@ import pytest
 from temporalio.client import Client
 
 from countermand.testing import until
-from tests.support.gateways import Gateway, Mcp, open_gateway
+from tests.support.mcp.gateways import Gateway, Mcp, open_gateway
 from tests.support.programs import MCP_FILESYSTEM, MCP_GIT, MCP_MEMORY
 
 

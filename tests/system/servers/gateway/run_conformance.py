@@ -15,7 +15,7 @@ import uvicorn
 
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.testing import temporal_local
-from tests.support.gateways import open_gateway
+from tests.support.mcp.gateways import open_gateway
 
 SUITE = "@modelcontextprotocol/conformance@0.1.16"
 HERE = Path(__file__).parent
@@ -24,7 +24,7 @@ HERE = Path(__file__).parent
 async def main() -> int:
     server = {
         "command": sys.executable,
-        "args": ["-m", "tests.support.mcp_conformance"],
+        "args": ["-m", "tests.support.mcp.conformance"],
         "cwd": str(HERE.parents[1]),
     }
     with tempfile.TemporaryDirectory() as folder, listen() as listener:

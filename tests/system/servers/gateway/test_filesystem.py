@@ -11,7 +11,7 @@ import pytest
 from countermand import SagaReport, SagaState
 from countermand.servers.gateway.config import load_config
 from tests.support.commands import Commands
-from tests.support.gateways import Gateway, Mcp, call, text_of
+from tests.support.mcp.gateways import Gateway, Mcp, call, text_of
 from tests.support.programs import MCP_FILESYSTEM, MCP_GIT, MCP_MEMORY, Program
 
 CONTENTS = [

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from tests.support.gateways import Gateway, Mcp, call, text_of
+from tests.support.mcp.gateways import Gateway, Mcp, call, text_of
 from tests.support.programs import GIT
 
 

@@ -6,7 +6,7 @@ import pytest
 from playwright.async_api import Browser, Page, async_playwright
 
 from tests.support.programs import CHROMIUM
-from tests.support.web_servers import DEADLINE, HEADERS, Served, page_valkey, served, site
+from tests.support.servers.web_servers import DEADLINE, HEADERS, Served, page_valkey, served, site
 
 __all__ = ["page_valkey", "served", "site"]
 

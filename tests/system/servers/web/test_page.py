@@ -19,8 +19,8 @@ from countermand.demo.testing import WorldUnderTest
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.policy.approvals import NotApprovable, decide_approval, pending_approvals
 from countermand.testing.waiting import until
-from tests.support.redis_servers import RedisServer
-from tests.support.web_servers import DEADLINE, HEADERS, TOKEN, Served, serve, with_policy
+from tests.support.servers.redis_servers import RedisServer
+from tests.support.servers.web_servers import DEADLINE, HEADERS, TOKEN, Served, serve, with_policy
 
 expect.set_options(timeout=DEADLINE)
 

@@ -14,8 +14,8 @@ from countermand.servers.access.door import Door
 from countermand.servers.access.oidc import IdentityProvider
 from countermand.servers.access.quotas import Quotas
 from countermand.settings import Settings
-from tests.support.oidc_provider import oidc_provider
-from tests.support.web_servers import DEADLINE, ORDER, Served, with_policy
+from tests.support.servers.oidc_provider import oidc_provider
+from tests.support.servers.web_servers import DEADLINE, ORDER, Served, with_policy
 
 expect.set_options(timeout=DEADLINE)
 

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 from playwright.async_api import Page, expect
 
+from tests.support.models.travel import PACK, TRAVEL
+from tests.support.providers.slow_bank import BOOKS, Books
 from tests.support.served_tools import served as with_tools
-from tests.support.slow_bank import BOOKS, Books
-from tests.support.travel import PACK, TRAVEL
-from tests.support.web_servers import DEADLINE, Served, serve
+from tests.support.servers.web_servers import DEADLINE, Served, serve
 
 expect.set_options(timeout=DEADLINE)
 

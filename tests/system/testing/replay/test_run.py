@@ -19,7 +19,7 @@ from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, recor
 from countermand.testing.replay.check import check
 from tests.integration.testing.replay.make_bundles import FOLDER
 from tests.support.commands import Commands
-from tests.support.planned_orders import ORDER_PLAN
+from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.toolset import SHARED
 
 STATES = {

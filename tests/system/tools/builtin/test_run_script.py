@@ -11,10 +11,10 @@ from countermand.saga.policy.ownership import owned_ids
 from countermand.tools.builtin.run_script import Script, TextFile, run_script, run_scripts_in
 from countermand.tools.sandbox import bwrap
 from tests.integration.tools.builtin.test_run_script import CALL, PROPOSES_AN_ORDER, TEAM
-from tests.support.approvals import wait_for_approvals
-from tests.support.chat_orders import BYE, COMMIT, TEXT, calls
-from tests.support.planned_orders import active_kinds
+from tests.support.models.chat_orders import BYE, COMMIT, TEXT, calls
 from tests.support.programs import BUBBLEWRAP
+from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.planned_orders import active_kinds
 from tests.support.served_tools import served
 
 

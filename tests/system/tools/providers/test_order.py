@@ -13,7 +13,7 @@ from countermand.testing import prove_rollback, until
 from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
 from tests.integration.tools.providers.conftest import connected, real_tools, saga_env
-from tests.support.tool_calls import a_call
+from tests.support.providers.tool_calls import a_call
 
 __all__ = ["connected", "real_tools", "saga_env"]
 

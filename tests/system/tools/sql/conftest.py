@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import make_url
 
 from tests.integration.tools.sql.conftest import other, shop
-from tests.support.postgres import dsn, serve_postgresql
-from tests.support.sql_calls import OtherProgram
+from tests.support.servers.postgres import dsn, serve_postgresql
+from tests.support.sql.calls import OtherProgram
 
 __all__ = ["other", "shop"]
 

@@ -23,9 +23,9 @@ from countermand.saga.locks.workflow import LOCKS, LocksWorkflow
 from countermand.saga.recovery.recover import recover
 from countermand.testing import SagaEnv, until
 from tests.support.commands import Commands, Process
-from tests.support.pauses import REFUSED
-from tests.support.sql_bank import SCHEMA, TOOLS, step
-from tests.support.sql_calls import OtherProgram
+from tests.support.providers.pauses import REFUSED
+from tests.support.sql.bank import SCHEMA, TOOLS, step
+from tests.support.sql.calls import OtherProgram
 
 SERVED = TOOLS
 ACCOUNTS, OPENING, AT_ONCE = range(10), 100, 32
@@ -58,7 +58,7 @@ async def workers(temporal_local: Client, other: OtherProgram, tmp_path: Path) -
     environment = {
         "COUNTERMAND_TEMPORAL_HOST": temporal_local.service_client.config.target_host,
         "COUNTERMAND_NAMESPACE": temporal_local.namespace,
-        "COUNTERMAND_TOOLS": "tests.support.sql_bank:TOOLS",
+        "COUNTERMAND_TOOLS": "tests.support.sql.bank:TOOLS",
         "PYTHONPATH": str(Path(__file__).parents[4]),
     }
     create_development_key(tmp_path / "state")

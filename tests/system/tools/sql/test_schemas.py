@@ -3,8 +3,8 @@
 import pytest
 
 from countermand.tools.sql import Rows
-from tests.support.sql_calls import OtherProgram, call
-from tests.support.sql_schemas import POSTGRESQL, Parent, T
+from tests.support.sql.calls import OtherProgram, call
+from tests.support.sql.schemas import POSTGRESQL, Parent, T
 
 
 @pytest.mark.parametrize("url", ["postgresql"], indirect=True)

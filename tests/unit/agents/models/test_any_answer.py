@@ -25,7 +25,7 @@ from countermand.agents.context.messages import (
 from countermand.agents.models.finish_reasons import Finish
 from countermand.agents.models.normalize import Thought, normalize_answer
 from countermand.cache.values import Context
-from tests.support.provider_rules import complaints
+from tests.support.models.provider_rules import complaints
 
 _ANY_TEXT = st.text(st.characters(exclude_categories=()), max_size=12)
 _TEXTS = st.one_of(st.sampled_from(["", " ", "\n", "Done.", "\ud800", "\ud83d\ude00", "x" * 25_000]), _ANY_TEXT)

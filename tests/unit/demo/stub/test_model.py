@@ -18,7 +18,7 @@ from countermand.agents.models.resolve import resolve_model
 from countermand.agents.team.definition import REMINDER
 from countermand.demo.pack import DEMO
 from countermand.demo.teams import ORDER_TEAM
-from tests.support.stub_customer import StubCustomer
+from tests.support.models.stub_customer import StubCustomer
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 PLACING = [

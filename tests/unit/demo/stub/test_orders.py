@@ -3,7 +3,7 @@
 import pytest
 
 from countermand.demo.inventory import QuoteOrder
-from tests.support.stub_customer import StubCustomer
+from tests.support.models.stub_customer import StubCustomer
 
 WHO = "for ada@example.com at ada.example.dev"
 

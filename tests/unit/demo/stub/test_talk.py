@@ -11,8 +11,8 @@ from countermand.demo.stub.personas import PERSONAS
 from countermand.demo.stub.words import asks_price
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject
-from tests.support.stub_customer import StubCustomer
-from tests.support.utterances import OFF_TOPIC, ORDER_MESSAGES
+from tests.support.models.stub_customer import StubCustomer
+from tests.support.models.utterances import OFF_TOPIC, ORDER_MESSAGES
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev"
 SAID: JsonObject = {"plan": "medium", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 from countermand.demo.world.control import State
 from countermand.demo.world.ledger import LedgerEntry
-from tests.support.world_process import world_process
+from tests.support.servers.world_process import world_process
 
 STOCK = 12
 UNDO_OF = {

@@ -12,7 +12,7 @@ from ocsf_json_schema import (  # pyright: ignore[reportMissingTypeStubs]
 from countermand.saga.audit.ocsf import VERSION, export_ocsf
 from countermand.saga.audit.reader import read_log
 from countermand.saga.model.types import JsonObject
-from tests.support.audit_trails import Trail
+from tests.support.audit.trails import Trail
 
 
 def exported(trail: Trail) -> list[JsonObject]:

@@ -13,7 +13,7 @@ from countermand.saga.audit.leaf_checks import read_entries
 from countermand.saga.audit.log import SALTS_FILE
 from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.salts import Salts
-from tests.support.audit_trails import NOON, Trail, order
+from tests.support.audit.trails import NOON, Trail, order
 
 CARD = "tok_4242424242424242"
 SAGA = "private"

@@ -17,7 +17,7 @@ from countermand.saga.audit.log import HEADS_FILE
 from countermand.saga.audit.merkle import Tree, leaf_hash
 from countermand.saga.audit.verify import reconcile
 from countermand.saga.model.types import SagaState
-from tests.support.audit_trails import Trail, order
+from tests.support.audit.trails import Trail, order
 
 SWAP_SECOND_AND_THIRD = (
     "update audit_entries set seq = 102 where leaf = 4 and seq = 2",

@@ -9,7 +9,7 @@ import pytest
 from countermand import Pack, Toolset
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
 from countermand.saga.model.errors import ToolDeclarationError
-from tests.support.account_tools import CHARGES
+from tests.support.providers.account_tools import CHARGES
 
 
 def test_a_tool_may_be_included_twice_but_not_with_a_namesake() -> None:

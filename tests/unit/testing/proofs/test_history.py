@@ -9,7 +9,7 @@ import pytest
 from temporalio.client import WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
 
-from countermand.cli.audit import audit
+from countermand.cli.commands.audit import audit
 from countermand.testing.proofs.history import Checked, check_history
 from countermand.testing.proofs.state import Call, Run, Step
 from countermand.testing.proofs.trace import Trace

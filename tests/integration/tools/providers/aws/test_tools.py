@@ -22,8 +22,8 @@ from countermand.tools.providers.aws.tools import (
     route_host_name,
     terminate_instances,
 )
-from tests.support.tool_calls import a_call, again, undo_of
-from tests.support.wires import WiresUnderTest
+from tests.support.providers.tool_calls import a_call, again, undo_of
+from tests.support.providers.wires import WiresUnderTest
 
 HOST = "ada.example.dev"
 

@@ -9,8 +9,8 @@ from countermand.saga.model.types import Outcome
 from countermand.testing.contract import check_tool
 from countermand.tools.providers.mail.smtp import MailAccount
 from countermand.tools.providers.mail.tools import SendMail, send_mail
-from tests.support.tool_calls import a_call, again
-from tests.support.wires import WiresUnderTest
+from tests.support.providers.tool_calls import a_call, again
+from tests.support.providers.wires import WiresUnderTest
 
 
 async def a_mail() -> SendMail:

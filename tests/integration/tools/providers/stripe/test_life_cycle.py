@@ -21,9 +21,9 @@ from countermand.tools.providers.stripe.tools import (
     capture_card_payment,
     hold_card_payment,
 )
-from tests.support import web_servers
-from tests.support.slow_bank import awaited
-from tests.support.tool_calls import a_call
+from tests.support.providers.slow_bank import awaited
+from tests.support.providers.tool_calls import a_call
+from tests.support.servers import web_servers
 
 site, page_valkey = web_servers.site, web_servers.page_valkey
 

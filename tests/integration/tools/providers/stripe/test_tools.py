@@ -17,8 +17,8 @@ from countermand.tools.providers.stripe.tools import (
     refund_card_payment,
     release_card_payment,
 )
-from tests.support.tool_calls import a_call, again, finished, undo_of
-from tests.support.wires import WiresUnderTest
+from tests.support.providers.tool_calls import a_call, again, finished, undo_of
+from tests.support.providers.wires import WiresUnderTest
 
 DAY = 24 * 60 * 60
 CREATE, CAPTURE = "stripe.create_payment_intent", "stripe.capture_payment_intent"

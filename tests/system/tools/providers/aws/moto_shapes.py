@@ -34,8 +34,8 @@ from countermand.tools.providers.aws.tools import (
     route_host_name,
     terminate_instances,
 )
-from tests.support.redis_servers import free_port
-from tests.support.tool_calls import a_call, finished, undo_of
+from tests.support.providers.tool_calls import a_call, finished, undo_of
+from tests.support.servers.redis_servers import free_port
 
 HOST = "ada.example.dev"
 IMAGE = "ami-12c6146b"

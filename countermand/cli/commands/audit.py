@@ -1,0 +1,263 @@
+"""``countermand audit``: verify, show and export the audit log; manage its salts and keys."""
+
+import sys
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+from typing import Annotated, Literal
+
+from cyclopts import App, Parameter
+from pydantic import JsonValue
+
+from countermand.agents.turn.ending import Ending, ending_of
+from countermand.cli.options.sagas import SagaId, temporal_client
+from countermand.cli.terminal import interruption
+from countermand.cli.terminal.console import ERROR, Json, print_json, stdout
+from countermand.runtime.audit_log import log_place, salts_place
+from countermand.saga.audit.entries import CloseEntry, DecisionEntry, Entry, OutcomeEntry, StepEntry, UndoEntry
+from countermand.saga.audit.errors import AuditError
+from countermand.saga.audit.export import export as export_log
+from countermand.saga.audit.export import prove as prove_saga
+from countermand.saga.audit.findings import Verification
+from countermand.saga.audit.heads import read_heads
+from countermand.saga.audit.keys import KEYRING_FILE, load_signer, read_keyring
+from countermand.saga.audit.keys import trust as trust_key
+from countermand.saga.audit.leaf_checks import read_leaf
+from countermand.saga.audit.log import HEADS_FILE
+from countermand.saga.audit.ocsf import export_ocsf
+from countermand.saga.audit.reader import read_log
+from countermand.saga.audit.salts import Salts
+from countermand.saga.audit.verify import reconcile
+from countermand.saga.audit.verify import verify as verify_log
+from countermand.saga.model.types import Compensation, Effect, JsonObject, Outcome, SagaState
+from countermand.saga.recovery.sagas import final_states
+from countermand.settings import Settings
+
+audit = App(name="audit")
+audit.command(
+    "countermand.cli.commands.check_history:check_history",
+    name="check-history",
+    help="""Check that sagas ran as the model of the protocol allows: steps, retries, undos and their order.
+
+    Reads the histories of a saga, its recovery and its revocation from Temporal, or exported ones from files. Exits
+    with 1 at the first event that is not a step of the model.
+
+    Example: countermand audit check-history chat-1a2b3c4d/t1
+    """,
+)
+
+LogPlace = Annotated[
+    str | None, Parameter(name="--log", help="SQLite file or database URL. Default: the log that workers write.")
+]
+KeysPlace = Annotated[Path | None, Parameter(name="--keys", help="File with the public keys that you trust.")]
+
+
+@audit.command
+def verify(
+    *,
+    log: LogPlace = None,
+    head: Annotated[
+        Path | None, Parameter(name="--head", help="File with published heads, needed to detect a truncated log.")
+    ] = None,
+    keys: KeysPlace = None,
+    against_temporal: Annotated[bool, Parameter(help="Also compare with the sagas in Temporal.")] = False,
+    as_json: Json = False,
+) -> int:
+    """Verify the whole log offline and show all findings.
+
+    Example: countermand audit verify --log audit.db --head audit-heads.jsonl --keys audit-keys.json
+    """
+    known = interruption.run(_known_to_temporal()) if against_temporal else ()
+    checked = check(log, heads=head, keys=keys, temporal=known)
+    _print_verification(checked, as_json=as_json)
+    return 0 if checked.ok else ERROR
+
+
+@audit.command
+def show(saga: SagaId, /, *, log: LogPlace = None, as_json: Json = False) -> int:
+    """Show a saga's receipts and entries without verifying them.
+
+    To check that they are authentic, use 'countermand audit verify'.
+
+    Example: countermand audit show chat-1a2b3c4d/t1
+    """
+    with read_log(_log(log)) as reader:
+        leaves = reader.leaves_of(saga)
+    if not leaves:
+        raise AuditError(f"saga {saga!r} is not in the audit log: 'countermand audit export' lists all sagas")
+    for leaf in leaves:
+        receipt, entries = read_leaf(leaf)
+        if as_json:
+            shown: list[JsonValue] = [entry.model_dump(mode="json") for entry in entries]
+            fields: JsonObject = {"leaf": leaf.number, "receipt": receipt.model_dump(mode="json"), "entries": shown}
+            print_json({**fields, "ending": _ending(entries)})
+        else:
+            stdout().print(f"Receipt {receipt.n}, leaf {leaf.number}, {receipt.time:%Y-%m-%d %H:%M:%S}, {receipt.key}")
+            for entry in entries:
+                stdout().print(_format_entry(entry), soft_wrap=True, markup=False)
+            if ending := _ending(entries):
+                stdout().print(f"outcome: {ending}")
+    return 0
+
+
+@audit.command
+def export(
+    *,
+    log: LogPlace = None,
+    format_: Annotated[
+        Literal["proofs", "ocsf"], Parameter(name="--format", help="Receipts with proofs, or events for a SIEM.")
+    ] = "proofs",
+) -> int:
+    """Export the log as JSON Lines.
+
+    examples/verify_audit.py verifies an export with proofs without Countermand.
+
+    Example: countermand audit export > audit.jsonl
+    """
+    with read_log(_log(log)) as reader:
+        lines = export_log(reader) if format_ == "proofs" else export_ocsf(reader)
+        sys.stdout.writelines(line + "\n" for line in lines)
+    return 0
+
+
+@audit.command
+def prove(saga: SagaId, /, *, log: LogPlace = None) -> int:
+    """Export one saga's receipts with their proofs, without revealing other sagas.
+
+    Example: countermand audit prove chat-1a2b3c4d/t1 > proof.jsonl
+    """
+    with read_log(_log(log)) as reader:
+        sys.stdout.writelines(line + "\n" for line in prove_saga(reader, saga))
+    return 0
+
+
+@audit.command
+def forget(
+    saga: SagaId,
+    /,
+    *,
+    salts: Annotated[
+        str | None,
+        Parameter(name="--salts", help="SQLite file or database URL of the salts. Default: those of the workers."),
+    ] = None,
+    as_json: Json = False,
+) -> int:
+    """Delete a saga's salt, so that its digests can't be linked to data any more. The log still verifies.
+
+    Example: countermand audit forget chat-1a2b3c4d/t1
+    """
+    with closing(Salts(salts or salts_place(Settings()), create=False)) as store:
+        if not store.forget(saga):
+            raise AuditError(f"saga {saga!r} has no salt: it was already forgotten, or never logged")
+    if as_json:
+        print_json({"forgotten": saga})
+    else:
+        stdout().print(f"Forgotten: {saga}", markup=False)
+    return 0
+
+
+@audit.command
+def trust(
+    *,
+    log: LogPlace = None,
+    keys: KeysPlace = None,
+    since: Annotated[int | None, Parameter(help="The first leaf that the key signs. Default: the next one.")] = None,
+    as_json: Json = False,
+) -> int:
+    """Trust the current signing key for all new leaves, and the previous key only for older ones.
+
+    To rotate keys: stop the workers, install the new key (COUNTERMAND_AUDIT_KEY or audit.key), run this command, and
+    start the workers.
+
+    Example: countermand audit trust
+    """
+    folder = Settings().state_folder
+    signer = load_signer(folder)
+    with read_log(_log(log)) as reader:
+        head = reader.head()
+    first = since if since is not None else head.size if head else 0
+    trust_key(keys or folder / KEYRING_FILE, signer, first)
+    if as_json:
+        print_json({"trusted": signer.key_id, "since": first})
+    else:
+        stdout().print(f"Trusted: {signer.key_id}")
+    return 0
+
+
+def check(
+    log: str | None, *, heads: Path | None, keys: Path | None, temporal: Iterable[tuple[str, SagaState]] = ()
+) -> Verification:
+    """Verify a log and compare it with closed sagas in Temporal. None: the log and the heads in the state folder."""
+    folder = Settings().state_folder
+    default_heads = folder / HEADS_FILE
+    if heads is None and log is None and default_heads.exists():
+        heads = default_heads
+    ring = read_keyring(keys or folder / KEYRING_FILE)
+    lost = heads is None and log is None
+    # Read the heads before the log: a writer appends before it publishes, so the log can't be behind these heads.
+    known = read_heads(heads) if heads else ()
+    with read_log(_log(log)) as reader:
+        checked = verify_log(reader, ring, known)
+    warnings = checked.warnings
+    if lost and checked.size:
+        warnings = (f"{default_heads} is missing, although the log has published heads to it", *warnings)
+    findings = (*checked.findings, *reconcile(checked.closed, temporal))
+    return checked.model_copy(update={"findings": findings, "warnings": warnings})
+
+
+async def _known_to_temporal() -> list[tuple[str, SagaState]]:
+    async with temporal_client() as client:
+        return await final_states(client)
+
+
+def _log(place: str | None) -> str | Path:
+    return place or log_place(Settings())
+
+
+def _print_verification(checked: Verification, *, as_json: bool) -> None:
+    if as_json:
+        findings: list[JsonValue] = [
+            {**finding.model_dump(mode="json", exclude_none=True), "place": finding.place}
+            for finding in checked.findings
+        ]
+        answer: JsonObject = checked.model_dump(mode="json", exclude={"closed", "findings"})
+        print_json({"ok": checked.ok, **answer, "findings": findings})
+        return
+    console = stdout()
+    for finding in checked.findings:
+        console.print(f"{finding.kind}: {finding.place}: {finding.message}", style="red", soft_wrap=True, markup=False)
+    for warning in checked.warnings:
+        console.print(f"Warning: {warning}.", style="yellow", soft_wrap=True)
+    for key in checked.development_keys:
+        console.print(f"Signed by {key}: a development key, which proves nothing to others.", style="yellow")
+    verdict = "Verified" if checked.ok else f"{len(checked.findings)} findings"
+    console.print(f"{verdict}: {checked.receipts} receipts, root {checked.root}", soft_wrap=True)
+
+
+def _ending(entries: Iterable[Entry]) -> Ending | None:
+    """A saga's ending, derived from all its entries; None if they do not include its close."""
+    effects: set[int] = set()
+    in_effect: set[int] = set()
+    decided = False
+    for entry in entries:
+        match entry:
+            case DecisionEntry():
+                decided = True
+            case StepEntry() if entry.effect is not Effect.READ:
+                effects.add(entry.step_no)
+            case OutcomeEntry() if entry.outcome is not Outcome.REFUSED:
+                in_effect.add(entry.step_no)
+            case UndoEntry() if entry.compensation in {Compensation.DONE, Compensation.NOOP}:
+                in_effect.discard(entry.step_no)
+            case CloseEntry():
+                # Only a turn can end without effect. Plans and operators' amendments have no agent's decision.
+                return ending_of(entry.state, no_effect=decided and not effects & in_effect)
+            case _:
+                pass
+    return None
+
+
+def _format_entry(entry: Entry) -> str:
+    fields = entry.model_dump(mode="json", exclude={"seq", "time", "actor", "kind"}, exclude_none=True)
+    details = " ".join(f"{name}={value}" for name, value in fields.items())
+    return f"{entry.seq:3} {entry.time:%H:%M:%S} {entry.actor} {entry.kind} {details}"

@@ -1,0 +1,1 @@
+"""``countermand chat``."""

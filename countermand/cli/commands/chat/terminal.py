@@ -1,0 +1,331 @@
+"""The input and output of ``countermand chat``: the prompt, live steps, approvals and Ctrl-C."""
+
+import asyncio
+import readline  # noqa: F401 # pyright: ignore[reportUnusedImport] - enables line editing in input()
+import sys
+import uuid
+from collections.abc import Iterable, Iterator
+from contextlib import aclosing, suppress
+from itertools import count
+from pathlib import Path
+
+from pydantic import ValidationError
+from temporalio.service import RPCError
+
+from countermand.agents.context.attachments import Attachment
+from countermand.agents.conversation.client import (
+    Chat,
+    SessionBusy,
+    SessionClosed,
+    TeamNotServed,
+    TurnLost,
+)
+from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
+from countermand.agents.team.packs import pack_of
+from countermand.agents.team.simulator import Simulator
+from countermand.agents.turn.workflow import TurnResult, describe_settlement
+from countermand.cli.commands.chat import slash_commands
+from countermand.cli.commands.chat.approval_prompt import ask, describe, how_to_grant
+from countermand.cli.commands.chat.dry_run import NOTHING_DONE, show_plan
+from countermand.cli.commands.chat.live_steps import LiveSteps
+from countermand.cli.options.sagas import local_user
+from countermand.cli.terminal import interruption
+from countermand.cli.terminal.console import (
+    COMMITTED,
+    ERROR,
+    NO_EFFECT,
+    OPEN,
+    CommandError,
+    exit_code_of,
+    print_json,
+    stderr,
+    stdout,
+    worst,
+)
+from countermand.cli.terminal.escaping import one_line
+from countermand.cli.terminal.hints import HINT_AFTER, with_hint
+from countermand.cli.terminal.interruption import run_in
+from countermand.cli.terminal.streams import OutputBroken
+from countermand.cli.terminal.utf8_input import check_text
+from countermand.runtime.approver import load_approver
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.types import ApprovalRequest, PendingStep, ResidualStatus, SagaReport, SagaState
+from countermand.saga.policy.approvals import NotApprovable, decide_approval
+from countermand.saga.policy.calls import Verdict
+from countermand.saga.recovery.residuals import latest_report
+from countermand.saga.recovery.sagas import read_report
+from countermand.settings import Settings
+
+_KEYS = "Ctrl-C stops and undoes the current turn; Ctrl-D exits."
+
+_STOPPING = "Stopping this turn and undoing its steps … (press Ctrl-C again to exit; the undo continues)"
+
+_MASKED = "A card number or an API key was removed from your message. It is not stored or sent to a model."
+
+
+class Terminal:
+    """Input and output of a conversation, at a terminal or in a pipe."""
+
+    def __init__(
+        self,
+        runner: asyncio.Runner,
+        talk: Chat,
+        simulator: Simulator | None,
+        *,
+        settings: Settings,
+        yes: bool,
+        as_json: bool,
+        dry_run: bool,
+    ) -> None:
+        self._runner = runner
+        self._settings = settings
+        self._talk = talk
+        self._simulator = simulator
+        self._console = stderr()
+        self._yes = yes
+        self._as_json = as_json
+        self._dry_run = dry_run
+        self._can_ask = sys.stdin.isatty() and not as_json
+        self._stopped = False
+        self._rolling_back: list[SagaReport] = []
+        self._open: str | None = None
+        self._announced: set[str] = set()
+        self._attachments: tuple[Attachment, ...] = ()
+
+    def attach(self, file: Path) -> None:
+        """Store a file, to be sent with the next message."""
+        self._attachments += (run_in(self._runner, self._talk.attach(file.name, file.read_bytes())),)
+
+    def say_all(self, messages: Iterable[str]) -> int:
+        """Send the messages one after another until Ctrl-C; returns the exit code of the worst turn."""
+        codes: list[int] = []
+        for text in messages:
+            codes.append(self._handle(text))
+            if self._stopped:
+                return interruption.exit_code()
+        return _worst_turn(codes)
+
+    def converse(self, options: str) -> int:
+        """Send each line of input until it ends. Ctrl-C stops a turn, not the conversation."""
+        if not sys.stdin.isatty():
+            return self.say_all(_input_lines())
+        for example in pack_of(self._talk.client).examples[:1]:
+            self._console.print(f"Say what you need, for example:\n  {example}", style="dim", soft_wrap=True)
+        if self._simulator:
+            self._console.print(slash_commands.HINT, style="dim", soft_wrap=True)
+        self._console.print(_KEYS, style="dim")
+        for text in _input_lines():
+            code = self._handle(text)
+            if self._stopped and interruption.exit_requested():
+                return interruption.exit_code()
+            if self._simulator and code not in {NO_EFFECT, ERROR}:
+                with suppress(CountermandError):
+                    slash_commands.show_held(run_in(self._runner, self._simulator.read()), self._console)
+        self._console.print(f"\nContinue with: countermand chat{options} --session {self._talk.session}", style="dim")
+        # The user has seen how each turn ended.
+        return COMMITTED
+
+    def _show_residuals(self, saga: SagaReport) -> None:
+        if saga.state is SagaState.COMPENSATING:
+            self._rolling_back.append(saga)
+            follow = f"countermand saga show {saga.id}"
+            self._console.print(f"The rollback continues whenever a worker runs: {follow}", soft_wrap=True)
+        for residual in saga.residuals:
+            resolve = f"countermand saga resolve {saga.id} {residual.step_no}"
+            if residual.status is ResidualStatus.FAILED:
+                self._console.print(
+                    f"An operator can undo step {residual.step_no} again: {resolve} --retry", soft_wrap=True
+                )
+            elif residual.status in {ResidualStatus.IN_DOUBT, ResidualStatus.IN_EFFECT}:
+                self._console.print(
+                    f"Check step {residual.step_no} at its provider, then: {resolve} --done-by-hand", soft_wrap=True
+                )
+
+    def _show_settlements(self) -> None:
+        """Say how the rollbacks of earlier turns have ended."""
+        kept = run_in(self._runner, read_report(self._talk.client, self._open)) if self._open else None
+        if kept is not None and kept.state is not SagaState.OPEN and not self._as_json:
+            stdout().print(describe_settlement(kept), soft_wrap=True)
+            self._show_residuals(kept)
+        for earlier in [*self._rolling_back]:
+            saga = run_in(self._runner, latest_report(self._talk.client, earlier))
+            if saga.state is not SagaState.COMPENSATING:
+                self._rolling_back.remove(earlier)
+                stdout().print(describe_settlement(saga), soft_wrap=True)
+                self._show_residuals(saga)
+
+    def _handle(self, text: str) -> int:
+        if self._simulator is None or not slash_commands.is_command(text):
+            return self._turn(text)
+        try:
+            run_in(self._runner, slash_commands.run_command(text, self._simulator, self._console))
+        except CountermandError as error:
+            return self._fail(str(error))
+        return NO_EFFECT
+
+    def _turn(self, text: str) -> int:
+        self._show_settlements()
+        files, self._attachments = self._attachments, ()
+        try:
+            say = Say(turn_id=uuid.uuid4().hex, text=text, attachments=files, confirmed=self._yes, by=local_user())
+            if say.text != text:
+                self._console.print(_MASKED, style="yellow", soft_wrap=True)
+            result = (
+                run_in(self._runner, self._talk.plan(say.text, by=say.by, attachments=files))
+                if self._dry_run
+                else self._run_turn(say)
+            )
+        except ValidationError:
+            return self._fail(f"a message must have 1 to {MAX_TEXT:,} characters")
+        except (SessionBusy, SessionClosed, TeamNotServed, TurnLost) as error:
+            return self._fail(str(error))
+        except RPCError as error:
+            return self._fail(f"Temporal: {error.message}")
+        if self._as_json:
+            fields = result.model_dump(mode="json", exclude={"messages", "session_state", "compaction", "no_effect"})
+            text = NOTHING_DONE if result.plan else result.text
+            print_json({"text": text, "ending": result.ending, **fields})
+        elif self._dry_run:
+            show_plan(stdout(), result)
+        else:
+            self._show_refused(result.verdicts)
+            answer = stdout()
+            answer.print(result.text, soft_wrap=not answer.is_terminal)
+            self._show_residuals(result.saga)
+        self._open = result.saga.id if result.open_until else None
+        return OPEN if self._open else exit_code_of(result.saga.state if self._dry_run else result.ending)
+
+    def _run_turn(self, say: Say) -> TurnResult:
+        result = run_in(self._runner, self._answer(say))
+        while isinstance(result, ApprovalRequest):
+            granted, reason = ask(self._console, result)
+            run_in(self._runner, self._decide(result, granted=granted, reason=reason))
+            result = run_in(self._runner, self._answer(say))
+        return result
+
+    def _show_refused(self, verdicts: Iterable[Verdict]) -> None:
+        """Show the calls that the guard refused, which are not steps of the saga."""
+        for verdict in verdicts:
+            if verdict.verdict == "refused":
+                reason = verdict.reason.removeprefix("not run: ")
+                self._console.print(f"{verdict.tool} was refused: {one_line(reason)}", style="yellow", soft_wrap=True)
+
+    def _fail(self, message: str) -> int:
+        self._console.print(f"error: {one_line(message)}", style="red", soft_wrap=True)
+        return ERROR
+
+    async def _answer(self, say: Say) -> TurnResult | ApprovalRequest:
+        """The turn's result, or a call that needs the user's approval; call it again to resume the same turn."""
+        self._stopped = False
+        # Ctrl-C never interrupts the sending of a message: its turn is started, then stopped.
+        saying = asyncio.create_task(self._say(say))
+        with LiveSteps(self._console, quiet=self._as_json) as live:
+            try:
+                return await self._watch(await asyncio.shield(saying), live)
+            except asyncio.CancelledError:
+                if (task := asyncio.current_task()) is not None:
+                    task.uncancel()
+                self._stopped = True
+                with suppress(OutputBroken):  # stop the turn even if the terminal is closed
+                    self._console.print(_STOPPING, style="yellow", soft_wrap=True)
+                stopping = asyncio.create_task(self._stop(saying))
+                try:
+                    ticket = await asyncio.shield(stopping)
+                except asyncio.CancelledError:
+                    # A second signal: exit, but only after the turn has received the cancel.
+                    await stopping
+                    raise
+                if ticket is None:
+                    raise
+                return await self._watch(ticket, live)
+
+    async def _stop(self, saying: asyncio.Task[TurnTicket]) -> TurnTicket | None:
+        """Stop the turn; None if no worker has received the message, so that there is no turn."""
+        await asyncio.wait({saying}, timeout=HINT_AFTER)
+        if not saying.done():
+            saying.cancel()
+            await asyncio.gather(saying, return_exceptions=True)
+            self._console.print("No worker received the message. One that starts now may still do so.", style="yellow")
+            return None
+        ticket = await saying
+        await self._talk.cancel(ticket, "the user stopped it")
+        return ticket
+
+    async def _say(self, say: Say) -> TurnTicket:
+        hint = f"No worker has responded on task queue {self._talk.task_queue} yet. Is one running?"
+        return await with_hint(self._console, hint, self._talk.say(say))
+
+    async def _watch(self, ticket: TurnTicket, live: LiveSteps) -> TurnResult | ApprovalRequest:
+        async with aclosing(self._talk.watch(ticket)) as watched:
+            async for update in watched:
+                if isinstance(update, str):
+                    live.say(update)
+                    continue
+                live.show(update)
+                for pending in update.pending:
+                    self._announce_pending(pending)
+                for request in update.approvals:
+                    if request.id not in self._announced:
+                        self._announced.add(request.id)
+                        if self._can_ask and request.requester is None:
+                            return request
+                        self._announce(request)
+        return await self._talk.result(ticket)
+
+    def _announce_pending(self, pending: PendingStep) -> None:
+        if (shown := f"{pending.key} {pending}") not in self._announced:
+            self._announced.add(shown)
+            if self._as_json:
+                print_json({"pending": pending.model_dump(mode="json")})
+            else:
+                self._console.print(one_line(str(pending)), style="yellow", soft_wrap=True, markup=False)
+
+    def _announce(self, request: ApprovalRequest) -> None:
+        """Report a waiting call without a prompt. The turn continues after a decision from elsewhere."""
+        if self._as_json:
+            print_json({"approval": request.model_dump(mode="json")})
+            return
+        describe(self._console, request)
+        self._console.print(f"  to approve: {how_to_grant(request)}", soft_wrap=True)
+
+    async def _decide(self, request: ApprovalRequest, *, granted: bool, reason: str) -> None:
+        try:
+            await decide_approval(
+                self._talk.client,
+                request.id,
+                granted=granted,
+                reason=reason,
+                by=local_user(),
+                digest=request.digest,
+                signer=load_approver(self._settings),
+            )
+        except NotApprovable as error:
+            self._console.print(str(error), style="yellow")
+
+
+def _worst_turn(codes: list[int]) -> int:
+    """The exit code of the worst turn. Turns without effect count only if no turn had one."""
+    # A later turn has ended a saga that was open; if that turn had no effect, the saga was undone.
+    codes = [code for code in codes[:-1] if code != OPEN] + codes[-1:]
+    return worst([code for code in codes if code != NO_EFFECT] or codes)
+
+
+def _input_lines() -> Iterator[str]:
+    """The lines of standard input. At a prompt, Ctrl-C discards the current line."""
+    prompt = "you> " if sys.stdin.isatty() else ""
+    for number in count(1):
+        if prompt:
+            stdout().print()  # separates the turns
+        try:
+            line = input(prompt)
+        except EOFError:
+            return
+        except KeyboardInterrupt:
+            if not prompt or interruption.exit_requested():
+                raise
+            continue
+        except OSError as error:
+            raise CommandError(f"standard input: {error.strerror}") from error
+        check_text(line, f"standard input, line {number}")
+        if line.strip():
+            yield line

@@ -1,0 +1,1 @@
+"""``countermand swarm``."""

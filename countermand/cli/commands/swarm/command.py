@@ -1,0 +1,321 @@
+"""``countermand swarm``: run a batch file, one saga per line."""
+
+import asyncio
+import re
+import sys
+from collections.abc import Sequence
+from contextlib import aclosing, nullcontext
+from pathlib import Path
+from typing import Annotated, Literal
+
+from cyclopts import App, Parameter
+from rich.text import Text
+from temporalio.client import Client
+
+from countermand.agents.swarm import client as swarms
+from countermand.agents.swarm.batch_file import BadLine, Batch, BatchInvalid, read_batch
+from countermand.agents.swarm.batch_store import load_lines, split_into_pages
+from countermand.agents.swarm.duplicates import STANDARD_INPUT, Duplicates, default_batch_id, find_duplicates
+from countermand.agents.swarm.ended_attempts import EndedAttempt
+from countermand.agents.swarm.line import Line
+from countermand.agents.swarm.report import read_line, read_report
+from countermand.agents.swarm.state import MAX_CONCURRENCY, StopAfter, SwarmState, SwarmStatus
+from countermand.agents.swarm.status import read_start_state
+from countermand.agents.team.packs import Pack
+from countermand.cli.commands.swarm.progress import SwarmProgress, status_line
+from countermand.cli.commands.swarm.report_files import as_csv, as_html
+from countermand.cli.options.graphs import GraphChoice, choose_responder
+from countermand.cli.options.models import TeamChoice, check_lines
+from countermand.cli.options.sagas import checked_id, local_user, temporal_client
+from countermand.cli.terminal.console import (
+    COMMITTED,
+    COMPENSATED,
+    USAGE,
+    CommandError,
+    exit_code_of,
+    print_json,
+    stderr,
+    stdout,
+    worst,
+)
+from countermand.cli.terminal.escaping import in_json, one_line
+from countermand.runtime.approver import options_of
+from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.types import Principal
+from countermand.saga.model.wording import counted
+from countermand.settings import Settings
+
+swarm = App(name="swarm")
+
+_MAX_IDS = 5
+"""The number of ids in a question or an error."""
+
+BatchId = Annotated[str, Parameter(help="The batch's id, as shown by 'swarm run'.")]
+Json = Annotated[bool, Parameter(name="--json", negative="", help="Print JSON, one line per finished saga.")]
+
+
+@swarm.command
+async def run(
+    file: Annotated[
+        str, Parameter(help="JSONL or CSV file in UTF-8; - for standard input.", allow_leading_hyphen=True)
+    ],
+    /,
+    *,
+    batch: Annotated[
+        str | None, Parameter(help="The batch's id. Default: derived from the file's name and content.")
+    ] = None,
+    concurrency: Annotated[int, Parameter(help=f"Maximum concurrent sagas, 1 to {MAX_CONCURRENCY}.")] = 32,
+    stop_after_failures: Annotated[
+        str | None, Parameter(help="Pause after this many failed lines: N, or P% of all lines.")
+    ] = None,
+    again: Annotated[
+        bool, Parameter(negative="", help="Run lines again that another batch of the same file name already committed.")
+    ] = False,
+    strict: Annotated[bool, Parameter(negative="", help="Run nothing if any line is invalid.")] = False,
+    model: Annotated[str | None, Parameter(help="The model for lines that name none.")] = None,
+    team: TeamChoice = None,
+    graph: GraphChoice = None,
+    json_output: Json = False,
+) -> int:
+    """Run a batch file, or resume it. No line takes effect twice.
+
+    Example: countermand swarm run orders.jsonl
+    """
+    if not 1 <= concurrency <= MAX_CONCURRENCY:
+        raise CommandError(f"--concurrency {concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
+    stop_after = _stop_after(stop_after_failures)
+    settings, tools, task_queue, agents, chosen = choose_responder(graph, team, model)
+    # A large batch takes half a minute to check, and as long to store; in a pipe, rich prints nothing.
+    with stderr().status(Text(one_line(f"checking {file}"))):
+        read = _read(file, tools)
+    if agents.graph and any(line.model for line in read.lines):
+        raise CommandError(f"{file}: --graph has its own models: remove the field 'model'", USAGE)
+    read = read.model_copy(update={"lines": check_lines(read.lines, settings)})
+    _report_invalid(file, read.bad, as_json=json_output)
+    if read.bad and (strict or not read.lines):
+        raise _nothing_done(file, read.bad)
+    name = checked_id("--batch", batch or default_batch_id(file, read.lines))
+    swarms.check_batch_id(name)
+    ref, _ = split_into_pages(name, read.lines)
+    # Piped input with an explicit batch id has no file name to compare with other batches.
+    file_name = "" if batch and file == STANDARD_INPUT else Path(file).name
+    queue = swarms.queue_of_swarms(task_queue)
+    async with temporal_client(settings) as client:
+        if file_name and not again:
+            _confirm(
+                file, await find_duplicates(client, file_name, name, read.lines), len(read.lines), as_json=json_output
+            )
+        state = SwarmState(
+            batch=ref,
+            file=file_name,
+            model=chosen,
+            team=agents,
+            principal=Principal(user=local_user()),
+            options=options_of(settings),
+            concurrency=concurrency,
+            stop_after=stop_after,
+        )
+        try:
+            with stderr().status(f"storing {len(read.lines):,} lines"):
+                await swarms.start(client, name, read.lines, state, task_queue=queue)
+        except swarms.AlreadyPlaced as error:
+            _report_invalid(file, error.refused, as_json=json_output)
+            raise _nothing_done(file, error.refused) from error
+        except swarms.SwarmConflict as error:
+            raise CommandError(f"{file}: {error}", USAGE) from error
+        code = await _watch(client, name, as_json=json_output)
+    if read.bad and not json_output:
+        stderr().print(f"{_count(read.bad)} did not run: see above", style="red")
+    return worst([code, *([USAGE] if read.bad else [])])
+
+
+@swarm.command
+async def resume(
+    batch: BatchId,
+    /,
+    *,
+    retry_failed: Annotated[
+        bool, Parameter(negative="", help="Also retry lines that were undone or had no effect.")
+    ] = False,
+    graph: GraphChoice = None,
+    json_output: Json = False,
+) -> int:
+    """Resume a batch and watch it.
+
+    Example: countermand swarm resume orders-1a2b3c4d --retry-failed
+    """
+    served = choose_responder(graph) if graph else None
+    queue = swarms.queue_of_swarms((served or Settings()).task_queue)
+    async with temporal_client(served.settings if served else None) as client:
+        await swarms.resume(client, batch, retry=retry_failed, task_queue=queue)
+        return await _watch(client, batch, as_json=json_output)
+
+
+@swarm.command
+async def status(batch: BatchId, /, *, json_output: Json = False) -> int:
+    """Show a batch's progress.
+
+    Example: countermand swarm status orders-1a2b3c4d
+    """
+    async with temporal_client() as client:
+        now = await swarms.status(client, batch)
+    _print_status(now, as_json=json_output)
+    return worst([exit_code_of(state) for state in now.states])
+
+
+@swarm.command
+async def pause(batch: BatchId, /, *, json_output: Json = False) -> int:
+    """Start no further lines; running ones finish.
+
+    Example: countermand swarm pause orders-1a2b3c4d
+    """
+    async with temporal_client() as client:
+        await swarms.pause(client, batch)
+        _print_status(await swarms.status(client, batch), as_json=json_output)
+    return COMMITTED
+
+
+@swarm.command
+async def cancel(
+    batch: BatchId,
+    /,
+    *,
+    reason: Annotated[str, Parameter(help="The reason, which is recorded.")] = "cancelled by an operator",
+    json_output: Json = False,
+) -> int:
+    """Start no further lines, undo the running ones, and wait until they are undone.
+
+    Example: countermand swarm cancel orders-1a2b3c4d
+    """
+    async with temporal_client() as client:
+        await swarms.cancel(client, batch, reason)
+        return await _watch(client, batch, as_json=json_output)
+
+
+@swarm.command
+async def report(
+    batch: BatchId,
+    /,
+    *,
+    form: Annotated[Literal["json", "csv", "html"], Parameter(name="--format", help="The report's format.")] = "json",
+    output: Annotated[Path | None, Parameter(help="The file to write. Default: standard output.")] = None,
+) -> int:
+    """Write a batch's report.
+
+    Example: countermand swarm report orders-1a2b3c4d --format html --output orders.html
+    """
+    async with temporal_client() as client:
+        batch_report = await read_report(client, batch)
+    written = {
+        "json": lambda: in_json(batch_report.model_dump_json(indent=2)) + "\n",
+        "csv": lambda: as_csv(batch_report),
+    }.get(form, lambda: as_html(batch_report))()
+    if output is None:
+        sys.stdout.write(written)
+    else:
+        output.write_text(written, "utf-8")
+    return worst([exit_code_of(state) for state in batch_report.states])
+
+
+async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
+    """Show the swarm until it ends or pauses; returns the worst line's exit code, with unstarted lines as undone."""
+    lines: Sequence[Line] = ()
+    states: dict[int, int] = {}
+    start = await read_start_state(client, batch)
+    graph = start and start.team.graph
+    where = f"while a command serves its graph {graph.name} (--graph)" if graph else "in the background"
+    if graph and not as_json:
+        stderr().print(f"batch {batch} runs {where}", style="dim", soft_wrap=True)
+    try:
+        with SwarmProgress(stderr(), batch, quiet=as_json) as progress:
+            async with aclosing(swarms.watch(client, batch)) as updates:
+                async for now, ended in updates:
+                    progress.show(now)
+                    lines = lines or await load_lines(client, now.batch)
+                    states = states or dict.fromkeys({*range(len(lines))} - {*now.withdrawn}, COMPENSATED)
+                    states |= {
+                        attempt.place: exit_code_of(attempt.state) for attempt in ended if attempt.place in states
+                    }
+                    if as_json:
+                        await _print_lines(client, batch, lines, ended)
+    except asyncio.CancelledError:
+        stderr().print(f"batch {batch} continues {where}: see 'countermand swarm status {batch}'", soft_wrap=True)
+        raise
+    return worst(list(states.values()))
+
+
+async def _print_lines(client: Client, batch: str, lines: Sequence[Line], ended: Sequence[EndedAttempt]) -> None:
+    for line in await bounded_gather(lambda attempt: read_line(client, batch, lines[attempt.place], attempt), ended):
+        print_json(line.model_dump(mode="json"))
+
+
+def _print_status(now: SwarmStatus, *, as_json: bool) -> None:
+    if as_json:
+        print_json(now.model_dump(mode="json", exclude={"batch": {"pages"}}))
+    else:
+        stdout().print(status_line(now), soft_wrap=True)
+
+
+def _confirm(file: str, same: Duplicates | None, lines: int, *, as_json: bool) -> None:
+    """Ask whether to run lines again that another batch already committed.
+
+    Raises:
+        CommandError: The answer is no, or there is no terminal.
+    """
+    if same is None:
+        return
+    ids = ", ".join(line.id for line in same.lines[:_MAX_IDS]) + (", …" if len(same.lines) > _MAX_IDS else "")
+    what = f"{file}: {len(same.lines):,} of {lines:,} lines are also in batch {same.batch} ({ids})"
+    if sys.stdin.isatty() and not as_json and _yes(f"{what}. Place them again?"):
+        return
+    raise CommandError(
+        f"{what}: use --batch {same.batch} to run only the others, or --again to place all; nothing was done", USAGE
+    )
+
+
+def _yes(question: str) -> bool:
+    stderr().print(f"{question} [y/N] ", end="", markup=False, soft_wrap=True)
+    try:
+        return input().strip().lower() in {"y", "yes"}
+    except EOFError:
+        return False
+
+
+def _nothing_done(file: str, bad: Sequence[BadLine]) -> CommandError:
+    return CommandError(f"{file}: {_count(bad)}, see above: nothing was done", USAGE)
+
+
+def _count(bad: Sequence[BadLine]) -> str:
+    return counted(len({line.number for line in bad}), "invalid line")
+
+
+def _report_invalid(file: str, bad: Sequence[BadLine], *, as_json: bool) -> None:
+    for line in bad:
+        if as_json:
+            print_json({"bad": line.model_dump(mode="json")})
+        else:
+            stderr().print(one_line(f"{file}:{line.number}: {line.field}: {line.reason}"), style="red", soft_wrap=True)
+
+
+def _read(file: str, pack: Pack) -> Batch:
+    try:
+        with nullcontext(sys.stdin.buffer) if file == "-" else Path(file).open("rb") as source:
+            return read_batch(source, pack, name=file)
+    except BatchInvalid as error:
+        raise CommandError(str(error), USAGE) from error
+    except OSError as error:
+        raise CommandError(
+            f"{file}: {error.strerror}: use a JSONL or CSV file, or - for standard input", USAGE
+        ) from error
+
+
+def _stop_after(given: str | None) -> StopAfter | None:
+    if given is None:
+        return None
+    match = re.fullmatch(r"(\d{1,6})|(\d{1,3}(?:\.\d+)?)%", given)
+    lines, percent = (match[1], match[2]) if match else (None, None)
+    if lines and int(lines):
+        return StopAfter(lines=int(lines))
+    if percent and 0 < float(percent) <= 100:  # noqa: PLR2004 - percent
+        return StopAfter(percent=float(percent))
+    raise CommandError(f"--stop-after-failures {given!r}: use a number of lines, or a percentage such as 5%", USAGE)

@@ -1,0 +1,126 @@
+"""``countermand up`` and ``down``: the embedded servers."""
+
+import os
+import signal
+import tempfile
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+from urllib.parse import urlsplit
+
+from cyclopts import Parameter
+
+from countermand.cli.terminal.console import CommandError, Json, print_json, stdout
+from countermand.cli.terminal.logs import log_to_stderr
+from countermand.runtime.embedded.connect import find_servers, wait_until_stopped
+from countermand.runtime.embedded.endpoints import SupervisorReply
+from countermand.runtime.embedded.servers import Ports
+from countermand.runtime.embedded.state_folder import supervisor_pid
+from countermand.runtime.embedded.supervisor import STAY, Supervisor
+from countermand.servers.web import PORT
+from countermand.settings import Settings, without_password
+
+Port = Annotated[int, Parameter(help="Port to serve on; 0 selects a free one.")]
+
+
+async def up(
+    *,
+    ephemeral: Annotated[bool, Parameter(help="Use a temporary state folder, deleted on exit.")] = False,
+    temporal_port: Port = 0,
+    ui_port: Port = 0,
+    redis_port: Port = 0,
+    world_port: Port = 0,
+    json_output: Json = False,
+    while_used: Annotated[bool, Parameter(show=False)] = False,
+) -> int:
+    """Run the servers of the state folder, or show where they run."""
+    # Databases, logs and sockets are for this user only, also those that the servers create.
+    os.umask(0o077)
+    settings = Settings()
+    log_to_stderr()
+    ports = Ports(temporal=temporal_port, ui=ui_port, redis=redis_port, world=world_port)
+    if not ephemeral:
+        return await _run(
+            settings, ports, as_json=json_output, while_used=while_used, note="Press Ctrl-C to stop them."
+        )
+    with tempfile.TemporaryDirectory(prefix="countermand-") as folder:
+        settings = settings.model_copy(update={"state_folder": Path(folder)})
+        note = f"Press Ctrl-C to stop them. For other commands, set COUNTERMAND_STATE_FOLDER={folder}"
+        return await _run(settings, ports, as_json=json_output, while_used=False, note=note)
+
+
+async def _run(settings: Settings, ports: Ports, *, as_json: bool, while_used: bool, note: str) -> int:
+    """Run the servers, or show where they already run."""
+    announce = partial(_show, as_json=as_json, note=note)
+    while (lease := await find_servers(settings.state_folder)) is None:
+        if await Supervisor(settings, ports, while_used=while_used, announce=announce).run():
+            return 0
+        # Another command started them first.
+    if not while_used:
+        _check_ports(ports, lease.reply)
+        # First, because a supervisor whose servers failed to start has closed the connection.
+        _show(lease.reply, as_json=as_json, note=f"Already running, supervised by process {lease.reply.pid}.")
+        lease.writer.write(STAY)
+        await lease.writer.drain()
+    lease.writer.close()
+    return 0
+
+
+def _check_ports(requested: Ports, reply: SupervisorReply) -> None:
+    """Reject ports that differ from those of the running servers."""
+    if reply.endpoints is None:
+        return
+    running = reply.endpoints
+    urls = {
+        "temporal": f"//{running.temporal_host}", "ui": running.temporal_ui, "redis": running.redis_url,
+        "world": running.world_url,
+    }  # fmt: skip
+    for name, port in requested:
+        served = urlsplit(urls[name]).port
+        if port and port != served:
+            raise CommandError(
+                f"--{name}-port {port}: the servers already run on port {served}: stop them first (countermand down)"
+            )
+
+
+def _show(reply: SupervisorReply, *, as_json: bool, note: str) -> None:
+    if reply.endpoints is None:
+        raise CommandError(reply.error)
+    if as_json:
+        print_json(reply.model_dump(mode="json", exclude={"error"}))
+        return
+    console = stdout()
+    for name, where in (
+        ("Temporal", f"{reply.endpoints.temporal_host}  namespace {reply.endpoints.namespace}"),
+        ("Temporal UI", reply.endpoints.temporal_ui or ""),
+        ("Valkey", without_password(reply.endpoints.redis_url)),
+        ("World", without_password(reply.endpoints.world_url)),
+        ("Worker", f"task queue {reply.endpoints.task_queue}"),
+        ("Web page", f"http://127.0.0.1:{PORT}  served by 'countermand web'"),
+        ("Logs", reply.logs),
+    ):
+        console.print(f"{name:<12} {where}", soft_wrap=True)
+    console.print(note, style="dim", soft_wrap=True)
+    console.print(TEMPORAL_WARNING, style="dim", soft_wrap=True)
+
+
+TEMPORAL_WARNING = (
+    "Temporal's development server has no authentication: every user of this machine can read, change and end your "
+    "sagas. On a shared machine, use your own server with TLS (COUNTERMAND_TEMPORAL_HOST)."
+)
+
+
+async def down(*, json_output: Json = False) -> int:
+    """Stop the servers of the state folder, and wait until they have ended."""
+    folder = Settings().state_folder
+    pid = supervisor_pid(folder)
+    if pid:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGTERM)
+    await wait_until_stopped(folder)
+    if json_output:
+        print_json({"stopped": pid})
+    else:
+        stdout().print("Stopped." if pid else "No servers were running.")
+    return 0

@@ -1,0 +1,69 @@
+"""``countermand upgrade``: move to a new build of the workers without stranding a saga."""
+
+from typing import Annotated
+
+from cyclopts import App, Parameter
+
+from countermand.cli.options.sagas import temporal_client
+from countermand.cli.terminal.console import COMMITTED, NEEDS_ATTENTION, CommandError, Json, print_json, stdout
+from countermand.runtime.deployment import activate as activate_build
+from countermand.saga.recovery.stranded import StrandedStep, stranded_steps
+from countermand.settings import Settings
+
+upgrade = App(name="upgrade")
+
+
+@upgrade.command
+async def check(*, json_output: Json = False) -> int:
+    """List what this build could not undo: tools that it lacks, and arguments that its tools reject.
+
+    Run it where the new build and its packs are installed. The exit code is 4 if it finds a step.
+
+    Example: countermand upgrade check
+    """
+    async with temporal_client() as client:
+        stranded = await stranded_steps(client)
+    if json_output:
+        print_json([step.model_dump(mode="json") for step in stranded])
+    else:
+        for step in stranded:
+            stdout().print(_line(step), soft_wrap=True)
+        stdout().print(
+            f"{len(stranded)} steps could not be undone by this build." if stranded else "Nothing is stranded."
+        )
+    return NEEDS_ATTENTION if stranded else COMMITTED
+
+
+@upgrade.command
+async def activate(
+    build_id: Annotated[str, Parameter(help="The build of running workers (worker --build-id).")],
+    /,
+    *,
+    force: Annotated[bool, Parameter(help="Activate it even if it strands sagas.")] = False,
+    json_output: Json = False,
+) -> int:
+    """Start new sagas on a build. Running ones finish on theirs, so keep its workers until they have.
+
+    Refuses a build that could not undo earlier sagas; see 'upgrade check'.
+
+    Example: countermand upgrade activate 2026-03-01
+    """
+    settings = Settings()
+    async with temporal_client() as client:
+        stranded = [] if force else await stranded_steps(client)
+        if stranded:
+            raise CommandError(
+                f"this build strands {len(stranded)} steps, such as {_line(stranded[0])}: "
+                "see 'countermand upgrade check'",
+                NEEDS_ATTENTION,
+            )
+        await activate_build(client, settings.task_queue, build_id)
+    if json_output:
+        print_json({"current": build_id, "task_queue": settings.task_queue})
+    else:
+        stdout().print(f"New sagas on {settings.task_queue} run on build {build_id}.")
+    return COMMITTED
+
+
+def _line(step: StrandedStep) -> str:
+    return f"{step.saga_id} step {step.step_no}, {step.tool}: {step.problem}"

@@ -1,0 +1,148 @@
+"""``countermand web``: the web page."""
+
+import hmac
+import logging
+import os
+import re
+from contextlib import AsyncExitStack
+from typing import Annotated
+from urllib.parse import quote, urlsplit
+
+import uvicorn
+from cyclopts import Parameter
+from sse_starlette.sse import AppStatus
+
+from countermand.agents.conversation.client import Chat
+from countermand.agents.team.packs import Pack, pack_of
+from countermand.cache.connection import Connection
+from countermand.cache.feed import Feed
+from countermand.cli.options.graphs import GraphChoice, choose_responder
+from countermand.cli.options.listening import listen_on, serve_http
+from countermand.cli.options.sagas import local_user
+from countermand.cli.options.users import UsersFile, open_door
+from countermand.cli.terminal.console import USAGE, CommandError, print_json, print_progress, stderr
+from countermand.cli.terminal.logs import log_to_stderr
+from countermand.payloads.encryption import load_cipher
+from countermand.runtime.approver import load_approver, options_of
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
+from countermand.runtime.embedded.endpoints import Endpoints
+from countermand.runtime.embedded.state_folder import access_secret, make_folder
+from countermand.runtime.http_server import url_of
+from countermand.servers.access.users import Role, User
+from countermand.servers.gateway.recorded import gateway_tools
+from countermand.servers.web import PORT
+from countermand.servers.web.app import create_app
+from countermand.servers.web.site import Site
+from countermand.settings import Settings
+
+_SHORTEST_KEY = 32
+_LOOPBACK = frozenset({"127.0.0.1", "localhost"})
+
+
+async def web(
+    *,
+    host: Annotated[str, Parameter(help="Address to listen on. Any but 127.0.0.1 requires users.")] = "127.0.0.1",
+    port: Annotated[int, Parameter(help="Port to listen on; 0 selects a free one.")] = PORT,
+    users: UsersFile = None,
+    url: Annotated[str | None, Parameter(help="The page's address behind a proxy: https://shop.example.com.")] = None,
+    allow_host: Annotated[
+        tuple[str, ...], Parameter(help="Another name under which browsers reach the page; can be repeated.")
+    ] = (),
+    model: Annotated[str | None, Parameter(help="The model of new conversations.")] = None,
+    team: Annotated[str | None, Parameter(help="The team of new conversations.")] = None,
+    graph: GraphChoice = None,
+    json_output: Annotated[bool, Parameter(name="--json", help="Print the page's address and token as JSON.")] = False,
+) -> int:
+    """Serve the page until a signal stops the command."""
+    settings, tools, task_queue, agents, chosen = choose_responder(graph, team, model)
+    has_users = users is not None or bool(settings.oidc_issuer)
+    if (url or host not in _LOOPBACK) and not has_users:
+        option = f"--url {url}" if url else f"--host {host}"
+        raise CommandError(
+            f"{option}: others can reach this address: add --users, or set COUNTERMAND_OIDC_ISSUER", USAGE
+        )
+    public_url = _checked_url(url) if url else ""
+    log_to_stderr()
+    # uvicorn reports every page that is still open when the server stops.
+    logging.getLogger("uvicorn.error").addFilter(lambda line: "without completing response" not in line.getMessage())
+    secret = _cookie_secret(settings)
+    # Loopback needs a token too: it is open to every user of the machine.
+    token = "" if has_users else hmac.new(secret.encode(), b"countermand web", "sha256").hexdigest()
+    door = open_door(settings, users, {token: User(name=local_user(), role=Role.OPERATOR)})
+    cipher = load_cipher(settings.state_folder)
+    async with AsyncExitStack() as stack:
+        listener = stack.enter_context(listen_on(host, port))
+        endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
+        redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
+        feed = Feed(redis)
+        template = Chat(
+            client=await connect(endpoints, tools=Pack(tools, gateway_tools(settings.state_folder))),
+            task_queue=task_queue,
+            session="",
+            model=chosen,
+            team=agents,
+            options=options_of(settings),
+            feed=feed,
+        )
+        site = Site(
+            template=template,
+            feed=feed,
+            state_folder=settings.state_folder,
+            door=door,
+            secret=secret,
+            callback_secret=settings.callback_secret.get_secret_value(),
+            url=public_url,
+            simulator=pack_of(template.client).simulator_for(agents, endpoints.world_url),
+            approver=load_approver(settings),
+            hosts=_LOOPBACK | {host, *allow_host, urlsplit(public_url).hostname or host},
+            temporal_ui=_namespace_page(endpoints),
+            audit_database=settings.audit_database,
+        )
+        address = public_url or url_of(listener, host)
+
+        def announce() -> None:
+            if json_output:
+                print_json({"url": address, "token": token or None})
+                return
+            # Browsers don't send what follows "#", so the token is in no request's address.
+            link = f"{address}/#token={token}" if token else address
+            stderr().print(f"Open {link}\nCtrl-C stops the page; sagas continue.", soft_wrap=True)
+
+        # Pages stay connected until the server closes their connection.
+        config = uvicorn.Config(
+            create_app(site),
+            lifespan="off",
+            log_config=None,
+            access_log=False,
+            server_header=False,
+            timeout_graceful_shutdown=1,
+        )
+        await serve_http(config, listener, announce, on_stop=_end_streams)
+    return 0
+
+
+def _cookie_secret(settings: Settings) -> str:
+    secret = os.environ.get("COUNTERMAND_SESSION_KEY")
+    if not secret:
+        make_folder(settings.state_folder)
+        return access_secret(settings.state_folder)
+    if len(secret) < _SHORTEST_KEY:
+        raise CommandError("COUNTERMAND_SESSION_KEY is too short: generate one with: openssl rand -hex 32", USAGE)
+    return secret
+
+
+def _checked_url(url: str) -> str:
+    if not re.fullmatch(r"https?://[\w.-]+(:\d+)?/?", url):
+        raise CommandError(f"--url {url!r}: give an address without a path, such as https://shop.example.com", USAGE)
+    return url.rstrip("/")
+
+
+def _end_streams() -> None:
+    """End the responses that stream events, as sse-starlette does on signals that uvicorn handles."""
+    AppStatus.should_exit = True
+
+
+def _namespace_page(endpoints: Endpoints) -> str | None:
+    """The namespace's page in Temporal's web UI."""
+    return endpoints.temporal_ui and f"{endpoints.temporal_ui}/namespaces/{quote(endpoints.namespace, safe='')}"

@@ -1,0 +1,48 @@
+"""What the commands about sagas share: ids, the operator, and a client that can read histories."""
+
+import getpass
+import re
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from typing import Annotated
+
+from cyclopts import Parameter
+from temporalio.client import Client
+
+from countermand.agents.team.loading import load_tools
+from countermand.agents.team.packs import Pack
+from countermand.cli.terminal.console import (
+    USAGE,
+    CommandError,
+    print_progress,
+)
+from countermand.runtime.client import connect
+from countermand.runtime.embedded import use_servers
+from countermand.saga.model.types import ID_PATTERN
+from countermand.servers.gateway.recorded import gateway_tools
+from countermand.settings import Settings
+
+By = Annotated[str | None, Parameter(help="Who decided. Default: your account.")]
+SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflow id.")]
+
+
+@asynccontextmanager
+async def temporal_client(settings: Settings | None = None) -> AsyncGenerator[Client]:
+    """A client for the configured or embedded servers. All packs are loaded, since histories refer to their tools."""
+    settings = settings or Settings()
+    tools = Pack(load_tools(settings.tools), gateway_tools(settings.state_folder))
+    async with use_servers(settings, notify=print_progress) as endpoints:
+        yield await connect(endpoints, tools=tools)
+
+
+def checked_id(option: str, value: str) -> str:
+    """The value of an option that becomes part of ids. Raises ``CommandError`` if it can't."""
+    if not re.fullmatch(ID_PATTERN, value):
+        raise CommandError(f"{option} {value!r}: use 1 to 64 letters, digits, dots, underscores or dashes", USAGE)
+    return value
+
+
+def local_user() -> str:
+    """The account name of the user at the prompt."""
+    name = getpass.getuser()
+    return name if re.fullmatch(ID_PATTERN, name) else "user"

@@ -1,0 +1,1 @@
+"""A command's input, output, exit code and signals."""

@@ -1,0 +1,143 @@
+"""Exit codes, errors and output that all commands share."""
+
+from __future__ import annotations
+
+import json
+import sys
+from typing import TYPE_CHECKING, Annotated
+
+from cyclopts import Parameter
+from rich.console import Console
+from rich.segment import Segment
+from typing_extensions import override
+
+from countermand.cli.terminal.escaping import in_json, visible
+
+if TYPE_CHECKING:  # keeps --help fast
+    from collections.abc import Iterable
+
+    from pydantic import JsonValue
+    from rich.console import ConsoleOptions, HighlighterType, JustifyMethod, OverflowMethod, RenderableType
+    from rich.style import Style
+    from rich.text import Text
+
+    from countermand.agents.turn.ending import Ending
+    from countermand.saga.model.types import SagaState
+
+Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
+
+COMMITTED = 0
+ERROR = 1
+USAGE = 2
+COMPENSATED = 3
+NEEDS_ATTENTION = 4
+NO_EFFECT = 5
+COMPENSATING = 6
+OPEN = 7
+BROKEN_PIPE = 141
+
+EXIT_CODES = (
+    "Exit codes: 0 committed or done, 1 error, 2 usage, 3 compensated, 4 needs attention, 5 no effect, 6 still "
+    "rolling back, 7 open for the next message. If stopped by a "
+    "signal, 128 plus its number: 130 Ctrl-C, 143 SIGTERM, 129 terminal closed, 141 output closed. Servers (up, "
+    "worker, serve) exit with 0 when stopped."
+)
+
+_CODES = {
+    "committed": COMMITTED,
+    "no_effect": NO_EFFECT,
+    "compensating": COMPENSATING,
+    "compensated": COMPENSATED,
+    "needs_attention": NEEDS_ATTENTION,
+}
+
+
+class CommandError(Exception):
+    """A command failed. ``message`` is one line that says how to fix it; ``code`` is the exit code."""
+
+    def __init__(self, message: str, code: int = ERROR) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+def exit_code_of(state: SagaState | Ending) -> int:
+    """The exit code for a saga's state or a turn's ending; an open saga needs attention."""
+    return _CODES.get(state, NEEDS_ATTENTION)
+
+
+def worst(codes: list[int]) -> int:
+    """The worst of several exit codes. From worst to best: 1, 4, 6, 3, 2, 7, 5, 0."""
+    return max(
+        codes,
+        key=(COMMITTED, NO_EFFECT, OPEN, USAGE, COMPENSATED, COMPENSATING, NEEDS_ATTENTION, ERROR).index,
+        default=COMMITTED,
+    )
+
+
+def print_json(value: JsonValue) -> None:
+    """Print one JSON value on one line of standard output."""
+    write_json(json.dumps(value, ensure_ascii=False) + "\n")
+
+
+def write_json(document: str) -> None:
+    """Write a JSON document to standard output, with control characters as JSON escapes."""
+    sys.stdout.write(in_json(document))
+    sys.stdout.flush()
+
+
+def print_progress(line: str) -> None:
+    """Show progress on a terminal; print nothing in a pipe."""
+    console = stderr()
+    if console.is_terminal:
+        console.print(line, style="dim")
+
+
+class PlainConsole(Console):
+    """Prints untrusted text literally: without markup and emoji codes, and with control characters as escapes."""
+
+    def __init__(self, *, errors: bool = False) -> None:
+        super().__init__(stderr=errors, highlight=False, markup=False, emoji=False)
+
+    @override
+    def render_str(
+        self,
+        text: str,
+        *,
+        style: str | Style = "",
+        justify: JustifyMethod | None = None,
+        overflow: OverflowMethod | None = None,
+        emoji: bool | None = None,
+        markup: bool | None = None,
+        highlight: bool | None = None,
+        highlighter: HighlighterType | None = None,
+    ) -> Text:
+        # Escape before tables are laid out, so that column widths include the escapes.
+        return super().render_str(
+            visible(text), style=style, justify=justify, overflow=overflow, emoji=emoji, markup=markup,
+            highlight=highlight, highlighter=highlighter,
+        )  # fmt: skip
+
+    @override
+    def render(self, renderable: RenderableType, options: ConsoleOptions | None = None) -> Iterable[Segment]:
+        from rich.table import Table  # noqa: PLC0415 - keeps --help fast
+
+        if isinstance(renderable, Table):
+            for column in renderable.columns:
+                # By default, rich truncates long words, and a truncated id can't be copied.
+                column.overflow = "fold"
+            # The first column often has ids, which can only be copied in one piece.
+            for first in renderable.columns[:1]:
+                first.no_wrap = max((len(str(cell)) for cell in first.cells), default=0) <= self.width // 2
+        # Escape what was passed as rich's ``Text``.
+        for segment in super().render(renderable, options):
+            yield segment if segment.control else Segment(visible(segment.text), segment.style)
+
+
+def stdout() -> Console:
+    """The console for results."""
+    return PlainConsole()
+
+
+def stderr() -> Console:
+    """The console for progress and errors."""
+    return PlainConsole(errors=True)

@@ -1,0 +1,107 @@
+"""Stopping a command by a signal: SIGINT (Ctrl-C), SIGTERM or SIGHUP (terminal closed).
+
+The signal cancels the command's task, so that it can clean up; synchronous code gets a ``KeyboardInterrupt``. No
+exception is raised inside asyncio's own code, which would print a traceback.
+"""
+
+import asyncio
+import os
+import signal
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import ExitStack, closing
+from types import FrameType
+from typing import Any, TypeVar
+
+from countermand.cli.terminal.signals import on_signals
+
+MAX_SIGNALS = 3
+"""The number of signals that end a process whose task does not stop."""
+
+at_exit = ExitStack()
+"""What is closed after the command: its process ends without Python's exit hooks."""
+
+ResultT = TypeVar("ResultT")
+
+
+class _Interruption:
+    """The signals that this process received. There is only one instance."""
+
+    def __init__(self) -> None:
+        self.last: signal.Signals | None = None
+        self.count = 0
+        self.cancel: Callable[[], object] | None = None
+
+    def receive(self, number: int, _frame: FrameType | None) -> None:
+        self.last = signal.Signals(number)
+        if self.cancel is None:
+            raise KeyboardInterrupt
+        self.count += 1
+        if self.count >= MAX_SIGNALS:
+            os._exit(exit_code())
+        self.cancel()
+
+
+_interruption = _Interruption()
+
+
+def install_handlers() -> None:
+    """From now on, signals cancel the coroutine that ``run`` runs."""
+    on_signals(_interruption.receive)
+
+
+def exit_code() -> int:
+    """128 plus the number of the last signal, by the convention of shells."""
+    return 128 + (_interruption.last or signal.SIGINT)
+
+
+def exit_requested() -> bool:
+    """Whether the last signal ends the whole command. Ctrl-C only stops the current turn."""
+    return _interruption.last not in (None, signal.SIGINT)
+
+
+def run(work: Coroutine[Any, Any, ResultT]) -> ResultT:
+    """Run a command's coroutine; see ``run_in``."""
+    with asyncio.Runner() as runner:
+        return run_in(runner, work)
+
+
+def run_in(runner: asyncio.Runner, work: Coroutine[Any, Any, ResultT]) -> ResultT:
+    """Run a coroutine; a signal cancels it.
+
+    Raises:
+        KeyboardInterrupt: The coroutine was cancelled by a signal.
+    """
+    _interruption.count = 0
+    with closing(work):
+        try:
+            return runner.run(_cancellable(work))
+        except asyncio.CancelledError:
+            if not _interruption.count:
+                raise
+            raise KeyboardInterrupt from None
+
+
+async def serve_until_stopped(serving: Awaitable[object]) -> None:
+    """Await a server until it ends or a signal stops it. For a server, a signal is a normal end."""
+    task = asyncio.current_task()
+    try:
+        await serving
+    except asyncio.CancelledError:
+        if task is None or not _interruption.count:
+            raise
+        task.uncancel()
+
+
+async def wait_for_signal() -> None:
+    """Wait until a signal stops the command."""
+    await serve_until_stopped(asyncio.Event().wait())
+
+
+async def _cancellable(work: Coroutine[Any, Any, ResultT]) -> ResultT:
+    task, loop = asyncio.current_task(), asyncio.get_running_loop()
+    if task is not None:
+        _interruption.cancel = lambda: loop.call_soon_threadsafe(task.cancel)
+    try:
+        return await work
+    finally:
+        _interruption.cancel = None

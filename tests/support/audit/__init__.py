@@ -1,0 +1,1 @@
+"""Audit logs, and independent checks of them."""

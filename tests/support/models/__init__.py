@@ -1,0 +1,1 @@
+"""Models, teams and what users say to them."""

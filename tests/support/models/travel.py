@@ -1,0 +1,27 @@
+"""A team whose model makes the calls that a message spells out: ``book_item:flight commit``."""
+
+from datetime import timedelta
+
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
+from langchain_core.outputs import ChatGeneration, ChatResult
+from typing_extensions import override
+
+from countermand import Agent, Pack, Team
+from tests.support.own_graphs import Scripted
+from tests.support.providers.slow_bank import SLOW_BANK
+
+
+class Obedient(Scripted):
+    @override
+    def _generate(self, messages: list[BaseMessage], *args: object, **kwargs: object) -> ChatResult:
+        said = messages[-1].text if isinstance(messages[-1], HumanMessage) else ""
+        words = [word.partition(":") for word in said.split() if "." not in said]
+        calls = [{"name": name, "args": {"what": what} if what else {}, "id": None} for name, _, what in words]
+        if getattr(messages[-1], "status", "") == "error":
+            calls = [{"name": "abort", "args": {"reason": messages[-1].text}, "id": None}]
+        return ChatResult(generations=[ChatGeneration(message=AIMessage("" if calls else "Done.", tool_calls=calls))])
+
+
+DESK = Agent(name="travel", instructions="Go.", tools=(*SLOW_BANK, "revoke_transaction"), model=Obedient(script=()))
+TRAVEL = Team(agents=(DESK,), keep_open=timedelta(hours=1))
+PACK = Pack(SLOW_BANK, teams={"travel": TRAVEL})

@@ -1,0 +1,1 @@
+"""Tools for tests, and the providers behind them."""

@@ -1,0 +1,58 @@
+"""A tool whose downstream has no tombstones: its probe and its undo rely on the current state."""
+
+from datetime import timedelta
+
+from countermand import ProbeAnswer, Probed, StepContext, Undone
+from countermand.demo import client
+from countermand.demo.world.models import inventory
+from countermand.demo.world.models.common import Page, Undo, UndoResult
+from countermand.saga.model.retries import CallPolicy
+from countermand.saga.model.tool import Tool
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.types import Effect
+from tests.support.providers.faulty_tools import STOCK, CallFaults, Made
+from tests.support.sagas.moments import moments_of
+
+START_TO_CLOSE = timedelta(seconds=1)
+
+
+async def _held(call: StepContext) -> inventory.Reservation | None:
+    listed = await client.read("inventory.list_reservations", Page[inventory.Reservation], limit="100")
+    return next((one for one in listed.data if one.key == call.step_key and one.status == "held"), None)
+
+
+async def _do(call: StepContext, _args: CallFaults) -> Made:
+    return await STOCK.act(call)
+
+
+async def _undo(call: StepContext, _args: CallFaults, _result: Made | None) -> Undone:
+    held = await _held(call)
+    if held is None:
+        return Undone(effective=False)
+    released = UndoResult[inventory.Reservation]
+    return client.as_undone(await client.execute("inventory.release", released, Undo(id=held.id), key=call.key))
+
+
+async def _probe(call: StepContext, _args: CallFaults) -> Probed[Made]:
+    held = await _held(call)
+    await moments_of(call.saga_id).reach(f"{call.step_no} probe ends")
+    return Probed(ProbeAnswer.NOT_LANDED) if held is None else Probed(ProbeAnswer.LANDED, Made(id=held.id))
+
+
+hold_unfenced = Tool(
+    name="hold_unfenced",
+    description="hold_unfenced",
+    effect=Effect.COMPENSABLE,
+    args=CallFaults,
+    result=Made,
+    forward=_do,
+    undo=_undo,
+    undo_name="undo_hold_unfenced",
+    probe=_probe,
+    policy=CallPolicy(start_to_close=START_TO_CLOSE, max_attempts=1),
+    rejects_late_calls=False,
+    idempotent=True,
+    undoes_by_key=True,
+)
+
+TOOLS = Toolset(hold_unfenced)

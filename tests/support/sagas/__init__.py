@@ -1,0 +1,1 @@
+"""Workflows for tests, and ways to run, disrupt and judge them."""

@@ -1,0 +1,20 @@
+"""A workflow that imports its tools as any other module, as in the README."""
+
+from temporalio import workflow
+
+from countermand import SagaRolledBack, served_tools, transaction
+from tests.support.providers.account_tools import CHARGES, Charge
+
+
+@workflow.defn
+class ChargeAccount:
+    """Charges an account, or else the worker's; returns why it could not."""
+
+    @workflow.run
+    async def run(self, account: str) -> str:
+        try:
+            async with transaction() as saga:
+                await saga.run(CHARGES[account] if account else served_tools()["charge"], Charge())
+        except SagaRolledBack as error:
+            return error.message
+        return "committed"

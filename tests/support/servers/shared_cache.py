@@ -1,0 +1,44 @@
+"""Workers that share conversations through Redis."""
+
+from collections.abc import AsyncGenerator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+
+from temporalio.client import Client
+
+from countermand.cache.connection import Connection, ConnectionOptions
+from countermand.cache.context import ContextCache
+from countermand.cache.feed import Feed
+from countermand.demo.client import providers_at
+from countermand.demo.testing import DemoEnv, WorldUnderTest
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import build_worker
+from countermand.saga.model.serving import tools_of
+from countermand.tools.builtin.facts import publish_facts_to
+from tests.support.servers.redis_servers import PATIENT
+
+
+@dataclass(frozen=True)
+class Shared:
+    """A worker, with its near cache in front of Redis."""
+
+    env: DemoEnv
+    cache: ContextCache
+    feed: Feed
+
+
+@asynccontextmanager
+async def worker(
+    client: Client, world: WorldUnderTest, url: str, queue: str, options: ConnectionOptions = PATIENT
+) -> AsyncGenerator[Shared]:
+    """Run a worker with a separate near cache; two on one queue share its tasks."""
+    async with AsyncExitStack() as stack:
+        redis = await stack.enter_async_context(Connection(url, options))
+        cache, feed = ContextCache(redis), Feed(redis)
+        stack.enter_context(publish_facts_to(cache))
+        config = client.config()
+        config["plugins"] = [CountermandPlugin(tools_of(client), cache=cache, feed=feed)]
+        env = DemoEnv(client=Client(**config), task_queue=queue, world=world)
+        await stack.enter_async_context(providers_at(world.url))
+        await stack.enter_async_context(build_worker(env.client, task_queue=queue))
+        yield Shared(env, cache, feed)

@@ -1,0 +1,141 @@
+"""The page on real servers."""
+
+import uuid
+from collections.abc import AsyncGenerator, Generator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+import uvicorn
+from temporalio.client import Client
+
+from countermand import Policy, SagaOptions
+from countermand.agents.conversation.client import Chat
+from countermand.agents.conversation.state import Say, TurnTicket
+from countermand.agents.team.definition import Team
+from countermand.cache.connection import Connection
+from countermand.cache.context import ContextCache
+from countermand.cache.feed import Feed
+from countermand.demo.client import providers_at
+from countermand.demo.pack import DEMO
+from countermand.demo.simulator import WorldSimulator
+from countermand.demo.testing import WorldUnderTest
+from countermand.runtime.http_server import listen, serve_app, url_of
+from countermand.runtime.plugin import CountermandPlugin
+from countermand.runtime.worker import run_workers
+from countermand.saga.audit.keys import create_development_key
+from countermand.saga.audit.log import AuditLog
+from countermand.servers.access.door import Door
+from countermand.servers.access.quotas import Quotas
+from countermand.servers.access.tokens import token_hash
+from countermand.servers.access.users import Role, User
+from countermand.servers.web.app import create_app
+from countermand.servers.web.site import Site
+from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
+from tests.support.toolset import SHARED
+
+TOKEN = "page" * 8
+HEADERS = {"authorization": f"Bearer {TOKEN}"}
+
+DEADLINE = 180_000
+"""Milliseconds that a browser waits for something to appear, on a busy machine."""
+
+ORDER = "a small environment in eu-west for ada@example.com at {}.example.dev, two load balancers"
+
+
+@dataclass(frozen=True)
+class Served:
+    """The page, as a server of its own serves it.
+
+    Attributes:
+        url: Its address.
+        site: Its application.
+        world: The simulated providers.
+    """
+
+    url: str
+    site: Site
+    world: WorldUnderTest
+
+    @property
+    def client(self) -> Client:
+        return self.site.template.client
+
+    async def say(self, text: str, *, team: Team | None = None, model: str = "stub") -> TurnTicket:
+        """Start a conversation whose customer has confirmed in advance."""
+        template = self.site.template
+        chat = replace(template, session=f"chat-{uuid.uuid4().hex[:8]}", team=team or template.team, model=model)
+        return await chat.say(Say(turn_id="one", text=text, confirmed=True, by="owner"))
+
+    def order(self) -> str:
+        """An order for a host name that no other test uses."""
+        return ORDER.format(f"h{uuid.uuid4().hex[:8]}")
+
+
+@asynccontextmanager
+async def serve(site: Site, port: int = 0) -> AsyncGenerator[str]:
+    """Serve the page inside the context; returns its address."""
+    config = uvicorn.Config(create_app(site), log_config=None, lifespan="off", timeout_graceful_shutdown=1)
+    with listen(port=port) as listener:
+        async with serve_app(config, listener):
+            yield url_of(listener)
+
+
+@asynccontextmanager
+async def with_policy(served: Served, policy: Policy, door: Door | None = None) -> AsyncGenerator[Served]:
+    """Another server for the same workers, whose team has this policy."""
+    template = served.site.template
+    team = template.team.model_copy(update={"policy": policy})
+    site = replace(served.site, template=replace(template, team=team), door=door or served.site.door)
+    async with serve(site) as url:
+        yield Served(url, site, served.world)
+
+
+@pytest.fixture(scope="package")
+def page_valkey(tmp_path_factory: pytest.TempPathFactory) -> Generator[RedisServer]:
+    with RedisServer(valkey_program(), tmp_path_factory.mktemp("valkey")) as server:
+        yield server
+
+
+@pytest.fixture
+async def site(
+    temporal_local: Client, world: WorldUnderTest, page_valkey: RedisServer, tmp_path: Path
+) -> AsyncGenerator[Site]:
+    """The page's application, with workers for chats and swarms and with an audit log."""
+    queue = f"web-{uuid.uuid4().hex[:8]}"
+    create_development_key(tmp_path)
+    async with AsyncExitStack() as stack:
+        redis = await stack.enter_async_context(Connection(page_valkey.url, PATIENT))
+        feed = Feed(redis)
+        log = AuditLog.in_folder(tmp_path)
+        stack.callback(log.close)
+        config = temporal_local.config()
+        config["plugins"] = [CountermandPlugin(SHARED, cache=ContextCache(redis), feed=feed, audit=log)]
+        client = Client(**config)
+        await stack.enter_async_context(providers_at(world.url))
+        await stack.enter_async_context(run_workers(client, task_queue=queue))
+        template = Chat(
+            client=client,
+            task_queue=queue,
+            session="",
+            model="stub",
+            team=DEMO.default_team(),
+            options=SagaOptions(),
+            feed=feed,
+        )
+        yield Site(
+            template=template,
+            feed=feed,
+            state_folder=tmp_path,
+            door=Door({token_hash(TOKEN): User(name="owner", role=Role.OPERATOR)}, Quotas(per_minute=10**6)),
+            secret=uuid.uuid4().hex,
+            simulator=WorldSimulator(world.url),
+            hosts=frozenset({"127.0.0.1"}),
+        )
+
+
+@pytest.fixture
+async def served(site: Site, world: WorldUnderTest) -> AsyncGenerator[Served]:
+    async with serve(site) as url:
+        yield Served(url, site, world)

@@ -1,0 +1,75 @@
+"""A tenant's server, and requests to it by all callers."""
+
+import json
+import uuid
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass, replace
+
+import httpx2
+import pytest
+from pydantic import JsonValue
+
+from countermand import Policy
+from countermand.agents.conversation.state import TurnTicket
+from countermand.saga.model.types import JsonObject
+from tests.support.servers.callers import EVERYONE, bearer, door_of
+from tests.support.servers.web_servers import Served, with_policy
+
+
+@dataclass(frozen=True)
+class Shop:
+    """A server for a new tenant, whose payments need an approval."""
+
+    served: Served
+    http: httpx2.AsyncClient
+    tenant: str
+
+    async def post(self, path: str, body: JsonValue, caller: str = "customer-own") -> httpx2.Response:
+        return await self.http.post(path, json=body, headers=bearer(caller))
+
+    async def say(self, session: str, text: str, caller: str = "customer-own", *, wait: bool = True) -> str:
+        """Returns the turn's saga."""
+        answer = await self.post("/api/say", {"session": session, "turn_id": f"t{len(text)}", "text": text}, caller)
+        ticket = TurnTicket.model_validate(answer.json())
+        if wait:
+            await replace(self.served.site.template, session=ticket.saga_id.partition("/")[0]).result(ticket)
+        return ticket.saga_id
+
+    async def admitted(self, address: str, body: JsonValue) -> set[str]:
+        """The callers whom a route lets through. The others learn nothing."""
+        method, _, path = address.partition(" ")
+        assert (await self.http.request(method, path, json=body)).status_code == 401, address
+        admitted: set[str] = set()
+        for caller in sorted(EVERYONE):
+            async with self.http.stream(method, path, json=body, headers=bearer(caller)) as answer:
+                assert answer.status_code in {200, 403, 404, 409}, (address, caller, await answer.aread())
+                no_such_task = path == "/a2a" and b"-32001" in await answer.aread()
+                if answer.status_code in {200, 409} and not no_such_task:
+                    admitted.add(caller)
+        return admitted
+
+    async def sees(self, caller: str, topic: str, text: str) -> bool:
+        async with self.http.stream("GET", "/api/live", params={"topic": topic}, headers=bearer(caller)) as answer:
+            if answer.status_code in {403, 404} or not text:
+                return answer.is_success
+            async for line in answer.aiter_lines():
+                if line.startswith("data: "):
+                    event = json.loads(line.removeprefix("data: "))
+                    assert not (event["key"] == "problem" and event["value"]), event
+                    if event["key"] == topic.partition(":")[0]:
+                        return text in json.dumps(event["value"])
+        raise AssertionError(f"{topic} has no events")
+
+
+@pytest.fixture
+async def shop(served: Served) -> AsyncGenerator[Shop]:
+    tenant = f"acme-{uuid.uuid4().hex[:8]}"
+    async with (
+        with_policy(served, Policy(approvals={"authorize_payment": "always"}), door_of(tenant)) as strict,
+        httpx2.AsyncClient(base_url=strict.url, timeout=120, headers={"a2a-version": "1.0"}) as http,
+    ):
+        yield Shop(strict, http, tenant)
+
+
+def rpc(method: str, params: JsonObject) -> JsonObject:
+    return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}

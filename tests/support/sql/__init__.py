@@ -1,0 +1,1 @@
+"""Databases, and SQL tools over them."""
