@@ -288,7 +288,13 @@ class Settings(BaseSettings):
     @property
     def environment(self) -> dict[str, str]:
         """The environment variables that pass these settings to another process."""
-        return {f"{PREFIX}{name.upper()}": str(getattr(self, name)) for name in self.model_fields_set}
+        return {f"{PREFIX}{name.upper()}": _as_variable(getattr(self, name)) for name in self.model_fields_set}
+
+
+def _as_variable(value: object) -> str:
+    if isinstance(value, SecretStr):
+        return value.get_secret_value()
+    return "" if value is None else str(value)
 
 
 def _describe(problem: ErrorDetails) -> str:

@@ -38,6 +38,7 @@ from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Principal, SagaOptions, SagaReport
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.workflow_ids import RESERVED
 from countermand.saga.recovery.sagas import read_report
 
 POLL_INTERVAL = timedelta(milliseconds=100)
@@ -85,6 +86,10 @@ class Chat:
     options: SagaOptions = field(default_factory=SagaOptions)
     tenant: str = "default"
     feed: Feed | None = None
+
+    def __post_init__(self) -> None:
+        if self.session in RESERVED:
+            raise CountermandError(f"the session name {self.session!r} is reserved: choose another one")
 
     async def say(self, message: Say) -> TurnTicket:
         """Send a message, and start the session if it does not exist; returns without waiting for the answer.

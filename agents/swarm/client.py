@@ -33,9 +33,7 @@ from countermand.agents.swarm.workflow import Swarm
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.workflow_ids import AUDIT, RECOVER, RESIDUALS, REVOKE, SWARM
-
-_RESERVED = {prefix.rstrip("/") for prefix in (SWARM, RECOVER, REVOKE, RESIDUALS, AUDIT)} | {"page"}
+from countermand.saga.model.workflow_ids import RESERVED, SWARM
 
 
 class SwarmConflict(CountermandError):
@@ -61,9 +59,9 @@ def check_batch_id(batch_id: str) -> None:
     Raises:
         SwarmConflict: The id is reserved.
     """
-    if batch_id in _RESERVED:
+    if batch_id in RESERVED:
         raise SwarmConflict(
-            f"batch id {batch_id!r} is reserved, as are {', '.join(sorted(_RESERVED - {batch_id}))}: choose another one"
+            f"batch id {batch_id!r} is reserved, as are {', '.join(sorted(RESERVED - {batch_id}))}: choose another one"
         )
 
 

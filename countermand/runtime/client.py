@@ -34,6 +34,7 @@ async def connect(
     endpoints: Endpoints,
     plugin: Plugin | None = None,
     *,
+    settings: Settings | None = None,
     tools: Toolset | None = None,
     patience: float = 0.0,
     runtime: Runtime | None = None,
@@ -46,6 +47,7 @@ async def connect(
     Args:
         endpoints: The address of Temporal.
         plugin: A worker's ``CountermandPlugin``. Other clients need only its data converter, and start much faster.
+        settings: Name the TLS profile, the keys, the payload folder and the records; by default from the environment.
         tools: For a client without the plugin that reads the steps of sagas.
         patience: Seconds to keep trying, for a process that may start before its server.
         runtime: For a worker that serves metrics, or has a log; by default the client has neither.
@@ -53,7 +55,7 @@ async def connect(
     Raises:
         TemporalUnreachable: Nothing responds at the address, the API key is rejected, or the namespace does not exist.
     """
-    settings = Settings()
+    settings = settings or Settings()
     profile: ClientConnectConfig = {} if endpoints.embedded else load_profile(settings)
     # A plugin adds the rest itself.
     converter = _with_storage(settings) if plugin else configured_converter(settings)

@@ -64,7 +64,7 @@ async def serving(
         )
         plugin.activities = [*cast("list[Activity]", plugin.activities), *activities]
         plugin.interceptors = [*(plugin.interceptors or ()), *interceptors]
-        client = await connect(endpoints, plugin, patience=patience, runtime=runtime)
+        client = await connect(endpoints, plugin, settings=settings, patience=patience, runtime=runtime)
         workers = run_workers(
             client,
             task_queue=task_queue,

@@ -31,6 +31,12 @@ LIMITS = "limits/"
 """``limits/<tenant>/<UTC day>`` counts a tenant's purchases and model calls of a day."""
 
 
+RESERVED = frozenset(
+    {"countermand", "page", *(prefix[:-1] for prefix in (RECOVER, REVOKE, RESIDUALS, AUDIT, SWARM, DRILL))}
+)
+"""No batch or conversation has one of these names: its sagas would be taken for other workflows, or take their ids."""
+
+
 def workflow_ids_of(saga_id: str) -> tuple[str, ...]:
     """The ids of all workflows that may have run or undone a saga's steps, in the order of their start."""
     return saga_id, f"{RECOVER}{saga_id}", f"{REVOKE}{saga_id}", f"{RESIDUALS}{saga_id}"

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import pytest
+from pydantic import SecretStr
 
 from countermand.runtime.client import load_profile
 from countermand.settings import Settings
@@ -46,3 +47,14 @@ def test_without_a_named_profile_commands_use_embedded_servers(monkeypatch: pyte
     monkeypatch.setenv("TEMPORAL_PROFILE", "production")
 
     assert Settings().embedded
+
+
+def test_another_process_gets_the_same_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+    settings = Settings(
+        notify_urls=SecretStr("json://example.com"), callback_secret=SecretStr("s" * 32), model_rate=None
+    )
+
+    for variable, value in settings.environment.items():
+        monkeypatch.setenv(variable, value)
+
+    assert Settings().model_dump() == settings.model_dump()

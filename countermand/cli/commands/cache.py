@@ -56,7 +56,7 @@ async def serve(
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, PATIENT, cipher=cipher))
-        sessions = TemporalSessions(await connect(endpoints), tenant=local.tenant)
+        sessions = TemporalSessions(await connect(endpoints, settings=settings), tenant=local.tenant)
         server = create_server(sessions, ContextCache(redis), Feed(redis))
         if door is None:
             # The server's thread blocks on standard input, and there is nothing to clean up.

@@ -31,7 +31,7 @@ async def forget(
         use_servers(settings, notify=print_progress) as endpoints,
         Connection(endpoints.redis_url, ConnectionOptions(budget=5)) as redis,
     ):
-        client = await connect(endpoints, tools=load_tools(settings.tools))
+        client = await connect(endpoints, settings=settings, tools=load_tools(settings.tools))
         with closing(Salts(salts_place(settings), create=False)) as salts:
             erased = await erasure.forget(client, redis, salts, user=account_named(user), tenant=account_named(tenant))
     if json_output:

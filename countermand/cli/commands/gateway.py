@@ -65,7 +65,9 @@ async def serve(
     async def run_backend() -> None:
         """Run what the server needs, and report changed tools to its clients."""
         async with keeper.running(), use_servers(settings) as endpoints:
-            client = await connect(endpoints, tools=Toolset(BUILTIN, gateway_tools(settings.state_folder)))
+            client = await connect(
+                endpoints, settings=settings, tools=Toolset(BUILTIN, gateway_tools(settings.state_folder))
+            )
             server.ready.set_result((client, queue_of(endpoints.task_queue, loaded)))
             await server.follow_changes(changed)
 

@@ -28,8 +28,18 @@ from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.pending import Completion
-from countermand.saga.model.types import JSON_OBJECT, JsonObject, Outcome, ProbeAnswer, SagaState, in_major_units
+from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.types import (
+    JSON_OBJECT,
+    Compensation,
+    JsonObject,
+    Outcome,
+    ProbeAnswer,
+    SagaState,
+)
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.records.lines import amount_of
 from countermand.saga.recovery.completions import complete as complete_step
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.janitor_schedule import janitor_health
@@ -77,7 +87,7 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
     """
     async with temporal_client() as client:
         detail = await read_saga(client, saga_id)
-        used = await usage_in(client, saga_id)
+        used, tools = await usage_in(client, saga_id), tools_of(client)
     if json_output:
         usage: JsonObject = {model: item.model_dump(mode="json") for model, item in used.items()}
         print_json({**detail.model_dump(mode="json"), "usage": usage})
@@ -89,7 +99,7 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
         began = min((step.started for step in detail.steps if step.started), default=None)
         table = Table("step", "tool", "agent", "outcome", "undo", "order", "at", "seconds", "money")
         for step in detail.steps:
-            table.add_row(*_row(step, began))
+            table.add_row(*_row(step, began, tools))
         console.print(table)
         for step in detail.steps:
             if step.call.locks:
@@ -105,31 +115,23 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
     return exit_code_of(detail.state) if detail.state and not detail.running else COMMITTED
 
 
-def _row(step: RecordedStep, began: datetime | None) -> list[str]:
+def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str]:
     seconds = f"{(step.ended - step.started).total_seconds():.2f}" if step.ended and step.started else ""
     at = f"+{(step.started - began).total_seconds():.2f}" if step.started and began else ""
-    had_no_effect = step.outcome is Outcome.UNKNOWN and step.probe is ProbeAnswer.NOT_LANDED
+    not_found = step.outcome is Outcome.UNKNOWN and step.probe is ProbeAnswer.NOT_LANDED
     outcome = "pending" if step.pending and not step.pending.undo else step.outcome
     return [
         str(step.no),
         step.tool,
         step.call.agent or "",
-        Outcome.REFUSED if had_no_effect else outcome,
+        # A step that needed an undo could still land after its probe.
+        Outcome.REFUSED if not_found and step.compensation is Compensation.NONE else outcome,
         step.compensation,
         str(step.undo_no or ""),
         at,
         seconds,
-        _money(step),
+        str(amount_of(step, tools) or ""),
     ]
-
-
-def _money(step: RecordedStep) -> str:
-    """The amount in a step's result, with its currency."""
-    total = (step.result or {}).get("total")
-    if not isinstance(total, dict):
-        return ""
-    amount, currency = total.get("amount"), total.get("currency")
-    return in_major_units(amount, str(currency)) if isinstance(amount, int) else ""
 
 
 _WAITING = (

@@ -30,7 +30,7 @@ async def setup(*, json_output: Json = False) -> int:
             "embedded servers need no setup: set COUNTERMAND_TEMPORAL_HOST to your Temporal server", USAGE
         )
     async with use_servers(settings) as endpoints:
-        ready = await _prepare(await connect(endpoints), endpoints.task_queue)
+        ready = await _prepare(await connect(endpoints, settings=settings), endpoints.task_queue)
     if json_output:
         print_json(ready.model_dump(mode="json"))
         return 0

@@ -77,7 +77,7 @@ async def web(
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
         feed = Feed(redis)
         template = Chat(
-            client=await connect(endpoints, tools=Pack(tools, gateway_tools(settings.state_folder))),
+            client=await connect(endpoints, settings=settings, tools=Pack(tools, gateway_tools(settings.state_folder))),
             task_queue=task_queue,
             session="",
             model=chosen,

@@ -32,7 +32,7 @@ async def temporal_client(settings: Settings | None = None) -> AsyncGenerator[Cl
     settings = settings or Settings()
     tools = Pack(load_tools(settings.tools), gateway_tools(settings.state_folder))
     async with use_servers(settings, notify=print_progress) as endpoints:
-        yield await connect(endpoints, tools=tools)
+        yield await connect(endpoints, settings=settings, tools=tools)
 
 
 def checked_id(option: str, value: str) -> str:

@@ -70,7 +70,7 @@ def _programs(settings: Settings) -> tuple[Program, ...]:
 
 async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts | str:
     try:
-        client = await connect(endpoints, tools=load_tools(settings.tools))
+        client = await connect(endpoints, settings=settings, tools=load_tools(settings.tools))
     except TemporalUnreachable as error:
         return str(error)
     system = await client.workflow_service.get_system_info(GetSystemInfoRequest())

@@ -26,6 +26,7 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.execution.activities import Activity, activities_of
+from countermand.saga.execution.late_attempts import LateAttempts
 from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import StepContext
@@ -66,11 +67,12 @@ class Steps:
         self._hub = hub
         self.serving = ToolsetInterceptor(Toolset())
         self._activities: dict[str, Activity] = {}
+        self._attempts = LateAttempts()
 
     def serve(self, catalogue: Catalogue) -> None:
         """Serve the tools of a catalogue, and send it to the gateways. Earlier tools remain, for their undos."""
         tools = steps_of((served.rule for served in catalogue.tools), self.servers, self._report)
-        self._activities.update(activities_of(tools.values()))
+        self._activities.update(activities_of(tools.values(), attempts=self._attempts))
         self.serving.tools = Toolset(*{**self.serving.tools, **tools}.values())
         self._hub.publish(catalogue)
 
@@ -122,7 +124,8 @@ async def run_worker(config: GatewayConfig, settings: Settings, *, while_used: b
         stack.callback(audit.close)
         steps = Steps(hub, servers)
         notify = settings.notify_urls.get_secret_value().split()
-        client = await connect(endpoints, GatewayPlugin(steps, audit, load_cipher(settings.state_folder), notify))
+        plugin = GatewayPlugin(steps, audit, load_cipher(settings.state_folder), notify)
+        client = await connect(endpoints, plugin, settings=settings)
         queue = queue_of(endpoints.task_queue, config)
         async with serving(config, client, steps, folder=folder, task_queue=queue):
             log.info("serving", gateway=config.name, task_queue=queue)

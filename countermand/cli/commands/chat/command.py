@@ -105,7 +105,7 @@ async def _connect(
     cipher = load_cipher(settings.state_folder)
     endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
     redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
-    client = await connect(endpoints, tools=tools)
+    client = await connect(endpoints, settings=settings, tools=tools)
     began = await read_session(client, session)
     graph = team and team.graph
     if began is not None:

@@ -4,17 +4,19 @@ from dataclasses import replace
 
 import pytest
 from langchain_core.messages import AIMessage
-from temporalio.client import WorkflowHandle
+from temporalio.client import Client, WorkflowHandle
 from temporalio.service import RPCError
 from temporalio.worker import Worker
 
 from countermand import SagaState
 from countermand.agents.context.messages import open_calls
-from countermand.agents.conversation.client import SessionClosed
+from countermand.agents.conversation.client import Chat, SessionClosed
 from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
+from countermand.saga.model.errors import CountermandError
 from countermand.testing.env import Talk
 from countermand.testing.waiting import until
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds
@@ -217,3 +219,8 @@ async def test_queued_turns_do_not_start_after_their_session_was_cancelled(saga_
     assert (await talk.chat.result(first)).saga.state is SagaState.COMPENSATED
     assert await saga_env.world.active_effects() == []
     assert (await saga_env.world.operations()).count("payments.authorize") == 1
+
+
+def test_a_session_can_not_have_a_reserved_name(temporal_local: Client) -> None:
+    with pytest.raises(CountermandError, match="'recover' is reserved"):
+        Chat(client=temporal_local, task_queue="chats", session="recover", model="stub", team=ORDER_TEAM)
