@@ -1,4 +1,3 @@
-# pyright: basic
 """A batch on the graph of ``own_graph.py``, against the same graph on temporalio-langgraph.
 
 Countermand's side is what ``swarm run --graph`` does, with the audit log: it checks and stores the lines, runs them

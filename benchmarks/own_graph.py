@@ -1,4 +1,3 @@
-# pyright: basic
 """A user's graph under Countermand, against the same graph on temporalio-langgraph, on DBOS, and bare.
 
 A run has the mix of real conversations: 1 write, 4 reads and 6 model calls, all instant. Countermand and the bare graph
@@ -131,7 +130,7 @@ async def read_overhead(sagas: Countermand) -> float:
 
 
 async def soak(run: Run, runs: int) -> list[dict[str, int]]:
-    samples = []
+    samples: list[dict[str, int]] = []
     for tenth in range(1, 11):
         await per_second(run, runs // 10)
         gc.collect()

@@ -1,4 +1,3 @@
-# pyright: basic
 """The graph of ``own_graph.py``, and the saga that its peers write by hand."""
 
 import operator
@@ -6,11 +5,11 @@ from collections import Counter
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
-from typing import Annotated, TypedDict
+from typing import Annotated, Any, TypedDict
 
 from langchain_core.tools import BaseTool, tool
-from langgraph.graph import END, START, StateGraph
-from langgraph.pregel import Pregel
+from langgraph.graph import END, START, StateGraph  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
 from temporalio import activity, workflow
 from temporalio.langgraph import graph
 
@@ -21,27 +20,27 @@ BOOKINGS = Counter[str]()
 class State(TypedDict):
     """Plain JSON, which every contender can store."""
 
-    messages: Annotated[list[dict], operator.add]
+    messages: Annotated[list[dict[str, Any]], operator.add]
 
 
 START_STATE: State = {"messages": [{"role": "user", "content": "A flight to Oslo"}]}
 
 
 @tool
-async def look_up(city: str) -> dict:
+async def look_up(city: str) -> dict[str, Any]:
     """List offers."""
     return {"offer_id": f"to-{city}", "price": 420}
 
 
 @tool
-async def book(city: str) -> dict:
+async def book(city: str) -> dict[str, Any]:
     """Book a flight."""
     BOOKINGS["made"] += 1
     return {"booking_id": f"{city}-{BOOKINGS['made']}"}
 
 
 @activity.defn
-async def cancel(result: dict) -> None:
+async def cancel(result: dict[str, Any]) -> None:
     BOOKINGS[f"cancelled {result['booking_id']}"] += 1
 
 
@@ -59,7 +58,7 @@ async def use_tool(state: State) -> State:
     return await _use(book, state)
 
 
-def tools_node(write: BaseTool) -> Callable:
+def tools_node(write: BaseTool) -> Callable[..., Any]:
     """``use_tool``, with another tool for the write."""
     return partial(_use, write)
 
@@ -68,13 +67,15 @@ async def _route(state: State) -> str:
     return "tools" if state["messages"][-1]["call"] else END
 
 
-def build(model: Callable, tools: Callable, metadata: dict | None = None) -> StateGraph:
+def build(
+    model: Callable[..., Any], tools: Callable[..., Any], metadata: dict[str, Any] | None = None
+) -> StateGraph[State]:
     builder = StateGraph(State).add_node("model", model, metadata=metadata).add_node("tools", tools, metadata=metadata)
     return builder.add_edge(START, "model").add_edge("tools", "model").add_conditional_edges("model", _route)
 
 
-async def run_or_undo(agent: Pregel, undo: Callable) -> None:
-    messages = []
+async def run_or_undo(agent: Pregel[Any, Any, Any, Any], undo: Callable[..., Any]) -> None:
+    messages: list[dict[str, Any]] = []
     try:
         async for state in agent.astream(START_STATE, stream_mode="values"):
             messages = state["messages"]

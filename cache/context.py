@@ -5,9 +5,10 @@ from copy import copy
 from dataclasses import replace
 from typing import Self
 
+from cachetools import LRUCache
+
 from countermand.cache.connection import Connection
 from countermand.cache.encoding import Encoding
-from countermand.cache.near_cache import NearCache
 from countermand.cache.values import NAME, CacheCounters, Context, ContextRef, Facts
 from countermand.cache.versioned_values import CounterName, VersionedStore
 
@@ -40,7 +41,8 @@ class ContextCache:
         encoding: Encoding | None = None,
     ) -> None:
         self.tenant = NAME.validate_python(tenant)
-        self._near = NearCache(near_bytes)
+        # Canonical JSON by digest: callers can't modify bytes.
+        self._near = LRUCache[str, bytes](near_bytes, getsizeof=len)
         self._counts = Counter[CounterName]()
         encoding = encoding or Encoding(cipher=connection.cipher)
         self._contexts = VersionedStore(
@@ -91,7 +93,7 @@ class ContextCache:
         if stored.digest != ref.digest:
             self._counts["misses_digest"] += 1
             return None
-        self._near.put(stored.digest, stored.canonical)
+        self._keep_near(stored.digest, stored.canonical)
         self._counts["hits_redis"] += 1
         return stored.value
 
@@ -114,7 +116,7 @@ class ContextCache:
             raise ValueError(f"ref: {ref} does not match the context, which is {context.ref}")
         if not self._contexts.fits(context):
             return False
-        self._near.put(ref.digest, context.canonical)
+        self._keep_near(ref.digest, context.canonical)
         return await self._contexts.write(context)
 
     async def facts(self, session: str) -> Facts | None:
@@ -133,6 +135,10 @@ class ContextCache:
         """
         self._require_tenant(facts.tenant, "facts")
         return self._facts.fits(facts) and await self._facts.write(facts)
+
+    def _keep_near(self, digest: str, canonical: bytes) -> None:
+        if len(canonical) <= self._near.maxsize:
+            self._near[digest] = canonical
 
     def _require_tenant(self, tenant: str, what: str) -> None:
         if tenant != self.tenant:

@@ -7,8 +7,9 @@ from pathlib import Path
 import genai_prices
 import yaml
 from langchain_core.messages import AIMessage
-from pydantic import Field, TypeAdapter, ValidationError
+from pydantic import Field, TypeAdapter
 
+from countermand._input_files import reading_file
 from countermand.agents.models.usage import MILLION, Currency, ModelCost, Usage
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Frozen
@@ -50,14 +51,8 @@ def load_prices(path: Path | None) -> Prices:
     """
     if path is None:
         return {}
-    try:
+    with reading_file(f"model prices {path}", PricesInvalid, lambda field: ": ".join(map(str, field))):
         return _PRICE_LIST.validate_python(yaml.safe_load(path.read_text("utf-8")))
-    except (OSError, UnicodeDecodeError, yaml.YAMLError) as error:
-        raise PricesInvalid(f"model prices {path}: {' '.join(str(error).split())}") from error
-    except ValidationError as error:
-        first = error.errors()[0]
-        where = ": ".join(map(str, first["loc"])) or "the file"
-        raise PricesInvalid(f"model prices {path}: {where}: {first['msg']}") from error
 
 
 def usage_of(answer: AIMessage, model: str, price: ModelPrice | None) -> Usage:

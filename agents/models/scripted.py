@@ -25,10 +25,11 @@ from typing import Self
 import yaml
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, InvalidToolCall, ToolMessage
 from langchain_core.messages import ToolCall as ModelCall
-from pydantic import Field, JsonValue, TypeAdapter, ValidationError, model_validator
+from pydantic import Field, JsonValue, TypeAdapter, model_validator
 from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
+from countermand._input_files import dotted, reading_file
 from countermand.agents.context.messages import Notice, is_notice
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.offline import OfflineModel
@@ -132,22 +133,10 @@ def load_script(path: Path) -> tuple[ScriptStep, ...]:
     Raises:
         ModelUnavailable: It is not YAML, or not a list of steps.
     """
-    try:
+    with reading_file(
+        f"script {path}", ModelUnavailable, lambda field: f"step {dotted((int(field[0]) + 1, *field[1:]))}"
+    ):
         return _parse(path.read_text("utf-8"))
-    except UnicodeDecodeError as error:
-        raise ModelUnavailable(f"script {path}: not UTF-8: convert it to UTF-8") from error
-    except OSError as error:
-        raise ModelUnavailable(f"script {path}: {error.strerror}") from error
-    except yaml.YAMLError as error:
-        # Without the library's message, which quotes the file.
-        mark = error.problem_mark if isinstance(error, yaml.MarkedYAMLError) else None
-        where = f", in line {mark.line + 1}, column {mark.column + 1}" if mark else ""
-        raise ModelUnavailable(f"script {path}: not valid YAML{where}") from None
-    except ValidationError as error:
-        first = error.errors()[0]
-        no, *field = first["loc"] or (None,)
-        where = f"step {no + 1}" + "".join(f".{part}" for part in field) if isinstance(no, int) else "the file"
-        raise ModelUnavailable(f"script {path}: {where}: {first['msg']}") from error
 
 
 class ScriptedModel(OfflineModel):

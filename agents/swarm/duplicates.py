@@ -64,16 +64,12 @@ async def find_duplicates(client: Client, file: str, batch_id: str, lines: Seque
 
 
 async def _batches(client: Client, file: str) -> AsyncGenerator[str]:
-    """The newest batches with a file name. Older versions wrote no memo: their batches are found by their ids."""
-    default_id = re.compile(rf"{re.escape(_stem(file))}-[0-9a-f]{{12}}")
-    batches: dict[str, None] = {}
+    """The newest batches with a file name."""
+    batches: set[str] = set()
     async for execution in client.list_workflows("WorkflowType = 'Swarm'"):
         batch = execution.id.removeprefix(SWARM)
-        if batch in batches:
-            continue
-        memo = await execution.memo()
-        if memo[FILE_MEMO] == file if FILE_MEMO in memo else default_id.fullmatch(batch):
-            batches[batch] = None
+        if batch not in batches and await execution.memo_value(FILE_MEMO, None) == file:
+            batches.add(batch)
             yield batch
         if len(batches) == MAX_BATCHES:
             return

@@ -10,6 +10,7 @@ from countermand.agents.swarm.ended_attempts import EndedAttempts
 from countermand.agents.swarm.state import SwarmState, SwarmStatus
 from countermand.agents.swarm.workflow import Swarm
 from countermand.saga.history.ledgers import describe_workflow
+from countermand.saga.history.requests import if_found
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.workflow_ids import SWARM
@@ -95,7 +96,4 @@ async def newest_run(client: Client, batch_id: str) -> tuple[str | None, Workflo
 
 async def read_start_state(client: Client, batch_id: str) -> SwarmState | None:
     """The state that the newest run of a terminated swarm started with; None if there is no run."""
-    newest = await newest_run(client, batch_id)
-    if newest is None:
-        return None
-    return await read_start_input(client, f"{SWARM}{batch_id}", SwarmState, run_id=newest[0])
+    return await if_found(read_start_input(client, f"{SWARM}{batch_id}", SwarmState))

@@ -4,8 +4,9 @@ from collections.abc import Collection
 from pathlib import Path
 
 import yaml
-from pydantic import JsonValue, ValidationError
+from pydantic import JsonValue
 
+from countermand._input_files import dotted, reading_file
 from countermand.agents.team.definition import Team
 from countermand.agents.team.packs import Pack
 from countermand.saga.model.errors import CountermandError
@@ -51,13 +52,5 @@ def _with_policy(content: JsonValue) -> JsonValue:
 def _read(path: Path, known: Collection[str]) -> Team:
     if not path.is_file():
         raise TeamInvalid(f"unknown team {str(path)!r}: use {' or '.join([*known, 'a YAML file'])}")
-    try:
+    with reading_file(f"team {path}", TeamInvalid, lambda field: dotted(field).removeprefix("policy.")):
         return Team.model_validate(_with_policy(yaml.safe_load(path.read_text("utf-8"))))
-    except UnicodeDecodeError as error:
-        raise TeamInvalid(f"team {path}: not UTF-8: convert it to UTF-8") from error
-    except (OSError, yaml.YAMLError) as error:
-        raise TeamInvalid(f"team {path}: {' '.join(str(error).split())}") from error
-    except ValidationError as error:
-        first = error.errors()[0]
-        where = ".".join(str(part) for part in first["loc"]).removeprefix("policy.") or "the team"
-        raise TeamInvalid(f"team {path}: {where}: {first['msg'].removeprefix('Value error, ')}") from error

@@ -27,7 +27,7 @@ def open_audit_log(settings: Settings) -> AuditLog:
 
 def open_records(settings: Settings) -> Records:
     """The record of closed sagas, for a client. Its database is opened when it is first needed."""
-    place = log_place(settings)
+    place = log_location(settings)
     engine = cache(partial(open_database, place, LogTables, create=False))
     return Records(
         lambda: engine() if settings.audit_database or Path(place).exists() else None,
@@ -35,11 +35,11 @@ def open_records(settings: Settings) -> Records:
     )
 
 
-def log_place(settings: Settings) -> str | Path:
+def log_location(settings: Settings) -> str | Path:
     """The file or the database URL of the log."""
     return settings.audit_database or settings.state_folder / LOG_FILE
 
 
-def salts_place(settings: Settings) -> str | Path:
+def salts_location(settings: Settings) -> str | Path:
     """The file or the database URL of the log's salts."""
     return settings.audit_salts or settings.state_folder / SALTS_FILE

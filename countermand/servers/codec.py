@@ -22,7 +22,7 @@ Endpoint = Callable[[Request], Awaitable[Response]]
 
 
 def codec_app(codec: PayloadCodec, token: str, origins: Sequence[str]) -> Starlette:
-    """The application.
+    """Build the ASGI app that decrypts payloads for Temporal's web UI and command line.
 
     Args:
         codec: The codec of the workers.

@@ -9,6 +9,7 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand.agents.conversation.state import SessionStatus
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.cache.values import Context, Fact, FactConflict, FactRefused, Facts, PutFact, Versioned
+from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import owner_query
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject, Principal
@@ -101,8 +102,6 @@ class TemporalSessions:
 async def _found(query: Awaitable[VersionedT]) -> VersionedT | None:
     """The result of a query, or None if the session does not exist."""
     try:
-        return await query
-    except (WorkflowQueryFailedError, RPCError) as error:
-        if isinstance(error, RPCError) and error.status is not RPCStatusCode.NOT_FOUND:
-            raise
+        return await if_found(query)
+    except WorkflowQueryFailedError:
         return None

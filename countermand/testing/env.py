@@ -64,7 +64,7 @@ class SagaEnv:
         return name
 
     async def start_plan(
-        self, *steps: PlannedStep | tuple[PlannedStep, ...], run_timeout: timedelta | None = None
+        self, *steps: Steps, run_timeout: timedelta | None = None
     ) -> WorkflowHandle[PlannedSaga, SagaReport]:
         """Start a fixed plan. It may use any id, since the test chose them; all other rules apply."""
         plan = Plan(steps=steps, policy=Policy(check_ownership=False), options=self.options)

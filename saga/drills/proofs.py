@@ -13,7 +13,7 @@ from temporalio.client import (
 )
 
 from countermand.saga.drills.plan import drill_of
-from countermand.saga.drills.workflows import Drilled, UndoDrills
+from countermand.saga.drills.workflows import DrillResult, UndoDrills
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.model.workflow_ids import DRILL
@@ -42,7 +42,7 @@ class UndoProof(Frozen):
 
 async def run_drills(
     client: Client, tools: Iterable[AnyTool], options: SagaOptions, *, task_queue: str
-) -> Sequence[Drilled]:
+) -> Sequence[DrillResult]:
     """Drill tools that declare a canary, one after the other, and wait for the results."""
     plans = tuple(drill_of(tool, options) for tool in tools)
     return await client.execute_workflow(
@@ -60,7 +60,7 @@ async def schedule_drills(
     await put_schedule(client, action, every, policy)
 
 
-async def last_proofs(client: Client, tools: Iterable[AnyTool], drilled: Iterable[Drilled] = ()) -> list[UndoProof]:
+async def last_proofs(client: Client, tools: Iterable[AnyTool], drilled: Iterable[DrillResult] = ()) -> list[UndoProof]:
     """The last proof of each compensable tool; ``drilled`` are results that Temporal may not list yet."""
     proven = {result.tool: result.ended for result in drilled if not result.problem}
     async for drill in client.list_workflows("WorkflowType = 'UndoDrill' AND ExecutionStatus = 'Completed'"):

@@ -16,7 +16,7 @@ from countermand.saga.planned import run_plan
 from countermand.saga.transaction import current_guard, transaction
 
 
-class Drilled(Frozen):
+class DrillResult(Frozen):
     """The result of a tool's drill."""
 
     tool: str
@@ -73,12 +73,12 @@ class UndoDrills:
     """One drill after the other, because canaries may use the same host name or the same stock."""
 
     @workflow.run
-    async def run(self, plans: tuple[Plan, ...]) -> tuple[Drilled, ...]:
+    async def run(self, plans: tuple[Plan, ...]) -> tuple[DrillResult, ...]:
         """Run the drills; one that fails does not stop the others."""
         return tuple([await _drill(plan) for plan in plans])
 
 
-async def _drill(plan: Plan) -> Drilled:
+async def _drill(plan: Plan) -> DrillResult:
     tool = plan.groups()[-1][-1].tool
     saga_id = f"{DRILL}{tool}/{workflow.uuid4()}"
     try:
@@ -86,8 +86,8 @@ async def _drill(plan: Plan) -> Drilled:
             UndoDrill.run, plan, id=saga_id, parent_close_policy=workflow.ParentClosePolicy.ABANDON
         )
     except ChildWorkflowError as error:
-        return Drilled(tool=tool, saga_id=saga_id, ended=workflow.now(), problem=_reason(error))
-    return Drilled(tool=tool, saga_id=saga_id, ended=workflow.now())
+        return DrillResult(tool=tool, saga_id=saga_id, ended=workflow.now(), problem=_reason(error))
+    return DrillResult(tool=tool, saga_id=saga_id, ended=workflow.now())
 
 
 def _reason(error: ChildWorkflowError) -> str:

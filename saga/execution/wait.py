@@ -19,7 +19,7 @@ _EVENTS, _BYTES = 5_000, 5_000_000
 
 @dataclass
 class Wait:
-    """One wait.
+    """A step's wait for its provider.
 
     Attributes:
         listening: No check is under way, so that a completion can't contradict its answer.

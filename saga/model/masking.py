@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Annotated
 
-from pydantic import AfterValidator, BaseModel, JsonValue, TypeAdapter
+from pydantic import AfterValidator, BaseModel, JsonValue
 
 CARD_NUMBER = "[card number left out]"
 SECRET = "[secret left out]"  # noqa: S105 - the placeholder, not a secret
@@ -46,8 +46,6 @@ _NAMES_A_SECRET = re.compile(r"(?:KEY|TOKEN|SECRET|PASSWORD)$")
 _MIN_SECRET = 8
 """Shorter values of environment variables are not masked: they would match ordinary words."""
 
-_OBJECT: TypeAdapter[dict[str, JsonValue]] = TypeAdapter(dict[str, JsonValue])
-
 
 def masked(text: str) -> str:
     """Mask card numbers (by the Luhn check, ISO/IEC 7812-1) and API keys. Idempotent."""
@@ -69,8 +67,7 @@ def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> st
 @lru_cache(maxsize=256)
 def secret_field(model: type[BaseModel]) -> str | None:
     """The first field, at any depth, that is secret by type (``SecretStr``) or by name; None if there is none."""
-    schema = _OBJECT.validate_python(model.model_json_schema())
-    return _secret_in(schema)
+    return _secret_in(model.model_json_schema())
 
 
 def _card(match: re.Match[str]) -> str:

@@ -8,15 +8,13 @@ declares (``argument_ids``, ``result_ids``).
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 
-from pydantic import BaseModel, JsonValue, TypeAdapter
+from pydantic import BaseModel, JsonValue
 
 from countermand.saga.model.id_fields import kind_of
 from countermand.saga.model.tool import AnyTool
 
 MAX_ID = 100
 """The length of the longest id that a session keeps: its state has to fit into a payload."""
-
-_SCHEMA: TypeAdapter[JsonValue] = TypeAdapter(JsonValue)
 
 
 def owned_ids(tool: AnyTool, result: JsonValue) -> list[str]:
@@ -99,7 +97,7 @@ def kinds_in(model: type[BaseModel], declared: Mapping[str, str | None]) -> dict
 @lru_cache(maxsize=1_024)
 def fields_of(model: type[BaseModel]) -> tuple[tuple[str, str], ...]:
     """The name and alias of a model's fields at any depth. Cached, because creating a schema takes a millisecond."""
-    names, aliases = (_SCHEMA.validate_python(model.model_json_schema(by_alias=by_alias)) for by_alias in (False, True))
+    names, aliases = (model.model_json_schema(by_alias=by_alias) for by_alias in (False, True))
     return tuple(zip(field_names(names), field_names(aliases), strict=False))
 
 

@@ -75,8 +75,7 @@ class ExternalTool:
     @cached_property
     def required(self) -> set[str]:
         """Names of the arguments that are always required."""
-        always = [part.get("required") for part, certain in schemas.applicable(self.schema) if certain]
-        return {str(name) for names in always if isinstance(names, list) for name in names}
+        return schemas.always_required(self.schema)
 
     @cached_property
     def defaults(self) -> JsonObject:

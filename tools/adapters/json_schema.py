@@ -4,6 +4,7 @@ The dialect is the one that ``$schema`` names, by default JSON Schema 2020-12. N
 resolve within the schema, or to a meta-schema. Patterns are ECMA-262 with the ``u`` flag; matching time is bounded.
 """
 
+import json
 import re
 from collections.abc import Iterator
 from itertools import islice
@@ -106,14 +107,20 @@ def applicable(schema: JsonObject) -> Iterator[tuple[JsonObject, bool]]:
             todo += [(branch, False) for branch in (branches if isinstance(branches, list) else [branches])]
 
 
+def always_required(schema: JsonObject) -> set[str]:
+    """The names of the arguments that a schema requires outside its alternatives."""
+    listed = [part.get("required") for part, certain in applicable(schema) if certain]
+    return {str(name) for names in listed if isinstance(names, list) for name in names}
+
+
 def model_schema(schema: JsonObject, hidden: set[str]) -> JsonObject:
     """The schema shown to the model: unchanged except that the ``hidden`` arguments are removed.
 
     A schema that lists properties, and does not say whether others are allowed, is closed: most servers would silently
     drop a misspelt argument.
     """
-    made = _copy(schema)
-    for part, _ in applicable(made):
+    shown: JsonObject = json.loads(json.dumps(schema))
+    for part, _ in applicable(shown):
         for keyword in ("properties", "dependentRequired"):
             named = part.get(keyword)
             if isinstance(named, dict):
@@ -121,18 +128,9 @@ def model_schema(schema: JsonObject, hidden: set[str]) -> JsonObject:
         required = part.get("required")
         if isinstance(required, list):
             part["required"] = [name for name in required if name not in hidden]
-    if "properties" in made and not made.keys() & (_OTHER_PROPERTIES | _APPLICATORS):
-        made["additionalProperties"] = False
-    return made
-
-
-def _copy(value: JsonObject) -> JsonObject:
-    def copied(part: JsonValue) -> JsonValue:
-        if isinstance(part, list):
-            return [copied(item) for item in part]
-        return {name: copied(item) for name, item in part.items()} if isinstance(part, dict) else part
-
-    return {name: copied(item) for name, item in value.items()}
+    if "properties" in shown and not shown.keys() & (_OTHER_PROPERTIES | _APPLICATORS):
+        shown["additionalProperties"] = False
+    return shown
 
 
 def _resolve_local(schema: JsonObject, ref: JsonValue) -> JsonValue:
@@ -205,6 +203,3 @@ def _shortened(message: str) -> str:
 def _pointer(path: Path) -> str:
     """A path in a schema as a JSON pointer (RFC 6901); the whole schema is ``/``."""
     return "/" + "/".join(str(part).replace("~", "~0").replace("/", "~1") for part in path)
-
-
-__all__ = ["applicable", "check_args", "check_python_patterns", "compile_validator", "model_schema"]

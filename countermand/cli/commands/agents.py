@@ -43,7 +43,7 @@ def show(*, team: TeamChoice = None, json_output: Json = False) -> int:
     console.print(table)
     for guarantee in dict.fromkeys(guarantees.values()):
         names = ", ".join(name for name in guarantees if guarantees[name] == guarantee)
-        console.print(f"guarantee of {names}\n  {guarantee}", markup=False, soft_wrap=True)
+        console.print(f"guarantee of {names}\n  {guarantee}", soft_wrap=True)
     limits = chosen.policy.limits
     of_tools = {f"saga for {tool}": limit for tool, limit in limits.tools.items()}
     for scope, limit in ({"saga": limits.saga, "session": limits.session, "day": limits.day} | of_tools).items():
@@ -54,9 +54,9 @@ def show(*, team: TeamChoice = None, json_output: Json = False) -> int:
             console.print(f"budget for model calls per {scope}: {budget}")
     for tool, policy in chosen.policy.approvals.items():
         console.print(f"approval for {tool}: {policy}")
-    console.print(draw_handoffs(chosen), markup=False)
+    console.print(draw_handoffs(chosen))
     for warning in warnings:
-        stderr().print(f"warning: {warning}", style="yellow", markup=False, soft_wrap=True)
+        stderr().print(f"warning: {warning}", style="yellow", soft_wrap=True)
     return COMMITTED
 
 

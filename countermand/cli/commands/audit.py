@@ -13,7 +13,7 @@ from countermand.agents.turn.ending import Ending, ending_of
 from countermand.cli.options.sagas import SagaId, temporal_client
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import ERROR, Json, print_json, stdout
-from countermand.runtime.audit_log import log_place, salts_place
+from countermand.runtime.audit_log import log_location, salts_location
 from countermand.saga.audit.entries import CloseEntry, DecisionEntry, Entry, OutcomeEntry, StepEntry, UndoEntry
 from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.export import export as export_log
@@ -46,20 +46,20 @@ audit.command(
     """,
 )
 
-LogPlace = Annotated[
+LogLocation = Annotated[
     str | None, Parameter(name="--log", help="SQLite file or database URL. Default: the log that workers write.")
 ]
-KeysPlace = Annotated[Path | None, Parameter(name="--keys", help="File with the public keys that you trust.")]
+KeysLocation = Annotated[Path | None, Parameter(name="--keys", help="File with the public keys that you trust.")]
 
 
 @audit.command
 def verify(
     *,
-    log: LogPlace = None,
+    log: LogLocation = None,
     head: Annotated[
         Path | None, Parameter(name="--head", help="File with published heads, needed to detect a truncated log.")
     ] = None,
-    keys: KeysPlace = None,
+    keys: KeysLocation = None,
     against_temporal: Annotated[bool, Parameter(help="Also compare with the sagas in Temporal.")] = False,
     as_json: Json = False,
 ) -> int:
@@ -74,7 +74,7 @@ def verify(
 
 
 @audit.command
-def show(saga: SagaId, /, *, log: LogPlace = None, as_json: Json = False) -> int:
+def show(saga: SagaId, /, *, log: LogLocation = None, as_json: Json = False) -> int:
     """Show a saga's receipts and entries without verifying them.
 
     To check that they are authentic, use 'countermand audit verify'.
@@ -94,7 +94,7 @@ def show(saga: SagaId, /, *, log: LogPlace = None, as_json: Json = False) -> int
         else:
             stdout().print(f"Receipt {receipt.n}, leaf {leaf.number}, {receipt.time:%Y-%m-%d %H:%M:%S}, {receipt.key}")
             for entry in entries:
-                stdout().print(_format_entry(entry), soft_wrap=True, markup=False)
+                stdout().print(_format_entry(entry), soft_wrap=True)
             if ending := _ending(entries):
                 stdout().print(f"outcome: {ending}")
     return 0
@@ -103,7 +103,7 @@ def show(saga: SagaId, /, *, log: LogPlace = None, as_json: Json = False) -> int
 @audit.command
 def export(
     *,
-    log: LogPlace = None,
+    log: LogLocation = None,
     format_: Annotated[
         Literal["proofs", "ocsf"], Parameter(name="--format", help="Receipts with proofs, or events for a SIEM.")
     ] = "proofs",
@@ -121,7 +121,7 @@ def export(
 
 
 @audit.command
-def prove(saga: SagaId, /, *, log: LogPlace = None) -> int:
+def prove(saga: SagaId, /, *, log: LogLocation = None) -> int:
     """Export one saga's receipts with their proofs, without revealing other sagas.
 
     Example: countermand audit prove chat-1a2b3c4d/t1 > proof.jsonl
@@ -146,21 +146,21 @@ def forget(
 
     Example: countermand audit forget chat-1a2b3c4d/t1
     """
-    with closing(Salts(salts or salts_place(Settings()), create=False)) as store:
+    with closing(Salts(salts or salts_location(Settings()), create=False)) as store:
         if not store.forget(saga):
             raise AuditError(f"saga {saga!r} has no salt: it was already forgotten, or never logged")
     if as_json:
         print_json({"forgotten": saga})
     else:
-        stdout().print(f"Forgotten: {saga}", markup=False)
+        stdout().print(f"Forgotten: {saga}")
     return 0
 
 
 @audit.command
 def trust(
     *,
-    log: LogPlace = None,
-    keys: KeysPlace = None,
+    log: LogLocation = None,
+    keys: KeysLocation = None,
     since: Annotated[int | None, Parameter(help="The first leaf that the key signs. Default: the next one.")] = None,
     as_json: Json = False,
 ) -> int:
@@ -211,7 +211,7 @@ async def _known_to_temporal() -> list[tuple[str, SagaState]]:
 
 
 def _log(place: str | None) -> str | Path:
-    return place or log_place(Settings())
+    return place or log_location(Settings())
 
 
 def _print_verification(checked: Verification, *, as_json: bool) -> None:
@@ -225,7 +225,7 @@ def _print_verification(checked: Verification, *, as_json: bool) -> None:
         return
     console = stdout()
     for finding in checked.findings:
-        console.print(f"{finding.kind}: {finding.place}: {finding.message}", style="red", soft_wrap=True, markup=False)
+        console.print(f"{finding.kind}: {finding.place}: {finding.message}", style="red", soft_wrap=True)
     for warning in checked.warnings:
         console.print(f"Warning: {warning}.", style="yellow", soft_wrap=True)
     for key in checked.development_keys:

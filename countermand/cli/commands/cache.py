@@ -2,7 +2,7 @@
 
 import os
 from contextlib import AsyncExitStack
-from typing import Annotated, Literal
+from typing import Annotated
 
 from cyclopts import App, Parameter
 
@@ -11,7 +11,16 @@ from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
 from countermand.cli.options.listening import listen_on
-from countermand.cli.options.mcp_http import LOOPBACK, TOKEN_VARIABLE, mcp_door, serve_mcp
+from countermand.cli.options.mcp_http import (
+    LOOPBACK,
+    TOKEN_VARIABLE,
+    Host,
+    Port,
+    TokenVariable,
+    Transport,
+    mcp_door,
+    serve_mcp,
+)
 from countermand.cli.options.users import UsersFile
 from countermand.cli.terminal.console import USAGE, CommandError
 from countermand.cli.terminal.signals import on_signals
@@ -26,7 +35,7 @@ from countermand.settings import Settings
 
 PORT = 8710
 
-PATIENT = ConnectionOptions(budget=1)
+_REDIS_OPTIONS = ConnectionOptions(budget=1)
 """The default is for agents, which must not wait for Redis. Clients of this server can, and miss no events then."""
 
 cache = App(name="cache")
@@ -35,10 +44,10 @@ cache = App(name="cache")
 @cache.command
 async def serve(
     *,
-    transport: Annotated[Literal["stdio", "http"], Parameter(help="The MCP transport.")] = "stdio",
-    host: Annotated[str, Parameter(help="Address to listen on; http only.")] = LOOPBACK,
-    port: Annotated[int, Parameter(help="Port to listen on, 0 for a free one; http only.")] = PORT,
-    token_env: Annotated[str, Parameter(help="Variable with the bearer token; http only.")] = TOKEN_VARIABLE,
+    transport: Transport = "stdio",
+    host: Host = LOOPBACK,
+    port: Port = PORT,
+    token_env: TokenVariable = TOKEN_VARIABLE,
     users: UsersFile = None,
     tenant: Annotated[str | None, Parameter(help="Serve only this tenant. Default: each user's own.")] = None,
     json_output: Annotated[bool, Parameter(name="--json", help="Print the server's URL as JSON.")] = False,
@@ -55,7 +64,7 @@ async def serve(
     cipher = load_cipher(settings.state_folder)
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
-        redis = await stack.enter_async_context(Connection(endpoints.redis_url, PATIENT, cipher=cipher))
+        redis = await stack.enter_async_context(Connection(endpoints.redis_url, _REDIS_OPTIONS, cipher=cipher))
         sessions = TemporalSessions(await connect(endpoints, settings=settings), tenant=local.tenant)
         server = create_server(sessions, ContextCache(redis), Feed(redis))
         if door is None:

@@ -23,7 +23,7 @@ async def check_history(
     *sagas: SagaId,
     file: Annotated[
         list[Path] | None,
-        Parameter(negative="", help="A history exported by Temporal, or a bundle; can be repeated."),
+        Parameter(help="A history exported by Temporal, or a bundle; can be repeated."),
     ] = None,
     json_output: Json = False,
 ) -> int:
@@ -50,11 +50,11 @@ async def check_history(
 def _print(workflow: str, checked: Checked) -> None:
     if checked.event is not None:
         line = f"{workflow}: not a path of the model at event {checked.event}: {checked.message}"
-        stderr().print(line, style="red", soft_wrap=True, markup=False)
+        stderr().print(line, style="red", soft_wrap=True)
     elif checked.steps == 0:
-        stdout().print(f"{workflow}: no calls with effects", soft_wrap=True, markup=False)
+        stdout().print(f"{workflow}: no calls with effects", soft_wrap=True)
     else:
-        stdout().print(f"{workflow}: a path of the model, {checked.steps} steps", soft_wrap=True, markup=False)
+        stdout().print(f"{workflow}: a path of the model, {checked.steps} steps", soft_wrap=True)
 
 
 def _read(path: Path) -> list[WorkflowHistory]:

@@ -20,7 +20,7 @@ from countermand.cli.terminal.console import (
 )
 from countermand.runtime.approver import options_of
 from countermand.saga.drills.proofs import UndoProof, last_proofs, run_drills, schedule_drills
-from countermand.saga.drills.workflows import Drilled
+from countermand.saga.drills.workflows import DrillResult
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
 from countermand.settings import Settings
@@ -41,7 +41,7 @@ async def drill(
     tools = load_tools(settings.tools)
     chosen = _chosen(tools, names)
     async with temporal_client() as client:
-        drilled: Sequence[Drilled] = ()
+        drilled: Sequence[DrillResult] = ()
         if every is not None:
             await schedule_drills(client, chosen, options_of(settings), task_queue=settings.task_queue, every=every)
         elif not status:
@@ -68,12 +68,12 @@ def _chosen(tools: Mapping[str, AnyTool], names: Sequence[str]) -> list[AnyTool]
     return [drillable[name] for name in names] or list(drillable.values())
 
 
-def _as_json(proof: UndoProof, failed: Drilled | None) -> JsonObject:
+def _as_json(proof: UndoProof, failed: DrillResult | None) -> JsonObject:
     shown: JsonObject = proof.model_dump(mode="json")
     return {**shown, "saga_id": failed.saga_id if failed else None, "problem": failed.problem if failed else ""}
 
 
-def _show(proofs: Sequence[UndoProof], problems: Mapping[str, Drilled]) -> None:
+def _show(proofs: Sequence[UndoProof], problems: Mapping[str, DrillResult]) -> None:
     table = Table("tool", "undo", "last proven", "problem")
     for proof in proofs:
         failed = problems.get(proof.tool)

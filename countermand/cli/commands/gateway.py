@@ -5,14 +5,23 @@ import sys
 from collections.abc import Coroutine
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import yaml
 from cyclopts import App, Parameter
 from fastmcp import Client
 
 from countermand.cli.options.listening import listen_on
-from countermand.cli.options.mcp_http import LOOPBACK, TOKEN_VARIABLE, mcp_door, serve_mcp
+from countermand.cli.options.mcp_http import (
+    LOOPBACK,
+    TOKEN_VARIABLE,
+    Host,
+    Port,
+    TokenVariable,
+    Transport,
+    mcp_door,
+    serve_mcp,
+)
 from countermand.cli.options.users import UsersFile
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import ERROR, USAGE, CommandError, print_json
@@ -21,14 +30,14 @@ from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.toolset import Toolset
 from countermand.servers.access.mcp import http_config
+from countermand.servers.gateway.backend.foreign import START_TIMEOUT
+from countermand.servers.gateway.backend.worker import queue_of, run_worker
 from countermand.servers.gateway.config import ServerConfig, load_config
-from countermand.servers.gateway.foreign import START_TIMEOUT
-from countermand.servers.gateway.keeper import Keeper
-from countermand.servers.gateway.negotiation import serve_stdio
+from countermand.servers.gateway.frontend.negotiation import serve_stdio
+from countermand.servers.gateway.frontend.server import GatewayServer
+from countermand.servers.gateway.frontend.supervisor import WorkerSupervisor
 from countermand.servers.gateway.recorded import gateway_tools
-from countermand.servers.gateway.server import GatewayServer
 from countermand.servers.gateway.suggest import as_yaml, propose
-from countermand.servers.gateway.worker import queue_of, run_worker
 from countermand.settings import Settings
 from countermand.tools.builtin.toolset import BUILTIN
 
@@ -43,10 +52,10 @@ async def serve(
     config: Config,
     /,
     *,
-    transport: Annotated[Literal["stdio", "http"], Parameter(help="The MCP transport.")] = "stdio",
-    host: Annotated[str, Parameter(help="Address to listen on; http only.")] = LOOPBACK,
-    port: Annotated[int, Parameter(help="Port to listen on, 0 for a free one; http only.")] = PORT,
-    token_env: Annotated[str, Parameter(help="Variable with the bearer token; http only.")] = TOKEN_VARIABLE,
+    transport: Transport = "stdio",
+    host: Host = LOOPBACK,
+    port: Port = PORT,
+    token_env: TokenVariable = TOKEN_VARIABLE,
     users: UsersFile = None,
     json_output: Annotated[bool, Parameter(name="--json", help="Print the server's URL as JSON.")] = False,
 ) -> int:
@@ -59,12 +68,12 @@ async def serve(
     log_to_stderr()
     settings, loaded = Settings(), load_config(config)
     changed = asyncio.Event()
-    keeper = Keeper(loaded, config, settings, changed.set)
-    server = GatewayServer(loaded, keeper)
+    supervisor = WorkerSupervisor(loaded, config, settings, changed.set)
+    server = GatewayServer(loaded, supervisor)
 
     async def run_backend() -> None:
         """Run what the server needs, and report changed tools to its clients."""
-        async with keeper.running(), use_servers(settings) as endpoints:
+        async with supervisor.running(), use_servers(settings) as endpoints:
             client = await connect(
                 endpoints, settings=settings, tools=Toolset(BUILTIN, gateway_tools(settings.state_folder))
             )

@@ -18,7 +18,7 @@ from countermand.settings import Settings
 
 async def reconcile(
     *,
-    with_repair: Annotated[bool, Parameter(name="--repair", negative="", help="Start repairs.")] = False,
+    with_repair: Annotated[bool, Parameter(name="--repair", help="Start repairs.")] = False,
     json_output: Json = False,
 ) -> int:
     """Compare, and repair if asked to; returns the exit code."""
@@ -30,7 +30,7 @@ async def reconcile(
             repairs = await repair(client, reconciliation, task_queue=settings.task_queue, options=options_of(settings))
     if json_output:
         whole: JsonObject = reconciliation.model_dump(mode="json")
-        print_json({**whole, "mended": repairs.model_dump(mode="json") if repairs else None})
+        print_json({**whole, "repairs": repairs.model_dump(mode="json") if repairs else None})
     else:
         _show(reconciliation, repairs)
     return NEEDS_ATTENTION if reconciliation.findings else COMMITTED

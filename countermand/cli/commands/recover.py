@@ -67,7 +67,7 @@ async def _show_status(client: Client, *, as_json: bool) -> int:
         )
         return code
     for workflow in stuck:
-        stderr().print(f"  stuck ({workflow.cause}): {workflow.line}", style="red", markup=False)
+        stderr().print(f"  stuck ({workflow.cause}): {workflow.line}", style="red")
     if janitor.problem or janitor.last_sweep is None:
         raise CommandError(janitor.problem, code)
     last = janitor.last_sweep.isoformat(timespec="seconds")

@@ -1,14 +1,13 @@
 """``countermand replay record`` and ``replay check``."""
 
 import asyncio
-import pkgutil
 from pathlib import Path
 from typing import Annotated
 
 from cyclopts import Parameter
 
 from countermand.agents.team.loading import load_tools
-from countermand.cli.options.sagas import SagaId, temporal_client
+from countermand.cli.options.sagas import SagaId, imported, temporal_client
 from countermand.cli.terminal.console import COMMITTED, ERROR, USAGE, CommandError, Json, print_json, stderr, stdout
 from countermand.saga.model.wording import counted
 from countermand.settings import Settings
@@ -16,9 +15,7 @@ from countermand.testing.replay import bundle as bundles
 from countermand.testing.replay.check import ADVICE
 from countermand.testing.replay.check import check as check_bundle
 
-Workflows = Annotated[
-    list[str] | None, Parameter(negative="", help="Your own workflow, as package.module:Class; can be repeated.")
-]
+Workflows = Annotated[list[str] | None, Parameter(help="Your own workflow, as package.module:Class; can be repeated.")]
 Paths = Annotated[list[Path], Parameter(help="Bundles from 'countermand replay record'.")]
 
 
@@ -64,7 +61,7 @@ async def check(
         for path, divergences in results.items():
             stdout().print(f"{path}: {'differs' if divergences else 'same'}", soft_wrap=True)
             for divergence in divergences:
-                stderr().print(f"  {divergence.message}", style="red", soft_wrap=True, markup=False)
+                stderr().print(f"  {divergence.message}", style="red", soft_wrap=True)
     if not any(results.values()):
         return COMMITTED
     stderr().print(ADVICE, soft_wrap=True)
@@ -73,10 +70,7 @@ async def check(
 
 def workflow_named(name: str) -> type:
     """Import the workflow that ``--workflow`` names. Raises ``CommandError`` if that fails."""
-    try:
-        resolved: object = pkgutil.resolve_name(name)
-    except (ImportError, AttributeError, ValueError) as error:
-        raise CommandError(f"--workflow: {name} can't be imported: {error}", USAGE) from error
+    resolved = imported("--workflow", name)
     if not isinstance(resolved, type):
         raise CommandError(f"--workflow: {name} is not a class: use package.module:Class", USAGE)
     return resolved

@@ -103,15 +103,15 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
         console.print(table)
         for step in detail.steps:
             if step.call.locks:
-                console.print(f"locks of step {step.no}: {one_line(', '.join(step.call.locks))}", markup=False)
+                console.print(f"locks of step {step.no}: {one_line(', '.join(step.call.locks))}")
         for wait in detail.lock_waits:
-            console.print(one_line(str(wait)), style="yellow", markup=False)
+            console.print(one_line(str(wait)), style="yellow")
         for pending in detail.pending:
-            console.print(one_line(f"{pending.key}: {pending}"), style="yellow", markup=False, soft_wrap=True)
+            console.print(one_line(f"{pending.key}: {pending}"), style="yellow", soft_wrap=True)
         for residual in detail.residuals:
             console.print(f"not undone: step {residual.step_no}, {one_line(residual.message)}", style="red")
         for model, item in used.items():
-            console.print(f"{model}: {item}", markup=False)
+            console.print(f"{model}: {item}")
     return exit_code_of(detail.state) if detail.state and not detail.running else COMMITTED
 
 
@@ -206,7 +206,7 @@ async def complete(
     if json_output:
         print_json({"key": key, "receipt": receipt})
     else:
-        stdout().print(f"{one_line(key)}: {receipt}", markup=False)
+        stdout().print(f"{one_line(key)}: {receipt}")
     return COMMITTED
 
 

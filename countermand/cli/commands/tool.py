@@ -1,20 +1,19 @@
 """``countermand tool check``: check a tool against the account it acts on."""
 
-import json
 from collections.abc import Awaitable, Callable
-from importlib import import_module
 from typing import Annotated, cast
 
 from cyclopts import App, Parameter
 from pydantic import BaseModel, ValidationError
 
 from countermand.agents.team.loading import load_tools
+from countermand.cli.options.sagas import imported
 from countermand.cli.terminal.console import ERROR, USAGE, CommandError, Json, print_json, print_progress, stdout
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.errors import ToolError
 from countermand.saga.model.guarantee import guarantee_of
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.wording import as_one_line, counted
 from countermand.settings import Settings
 from countermand.testing.contract import check_tool
 from countermand.testing.listed import ListedEffects
@@ -44,7 +43,11 @@ async def check(
     tools = load_tools(settings.tools)
     if name not in tools:
         raise CommandError(f"unknown tool {name!r}: choose one of {', '.join(sorted(tools))}", USAGE)
-    prepare = _function(sample) if sample else _constant(tools[name], args)
+    prepare = (
+        cast("Callable[[], Awaitable[BaseModel]]", imported("--sample", sample))
+        if sample
+        else _constant(tools[name], args)
+    )
     account = ListedEffects(tools[name], settle)
     async with use_servers(settings, notify=print_progress), tools.connected():
         try:
@@ -67,8 +70,8 @@ async def check(
         for finding in findings:
             console.print(str(finding), soft_wrap=True)
         console.print(f"Declared guarantee: {guarantee_of(tools[name])}.", soft_wrap=True)
-        verdict = f"breaks {len(findings)} rules" if findings else "keeps the contract"
-        console.print(f"{name} {verdict}. Undone afterwards: {undone} effects.")
+        verdict = f"breaks {counted(len(findings), 'rule')}" if findings else "keeps the contract"
+        console.print(f"{name} {verdict}. Undone afterwards: {counted(undone, 'effect')}.")
     return ERROR if findings else 0
 
 
@@ -84,11 +87,3 @@ def _constant(tool: AnyTool, args: str) -> Callable[[], Awaitable[BaseModel]]:
         return given
 
     return sample
-
-
-def _function(path: str) -> Callable[[], Awaitable[BaseModel]]:
-    module, _, name = path.partition(":")
-    try:
-        return cast("Callable[[], Awaitable[BaseModel]]", getattr(import_module(module), name))
-    except (ImportError, AttributeError, ValueError) as error:
-        raise CommandError(f"--sample: {json.dumps(path)} is not MODULE:FUNCTION: {error}", USAGE) from error

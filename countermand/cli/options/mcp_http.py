@@ -3,8 +3,10 @@
 import os
 import socket
 from pathlib import Path
+from typing import Annotated, Literal
 
 import uvicorn
+from cyclopts import Parameter
 
 from countermand.cli.options.listening import serve_http
 from countermand.cli.options.users import open_door
@@ -17,6 +19,12 @@ from countermand.settings import Settings
 
 LOOPBACK = "127.0.0.1"
 TOKEN_VARIABLE = "COUNTERMAND_TOKEN"  # noqa: S105 - the variable's name, not the token
+
+
+Transport = Annotated[Literal["stdio", "http"], Parameter(help="The MCP transport.")]
+Host = Annotated[str, Parameter(help="Address to listen on; http only.")]
+Port = Annotated[int, Parameter(help="Port to listen on, 0 for a free one; http only.")]
+TokenVariable = Annotated[str, Parameter(help="Variable with the bearer token; http only.")]
 
 
 def mcp_door(settings: Settings, users: Path | None, token_env: str, holder: Principal) -> Door:

@@ -1,4 +1,4 @@
-"""What the commands about sagas share: ids, the operator, and a client that can read histories."""
+"""What the commands about sagas share: ids, the operator, code by name, and a client that can read histories."""
 
 import getpass
 import re
@@ -9,7 +9,7 @@ from typing import Annotated
 from cyclopts import Parameter
 from temporalio.client import Client
 
-from countermand.agents.team.loading import load_tools
+from countermand.agents.team.loading import import_named, load_tools
 from countermand.agents.team.packs import Pack
 from countermand.cli.terminal.console import (
     USAGE,
@@ -18,6 +18,7 @@ from countermand.cli.terminal.console import (
 )
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
+from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.types import ID_PATTERN
 from countermand.servers.gateway.recorded import gateway_tools
 from countermand.settings import Settings
@@ -46,3 +47,11 @@ def local_user() -> str:
     """The account name of the user at the prompt."""
     name = getpass.getuser()
     return name if re.fullmatch(ID_PATTERN, name) else "user"
+
+
+def imported(option: str, name: str) -> object:
+    """The object that an option names as ``module:attribute``. Raises ``CommandError`` if it can't be imported."""
+    try:
+        return import_named(name, option)
+    except ToolDeclarationError as error:
+        raise CommandError(str(error), USAGE) from error

@@ -34,7 +34,7 @@ async def rerun(
     *,
     fault: Annotated[
         list[str] | None,
-        Parameter(negative="", help="Inject a fault: OPERATION[:KIND]. Default kind: http_503."),
+        Parameter(help="Inject a fault: OPERATION[:KIND]. Default kind: http_503."),
     ] = None,
     own_tools: Annotated[
         bool, Parameter(name="--own-tools", help="Run your own tools against the systems that they are configured for.")
@@ -50,7 +50,7 @@ async def rerun(
     if json_output:
         print_json(ran.model_dump(mode="json"))
     else:
-        stdout().print("\n".join(_report(ran)), soft_wrap=True, markup=False)
+        stdout().print("\n".join(_report(ran)), soft_wrap=True)
     if fault:
         return exit_code_of(ran.saga.state)
     return ERROR if ran.differences else COMMITTED

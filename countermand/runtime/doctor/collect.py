@@ -19,7 +19,7 @@ from countermand.agents.team.loading import load_tools
 from countermand.agents.turn.think import queue_of_models
 from countermand.cache.redis_urls import make_client
 from countermand.payloads.encryption import KEY_FILE, key_id_of, load_cipher
-from countermand.runtime.audit_log import log_place, salts_place
+from countermand.runtime.audit_log import log_location, salts_location
 from countermand.runtime.client import TemporalUnreachable, connect, load_profile
 from countermand.runtime.doctor.facts import Facts, RedisFacts, TemporalFacts
 from countermand.runtime.doctor.variables import unknown_variables
@@ -161,7 +161,7 @@ def _key_files(settings: Settings) -> list[Path]:
 def _audit_problem(settings: Settings) -> str:
     try:
         load_signer(settings.state_folder)
-        for place, tables in ((log_place(settings), LogTables), (salts_place(settings), SaltTables)):
+        for place, tables in ((log_location(settings), LogTables), (salts_location(settings), SaltTables)):
             # A worker creates a missing file.
             if isinstance(place, str):
                 open_database(place, tables, create=False).dispose()

@@ -20,6 +20,7 @@ from countermand.runtime.embedded.process import Server
 from countermand.runtime.embedded.programs import find_temporal, find_valkey, record_use
 from countermand.runtime.embedded.state_folder import write_private
 from countermand.runtime.queues import Queues
+from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.recovery.janitor_schedule import schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
@@ -126,8 +127,7 @@ def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
         str(program.path), "server", "start-dev", "--ip", "127.0.0.1", "--log-level", "warn",
         "--port", str(ports.temporal), "--ui-port", str(ports.ui),
         *(["--ui-disable-news-fetch"] if program.version >= _UI_FETCHES_NEWS else []),
-        "--namespace", settings.namespace, "--search-attribute", "SagaState=Keyword",
-        "--search-attribute", "SagaTenant=Keyword", "--search-attribute", "SagaUser=Keyword",
+        "--namespace", settings.namespace, *(f"--search-attribute={key.name}=Keyword" for key in SEARCH_ATTRIBUTES),
         "--db-filename", str(folder / "temporal.db"),
         "--sqlite-pragma", "journal_mode=wal", "--sqlite-pragma", "synchronous=normal",
         *LOW_LATENCY,

@@ -111,9 +111,7 @@ def _check_call(
     for name in call.args:
         if not _possible((name,), schema):
             yield f"{what}: {call.tool} has no argument {name!r}"
-    always = [part.get("required") for part, certain in schemas.applicable(schema) if certain]
-    required = {str(name) for names in always if isinstance(names, list) for name in names}
-    if missing := sorted(required - call.args.keys()):
+    if missing := sorted(schemas.always_required(schema) - call.args.keys()):
         yield f"{what}: {call.tool} needs {', '.join(map(repr, missing))}: add it to args"
     yield from _check_references(what, call.args, sources, known)
 

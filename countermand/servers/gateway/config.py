@@ -13,11 +13,12 @@ from typing import Annotated, Literal, Self
 import yaml
 from fastmcp.client.transports import ClientTransport
 from fastmcp.mcp_config import RemoteMCPServer, StdioMCPServer
-from pydantic import Field, JsonValue, StringConstraints, ValidationError, model_validator
+from pydantic import Field, JsonValue, StringConstraints, model_validator
 
+from countermand._input_files import reading_file
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import Effect, Frozen, JsonObject, Principal
+from countermand.saga.model.types import Effect, Frozen, Principal
 from countermand.servers.gateway.restoring.presets import PRESETS
 from countermand.servers.gateway.rules import DEFAULT_TIMEOUT, ErrorMeaning, PresetName, Rule, ToolRule
 
@@ -180,23 +181,11 @@ def load_config(path: Path) -> GatewayConfig:
     Raises:
         ConfigInvalid: It can't be read, or its contents are invalid.
     """
-    try:
+    with reading_file(str(path), ConfigInvalid):
         content: JsonValue = yaml.safe_load(path.read_text("utf-8"))
-    except UnicodeDecodeError as error:
-        raise ConfigInvalid(f"{path}: not UTF-8: convert it to UTF-8") from error
-    except OSError as error:
-        raise ConfigInvalid(f"{path}: {error.strerror}") from error
-    except yaml.YAMLError as error:
-        raise ConfigInvalid(f"{path}: {' '.join(str(error).split())}") from error
-    if not isinstance(content, dict):
-        raise ConfigInvalid(f"{path}: needs 'servers:' with the MCP servers behind the gateway")
-    named: JsonObject = {"name": re.sub(r"[^A-Za-z0-9_-]", "-", path.stem)[:32], **content}
-    try:
-        return GatewayConfig.model_validate(named)
-    except ValidationError as error:
-        first = error.errors()[0]
-        where = ".".join(str(part) for part in first["loc"]) or "the file"
-        raise ConfigInvalid(f"{path}: {where}: {first['msg'].removeprefix('Value error, ')}") from error
+        if not isinstance(content, dict):
+            raise ConfigInvalid(f"{path}: needs 'servers:' with the MCP servers behind the gateway")
+        return GatewayConfig.model_validate({"name": re.sub(r"[^A-Za-z0-9_-]", "-", path.stem)[:32], **content})
 
 
 def _resolve(text: str, environment: Mapping[str, str]) -> str:

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 from pydantic import JsonValue
 
+from countermand.saga.model.ijson import map_texts
 from countermand.saga.model.types import JsonObject
 
 ROOTS = ("args", "result", "text", "before", "before_text", "key", "undo_key")
@@ -61,12 +62,10 @@ def fill(template: JsonValue, values: JsonObject) -> JsonValue:
     Raises:
         Unresolved: A reference leads to no value.
     """
-    if isinstance(template, list):
-        return [fill(item, values) for item in template]
-    if isinstance(template, dict):
-        return {name: fill(item, values) for name, item in template.items()}
-    if not isinstance(template, str):
-        return template
+    return map_texts(template, lambda text: _value_of(text, values))
+
+
+def _value_of(template: str, values: JsonObject) -> JsonValue:
     path = parse(template)
     if path is None:
         return template.removeprefix("$") if template.startswith("$$") else template

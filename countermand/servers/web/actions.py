@@ -24,13 +24,13 @@ from countermand.servers.web.views import as_json
 Reason = Annotated[str, StringConstraints(strip_whitespace=True, max_length=1000)]
 
 
-class Wish(Frozen):
+class UserText(Frozen):
     """What a user asks for."""
 
     text: Annotated[str, StringConstraints(strip_whitespace=True, min_length=1, max_length=MAX_TEXT)]
 
 
-class Message(Wish):
+class Message(UserText):
     """A message to one of the user's conversations, which it starts if there is none."""
 
     session: Name
@@ -80,10 +80,10 @@ async def say(call: Call, message: Message) -> JsonValue:
     return as_json(await conversations.say(call, message.session, message.text, turn_id=message.turn_id))
 
 
-async def plan(call: Call, wish: Wish) -> JsonValue:
+async def plan(call: Call, given: UserText) -> JsonValue:
     """The steps that a request would run, with their prices and undos."""
     call.site.door.quotas.spend(call.user, MESSAGE_COST)
-    result = await replace(call.site.template, tenant=call.user.tenant).plan(wish.text, by=call.user.name)
+    result = await replace(call.site.template, tenant=call.user.tenant).plan(given.text, by=call.user.name)
     return {"text": result.text, "plan": [as_json(line) for line in result.plan]}
 
 

@@ -69,7 +69,7 @@ ENDPOINTS = (
     guarded("GET /api/sagas", Permission.VIEW, Search, orders.search),
     guarded("GET /api/audit/{saga:path}", Permission.INSPECT, OfSaga, audit.receipts),
     guarded("POST /api/say", Permission.CHAT, actions.Message, actions.say),
-    guarded("POST /api/plan", Permission.CHAT, actions.Wish, actions.plan),
+    guarded("POST /api/plan", Permission.CHAT, actions.UserText, actions.plan),
     guarded("POST /api/stop", Permission.STOP, OfSaga, actions.stop),
     guarded("POST /api/approvals", Permission.APPROVE, actions.Approval, actions.approve),
     guarded("POST /api/residuals", Permission.OPERATE, actions.Resolution, actions.resolve),

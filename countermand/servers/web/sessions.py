@@ -109,9 +109,7 @@ class SessionReader:
         undone = [
             past for past in earlier if await describe_workflow(self.client, f"{REVOKE}{self._transactions[past]}")
         ]
-        await asyncio.gather(
-            *map(self._until_settled, [*undone, *([turn] if state in _UNSETTLED or state is SagaState.OPEN else [])])
-        )
+        await asyncio.gather(*map(self._until_settled, [*undone, *([turn] if state in _UNSETTLED else [])]))
 
     async def _until_settled(self, turn: int) -> None:
         """Show a saga after its turn has ended, for as long as it waits for a message or rolls back."""
@@ -119,8 +117,7 @@ class SessionReader:
             with suppress(RPCError):
                 view = await read_view(self.client, self._saga_id(turn))
                 self._put(turn, view)
-                awaits_message = view.state is SagaState.OPEN and self._transactions.get(turn + 1) != view.transaction
-                if view.state not in _UNSETTLED and not awaits_message:
+                if view.state not in _UNSETTLED:
                     return
             await asyncio.sleep(_UNSETTLED_INTERVAL)
 

@@ -23,13 +23,13 @@ from countermand.runtime.http_server import listen, url_of
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.policy.approvals import decide_approval
+from countermand.servers.gateway.backend.foreign import pass_on
+from countermand.servers.gateway.backend.worker import GatewayPlugin, Steps, folder_of, serving
 from countermand.servers.gateway.config import GatewayConfig
-from countermand.servers.gateway.foreign import pass_on
-from countermand.servers.gateway.keeper import Keeper
+from countermand.servers.gateway.frontend.server import GatewayServer
+from countermand.servers.gateway.frontend.supervisor import WorkerSupervisor
 from countermand.servers.gateway.link import Hub, open_hub
-from countermand.servers.gateway.server import GatewayServer
 from countermand.servers.gateway.steps import Servers
-from countermand.servers.gateway.worker import GatewayPlugin, Steps, folder_of, serving
 from countermand.settings import Settings
 from countermand.testing.env import replay_all
 from tests.support.mcp.store import Store, server_of
@@ -80,9 +80,13 @@ class Gateway:
     @asynccontextmanager
     async def with_policy(self, policy: Policy, principal: Principal) -> AsyncGenerator["Gateway"]:
         """Another gateway in front of the same worker."""
-        keeper = Keeper(self.config, self.settings.state_folder / "gateway.yaml", self.settings, lambda: None)
-        async with keeper.running():
-            server = GatewayServer(self.config.model_copy(update={"policy": policy, "principal": principal}), keeper)
+        supervisor = WorkerSupervisor(
+            self.config, self.settings.state_folder / "gateway.yaml", self.settings, lambda: None
+        )
+        async with supervisor.running():
+            server = GatewayServer(
+                self.config.model_copy(update={"policy": policy, "principal": principal}), supervisor
+            )
             server.ready.set_result((self.temporal, self.queue))
             yield replace(self, server=server)
 
@@ -115,9 +119,9 @@ async def open_gateway(temporal: Client, folder: Path, config: dict[str, object]
         )
         await stack.enter_async_context(serving(loaded, client, steps, folder=place, task_queue=queue))
         changed = asyncio.Event()
-        keeper = Keeper(loaded, folder / "gateway.yaml", settings, changed.set)
-        await stack.enter_async_context(keeper.running())
-        server = GatewayServer(loaded, keeper)
+        supervisor = WorkerSupervisor(loaded, folder / "gateway.yaml", settings, changed.set)
+        await stack.enter_async_context(supervisor.running())
+        server = GatewayServer(loaded, supervisor)
         server.ready.set_result((client, queue))
         following = asyncio.create_task(server.follow_changes(changed))
         stack.callback(following.cancel)

@@ -90,7 +90,7 @@ async def test_reconcile_lists_an_orphan_and_with_repair_holds_it_for_an_operato
 
     assert (code, repaired) == (4, 4)
     found = parsed(out)
-    assert found.pop("mended") is None
+    assert found.pop("repairs") is None
     assert [one.key for one in Reconciliation.model_validate(found).findings] == ["nobody:2"]
     assert "held for an operator: countermand saga show nobody" in report
 

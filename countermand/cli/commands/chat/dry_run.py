@@ -14,7 +14,7 @@ NOTHING_DONE = "Dry run: nothing was done."
 def show_plan(console: Console, result: TurnResult) -> None:
     """Show the plan, or the agents' answer if they would do nothing."""
     if not result.plan:
-        console.print(result.text, markup=False)
+        console.print(result.text)
         return
     console.print(plan_table(result.plan))
     console.print(NOTHING_DONE)

@@ -278,7 +278,7 @@ class Terminal:
             if self._as_json:
                 print_json({"pending": pending.model_dump(mode="json")})
             else:
-                self._console.print(one_line(str(pending)), style="yellow", soft_wrap=True, markup=False)
+                self._console.print(one_line(str(pending)), style="yellow", soft_wrap=True)
 
     def _announce(self, request: ApprovalRequest) -> None:
         """Report a waiting call without a prompt. The turn continues after a decision from elsewhere."""

@@ -51,7 +51,7 @@ _MAX_IDS = 5
 """The number of ids in a question or an error."""
 
 BatchId = Annotated[str, Parameter(help="The batch's id, as shown by 'swarm run'.")]
-Json = Annotated[bool, Parameter(name="--json", negative="", help="Print JSON, one line per finished saga.")]
+Json = Annotated[bool, Parameter(name="--json", help="Print JSON, one line per finished saga.")]
 
 
 @swarm.command
@@ -69,9 +69,9 @@ async def run(
         str | None, Parameter(help="Pause after this many failed lines: N, or P% of all lines.")
     ] = None,
     again: Annotated[
-        bool, Parameter(negative="", help="Run lines again that another batch of the same file name already committed.")
+        bool, Parameter(help="Run lines again that another batch of the same file name already committed.")
     ] = False,
-    strict: Annotated[bool, Parameter(negative="", help="Run nothing if any line is invalid.")] = False,
+    strict: Annotated[bool, Parameter(help="Run nothing if any line is invalid.")] = False,
     model: Annotated[str | None, Parameter(help="The model for lines that name none.")] = None,
     team: TeamChoice = None,
     graph: GraphChoice = None,
@@ -134,9 +134,7 @@ async def resume(
     batch: BatchId,
     /,
     *,
-    retry_failed: Annotated[
-        bool, Parameter(negative="", help="Also retry lines that were undone or had no effect.")
-    ] = False,
+    retry_failed: Annotated[bool, Parameter(help="Also retry lines that were undone or had no effect.")] = False,
     graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:
@@ -274,7 +272,7 @@ def _confirm(file: str, same: Duplicates | None, lines: int, *, as_json: bool) -
 
 
 def _yes(question: str) -> bool:
-    stderr().print(f"{question} [y/N] ", end="", markup=False, soft_wrap=True)
+    stderr().print(f"{question} [y/N] ", end="", soft_wrap=True)
     try:
         return input().strip().lower() in {"y", "yes"}
     except EOFError:

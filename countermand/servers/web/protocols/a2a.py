@@ -62,7 +62,6 @@ from countermand.servers.web.views import SagaView
 
 _STATES = {
     SagaState.OPEN: TaskState.TASK_STATE_INPUT_REQUIRED,
-    SagaState.OPEN: TaskState.TASK_STATE_INPUT_REQUIRED,
     SagaState.COMMITTED: TaskState.TASK_STATE_COMPLETED,
     SagaState.COMPENSATING: TaskState.TASK_STATE_FAILED,
     SagaState.COMPENSATED: TaskState.TASK_STATE_FAILED,

@@ -136,7 +136,7 @@ def _response(
         "tools": [],
         "usage": {
             "input_tokens": tokens[0],
-            "input_tokens_details": {"cached_tokens": 0},
+            "input_tokens_details": {"cached_tokens": used.cached_tokens if used else 0},
             "output_tokens": tokens[1],
             "output_tokens_details": {"reasoning_tokens": 0},
             "total_tokens": sum(tokens),

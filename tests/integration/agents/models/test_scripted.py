@@ -136,7 +136,7 @@ def test_a_run_that_is_longer_than_its_script_fails() -> None:
         ("- say: [", "script {path}: "),
         ("say: hello", "script {path}: the file: Input should be a valid tuple"),
         ("- say: hello\n- sy: hello", "script {path}: step 2.sy: Extra inputs are not permitted"),
-        ("- expect: {said: hi}", "script {path}: step 1: Value error, an empty step"),
+        ("- expect: {said: hi}", "script {path}: step 1: an empty step"),
     ],
 )
 def test_an_invalid_script_is_refused_with_the_step_and_the_field(tmp_path: Path, text: str, problem: str) -> None:

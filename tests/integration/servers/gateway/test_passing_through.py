@@ -21,7 +21,7 @@ from typing_extensions import override
 
 from countermand import ApprovalRequest
 from countermand.saga.policy.approvals import pending_approvals
-from countermand.servers.gateway.foreign import contents_of
+from countermand.servers.gateway.backend.foreign import contents_of
 from countermand.testing.waiting import until
 from tests.support.mcp.gateways import Gateway, call, open_gateway, open_store, text_of
 from tests.support.mcp.store import PNG, Store
@@ -282,7 +282,7 @@ async def test_a_held_transaction_waits_for_an_operator(
 async def test_a_silent_server_keeps_back_neither_the_tools_nor_the_instructions_of_another(
     temporal_local: Client, tmp_path: Path, opened: tuple[Store, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("countermand.servers.gateway.foreign.START_TIMEOUT", 86_400)
+    monkeypatch.setattr("countermand.servers.gateway.backend.foreign.START_TIMEOUT", 86_400)
     silent = {"command": sys.executable, "args": ["-c", "import sys; sys.stdin.read()"]}
     config: dict[str, object] = {"servers": {"silent": silent, "store": {"url": opened[1]}}}
 

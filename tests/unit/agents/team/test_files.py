@@ -38,9 +38,9 @@ def test_a_custom_team_is_read_from_a_file(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("good", "bad", "problem"),
     [
-        ("agents:", "agents: [", "team {path}: while parsing"),
+        ("agents:", "agents: [", "team {path}: not valid YAML, in line"),
         ("tools: [quote_order]", "tools: [fly]", "front has the unknown tool 'fly'"),
-        ("handoffs: [back]", "handoffs: [nobody]", "team {path}: the team: front hands over to nobody"),
+        ("handoffs: [back]", "handoffs: [nobody]", "team {path}: the file: front hands over to nobody"),
         ("name: back", "name: front", "two agents have the name front"),
         ("name: front", "name: the front", "team {path}: agents.0.name: String should match pattern"),
         ("above 50000", "above all", "approvals.authorize_payment: String should match pattern"),

@@ -84,7 +84,7 @@ def test_an_invalid_reference_is_rejected(text: str) -> None:
         ("servers: {a: {url: x, tools: [{do: t, effect: compensable}]}}", "t is compensable but has no undo"),
         ("servers: {a: {url: x, tools: [{do: t, approve_above: 5}]}}", "has a limit by price but no price"),
         ("servers: {a: {url: x, tols: []}}", r"servers\.a\.tols: Extra inputs"),
-        ("servers: [", "while parsing"),
+        ("servers: [", "not valid YAML, in line 1, column 11"),
     ],
 )
 def test_an_invalid_file_is_explained_in_one_line(tmp_path: Path, content: str, message: str) -> None:

@@ -13,10 +13,10 @@ from countermand.runtime.approver import options_of
 from countermand.runtime.embedded.state_folder import make_folder, supervisor_pid
 from countermand.saga.model.errors import CountermandError, ToolRefused
 from countermand.saga.model.types import JsonObject, SagaOptions
+from countermand.servers.gateway.backend.worker import folder_of
 from countermand.servers.gateway.config import GatewayConfig
 from countermand.servers.gateway.link import CallProgress, Catalogue, Passed, follow, pass_through
 from countermand.servers.gateway.recorded import CATALOGUE
-from countermand.servers.gateway.worker import folder_of
 from countermand.settings import Settings
 
 _DEADLINE = 180.0
@@ -33,7 +33,7 @@ class WorkerFailed(CountermandError):
     """The gateway's worker does not start; the message says why."""
 
 
-class Keeper:
+class WorkerSupervisor:
     """Starts the worker if none runs, also when it was killed, and receives its messages.
 
     Args:

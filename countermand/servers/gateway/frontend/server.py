@@ -23,17 +23,17 @@ from countermand.saga.recovery.revoke import NotRevocable
 from countermand.servers.access.mcp import McpRules, ReadableErrors, caller
 from countermand.servers.access.users import Permission
 from countermand.servers.gateway.answers import Answer
-from countermand.servers.gateway.calling import Calling, roots_of
 from countermand.servers.gateway.catalogue import CONTROLS
-from countermand.servers.gateway.client import MAX_UNDO_LAST, Transactions, describe, waits_of
 from countermand.servers.gateway.config import GatewayConfig
 from countermand.servers.gateway.contents import Contents, shown_block
-from countermand.servers.gateway.forecast import DryRun, ExaminedCall, PlannedCall, examine
-from countermand.servers.gateway.keeper import Keeper
+from countermand.servers.gateway.frontend.client_call import ClientCall, roots_of
+from countermand.servers.gateway.frontend.forecast import DryRun, ExaminedCall, PlannedCall, examine
+from countermand.servers.gateway.frontend.negotiation import WithInstructions, WithSessions
+from countermand.servers.gateway.frontend.offered_contents import OfferedContents
+from countermand.servers.gateway.frontend.offered_tools import OfferedTool, OfferedTools
+from countermand.servers.gateway.frontend.supervisor import WorkerSupervisor
+from countermand.servers.gateway.frontend.transactions import MAX_UNDO_LAST, Transactions, describe, waits_of
 from countermand.servers.gateway.link import Passed, Request
-from countermand.servers.gateway.negotiation import WithInstructions, WithSessions
-from countermand.servers.gateway.offered import OfferedTool, OfferedTools
-from countermand.servers.gateway.offered_contents import OfferedContents
 
 INSTRUCTIONS = """Every tool here can be part of a transaction. Call `begin`, then the tools you need, then `commit` to
 keep everything or `abort` to undo everything, last change first. If a call fails and its effect is unknown, the whole
@@ -47,23 +47,23 @@ class GatewayServer:
 
     Args:
         config: The gateway's configuration.
-        keeper: Knows the tools that are served now.
+        supervisor: Knows the tools that are served now.
 
     Attributes:
         ready: A client of Temporal, connected with ``CountermandPlugin``, and the queue of the gateway's worker.
     """
 
-    def __init__(self, config: GatewayConfig, keeper: Keeper) -> None:
+    def __init__(self, config: GatewayConfig, supervisor: WorkerSupervisor) -> None:
         self.mcp = FastMCP(
             config.name,
             instructions=INSTRUCTIONS,
-            middleware=[ReadableErrors(), WithSessions(), WithInstructions(keeper.instructions)],
+            middleware=[ReadableErrors(), WithSessions(), WithInstructions(supervisor.instructions)],
             mask_error_details=True,
         )
         # All clients reach the same data behind the gateway, so it serves one tenant.
         self.rules = McpRules(Permission.OPERATE, tenant=config.principal.tenant)
         self.ready: asyncio.Future[tuple[Client, str]] = asyncio.get_running_loop().create_future()
-        self._config, self._policy, self._keeper = config, config.full_policy(), keeper
+        self._config, self._policy, self._supervisor = config, config.full_policy(), supervisor
         self._clients: WeakKeyDictionary[Connection, Transactions] = WeakKeyDictionary()
         self._numbers = count(1)
         self.mcp.add_provider(OfferedTools(self.tools))
@@ -136,7 +136,7 @@ class GatewayServer:
         client, examined = await self._client(), list[ExaminedCall]()
         for call in calls:
             if call.tool in tools:
-                details = await Calling(self._config, self._keeper, client, get_context()).details(
+                details = await ClientCall(self._config, self._supervisor, client, get_context()).details(
                     tools[call.tool], call.arguments
                 )
                 examined.append(examine(call.tool, call.arguments, details, self._policy, client.session))
@@ -149,7 +149,7 @@ class GatewayServer:
         client = await self._client()
         if client.failed is not None:
             return _error(f"not run: call abort first. {describe(client.failed)}")
-        reply = await Calling(self._config, self._keeper, client, get_context()).run(tool, arguments)
+        reply = await ClientCall(self._config, self._supervisor, client, get_context()).run(tool, arguments)
         if reply.error or reply.result is None:
             return _failed(reply)
         if tool.served.rule.outbox and reply.ended is None:
@@ -164,12 +164,12 @@ class GatewayServer:
     async def tools(self) -> list[OfferedTool]:
         """The tools of the servers behind the gateway; the client is notified when they change."""
         await self._client()
-        return [OfferedTool.of(served, self.run) for served in self._keeper.catalogue.tools]
+        return [OfferedTool.of(served, self.run) for served in self._supervisor.catalogue.tools]
 
     async def contents(self) -> Contents:
         """The resources, templates and prompts of the servers behind the gateway."""
         await self._client()
-        return self._keeper.catalogue.contents
+        return self._supervisor.catalogue.contents
 
     async def follow_changes(self, changed: asyncio.Event) -> None:
         """Report a changed catalogue to all clients, whenever the event is set."""
@@ -189,14 +189,14 @@ class GatewayServer:
         if connection not in self._clients:
             params = context.session.client_params
             program = re.sub(r"[^A-Za-z0-9._-]", "-", params.client_info.name)[:64] if params else ""
-            prefix = f"{self._keeper.gateway}/{next(self._numbers)}"
+            prefix = f"{self._supervisor.gateway}/{next(self._numbers)}"
             start = OpenTransaction(
                 lease=timedelta(seconds=self._config.idle),
                 hold=timedelta(seconds=self._config.hold) if self._config.on_disconnect == "hold" else None,
                 agent=program or None,
                 policy=self._policy,
                 principal=user.principal if (user := caller()) else self._config.principal,
-                options=self._keeper.options,
+                options=self._supervisor.options,
             )
             client = Transactions(temporal, start, task_queue=task_queue, prefix=prefix)
             self._clients[connection] = client
@@ -205,7 +205,7 @@ class GatewayServer:
 
     async def _pass_through(self, server: str, request: Request) -> JsonObject:
         roots = await roots_of(get_context(), self._config.servers[server])
-        return await self._keeper.pass_through(Passed(server=server, roots=roots, request=request))
+        return await self._supervisor.pass_through(Passed(server=server, roots=roots, request=request))
 
     async def _end(self, *, commit: bool, reason: str = "") -> ToolResult:
         client = await self._client()

@@ -16,12 +16,12 @@ from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.servers.access.mcp import caller
 from countermand.servers.gateway.answers import Answer
-from countermand.servers.gateway.client import Transactions
 from countermand.servers.gateway.config import GatewayConfig, ServerConfig
-from countermand.servers.gateway.forecast import examine
-from countermand.servers.gateway.keeper import Keeper
+from countermand.servers.gateway.frontend.forecast import examine
+from countermand.servers.gateway.frontend.offered_tools import OfferedTool
+from countermand.servers.gateway.frontend.supervisor import WorkerSupervisor
+from countermand.servers.gateway.frontend.transactions import Transactions
 from countermand.servers.gateway.link import CallProgress, Passed
-from countermand.servers.gateway.offered import OfferedTool
 from countermand.servers.gateway.restoring.base import Inexact
 from countermand.servers.gateway.restoring.presets import reader_of
 from countermand.servers.gateway.steps import Roots
@@ -31,11 +31,11 @@ _ROOTS_TIMEOUT = 10.0
 
 
 @dataclass(frozen=True)
-class Calling:
+class ClientCall:
     """One request of a client."""
 
     config: GatewayConfig
-    keeper: Keeper
+    supervisor: WorkerSupervisor
     client: Transactions
     context: Context
 
@@ -65,7 +65,7 @@ class Calling:
         async def send(name: str, args: JsonObject) -> Answer:
             request = mcp_types.CallToolRequest(params=mcp_types.CallToolRequestParams(name=name, arguments=args))
             return Answer(
-                answer=await self.keeper.pass_through(Passed(server=rule.server, roots=roots, request=request))
+                answer=await self.supervisor.pass_through(Passed(server=rule.server, roots=roots, request=request))
             )
 
         try:
@@ -118,12 +118,12 @@ class Calling:
                 report = await reports.get()
                 await self.context.report_progress(report.progress, report.total, report.message)
 
-        self.keeper.progress[request] = reports.put_nowait
+        self.supervisor.progress[request] = reports.put_nowait
         forwarding = asyncio.create_task(forward())
         try:
             yield
         finally:
-            del self.keeper.progress[request]
+            del self.supervisor.progress[request]
             forwarding.cancel()
 
 

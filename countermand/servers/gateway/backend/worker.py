@@ -30,11 +30,11 @@ from countermand.saga.execution.late_attempts import LateAttempts
 from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import StepContext
-from countermand.servers.gateway.abandoned import roll_back_abandoned
+from countermand.servers.gateway.backend.abandoned import roll_back_abandoned
+from countermand.servers.gateway.backend.foreign import connected, pass_on
 from countermand.servers.gateway.catalogue import join, unprotected
 from countermand.servers.gateway.config import GatewayConfig
 from countermand.servers.gateway.contents import Content, join_contents
-from countermand.servers.gateway.foreign import connected, pass_on
 from countermand.servers.gateway.link import CallProgress, Catalogue, Hub, open_hub
 from countermand.servers.gateway.recorded import CATALOGUE
 from countermand.servers.gateway.steps import Servers, steps_of

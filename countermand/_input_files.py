@@ -1,0 +1,44 @@
+"""One-line errors for the files that users write: teams, scripts, prices and a gateway's configuration."""
+
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+
+import yaml
+from pydantic import ValidationError
+
+Location = tuple[int | str, ...]
+"""The path of a field, as pydantic reports it."""
+
+
+def dotted(location: Location) -> str:
+    """A field's path as ``agents.0.name``."""
+    return ".".join(map(str, location))
+
+
+@contextmanager
+def reading_file(
+    name: str, invalid: Callable[[str], Exception], describe: Callable[[Location], str] = dotted
+) -> Generator[None]:
+    """Raise ``invalid`` if the body can't read, parse or validate a file.
+
+    The parser's own errors are left out, because they quote the file, which may contain a secret.
+
+    Args:
+        name: The file, as the message begins with it.
+        invalid: The type of the error.
+        describe: Names an invalid field.
+    """
+    try:
+        yield
+    except UnicodeDecodeError:
+        raise invalid(f"{name}: not UTF-8: convert it to UTF-8") from None
+    except OSError as error:
+        raise invalid(f"{name}: {error.strerror}") from error
+    except yaml.YAMLError as error:
+        mark = error.problem_mark if isinstance(error, yaml.MarkedYAMLError) else None
+        where = f", in line {mark.line + 1}, column {mark.column + 1}" if mark else ""
+        raise invalid(f"{name}: not valid YAML{where}") from None
+    except ValidationError as error:
+        first = error.errors()[0]
+        field = describe(first["loc"]) if first["loc"] else "the file"
+        raise invalid(f"{name}: {field}: {first['msg'].removeprefix('Value error, ')}") from None
