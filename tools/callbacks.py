@@ -1,9 +1,8 @@
 """Attaches undo, probe and price to a tool. Each asks for what it needs by the names of its parameters."""
 
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, replace
-from http import HTTPStatus
 from types import NoneType
 from typing import Any, Literal, cast, get_args
 
@@ -18,7 +17,7 @@ from countermand.tools.declaration import with_options
 from countermand.tools.functions import Callback, Function
 from countermand.tools.options import Cost, Guarantees, ToolOptions
 from countermand.tools.refusals import Refusals
-from countermand.tools.results import Results, finished
+from countermand.tools.results import Results, failure_in, finished
 
 _STEP_KEYS = {"call", "key", ORIGINAL_KEY}
 _CONTEXT = {*_STEP_KEYS, KEY, "principal", "reference", "undo_reference"}
@@ -36,6 +35,7 @@ class Declaration:
     cost: Cost | Literal["free"] | None = None
     refusals: Refusals | None = None
     interrupts_first: bool = False
+    alternatives: Collection[str] | None = None
 
 
 def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
@@ -134,9 +134,9 @@ def _undo(
 
 def _as_undone(returned: object, *, effect_is_known: bool) -> Undone:
     """An undo is often a bare call of a client, and some clients return their failures."""
-    status = getattr(returned, "status_code", None)
-    if isinstance(status, int) and status >= HTTPStatus.BAD_REQUEST:
-        raise ToolUnavailable(f"the undo returned the HTTP status {status}")
+    for answer in cast("list[object]", returned) if isinstance(returned, list | tuple) else [returned]:
+        if failure := failure_in(answer, statuses=("error", "failed")):
+            raise ToolUnavailable(f"the undo returned {failure}")
     if returned is False and effect_is_known:
         raise ToolRefused("the undo returned False: if there was nothing to undo, return Undone(effective=False)")
     return returned if isinstance(returned, Undone) else Undone(effective=returned is not False)
@@ -158,6 +158,9 @@ def _probe(callback: Callback, results: Results) -> Callable[[StepContext, BaseM
         if isinstance(answer, Probed):
             probed = cast("Probed[Any]", answer)
             return probed if probed.result is None else Probed(probed.answer, results.record(probed.result))
+        if failure := failure_in(answer, echoed=arguments_of(args)):
+            # An error is truthy, and would pass for the call's result.
+            raise ToolUnavailable(f"the probe returned {failure}")
         if not finished(answer):
             return Probed(ProbeAnswer.NOT_LANDED)
         return Probed(ProbeAnswer.LANDED, None if answer is True else results.record(answer))

@@ -1,7 +1,7 @@
 """``@compensable``, ``@irreversible`` and ``@read_only``: the one way to declare a tool."""
 
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import TYPE_CHECKING, Literal, cast, overload
 
 from pydantic import BaseModel
@@ -78,6 +78,7 @@ def compensable(
     cost: Cost | Literal["free"] | None = None,
     refusals: Refusals | None = None,
     interrupts_first: bool = False,
+    alternatives: Collection[str] | None = None,
     **options: Unpack[ToolOptions],
 ) -> Decorator:
     """Declare a tool whose effect can be undone.
@@ -100,6 +101,8 @@ def compensable(
             One that a timeout or a broken connection caused never counts.
         interrupts_first: It has no effect before its last ``interrupt()``. Needed only if it calls other code first,
             such as a lookup of the price to confirm.
+        alternatives: In your own graph, the arguments in which a later call may differ from a refused one and still
+            replace it: ``["hotel"]``, or ``[]`` for none. By default any, unless other calls make that ambiguous.
         options: See ``ToolOptions``.
 
     Raises:
@@ -117,7 +120,15 @@ def compensable(
         undo = as_function(cast("BaseTool", undo))
     return Decorator(
         Declaration(
-            Effect.COMPENSABLE, options, cast("Function", undo), probe, guarantees, cost, refusals, interrupts_first
+            Effect.COMPENSABLE,
+            options,
+            cast("Function", undo),
+            probe,
+            guarantees,
+            cost,
+            refusals,
+            interrupts_first,
+            alternatives,
         )
     )
 
@@ -132,6 +143,7 @@ def irreversible(
     cost: Cost | Literal["free"] | None = None,
     refusals: Refusals | None = None,
     interrupts_first: bool = False,
+    alternatives: Collection[str] | None = None,
     **options: Unpack[ToolOptions],
 ) -> Decorator: ...
 def irreversible(
@@ -143,6 +155,7 @@ def irreversible(
     cost: Cost | Literal["free"] | None = None,
     refusals: Refusals | None = None,
     interrupts_first: bool = False,
+    alternatives: Collection[str] | None = None,
     **options: Unpack[ToolOptions],
 ) -> object:
     """Declare a tool whose effect can't be undone: after it, a saga only goes forward. See ``compensable``.
@@ -156,7 +169,9 @@ def irreversible(
             return mailer.send(to)
     """
     decorator = Decorator(
-        Declaration(Effect.IRREVERSIBLE, options, None, probe, guarantees, cost, refusals, interrupts_first)
+        Declaration(
+            Effect.IRREVERSIBLE, options, None, probe, guarantees, cost, refusals, interrupts_first, alternatives
+        )
     )
     return decorator if target is None else decorator(target)
 

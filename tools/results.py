@@ -1,8 +1,13 @@
 """How the value that a function returns is recorded, and restored for its undo."""
 
+import json
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from dataclasses import is_dataclass
 from functools import reduce
+from http import HTTPStatus
 from types import UnionType
-from typing import Any, Union, get_args, get_origin
+from typing import Any, Union, cast, get_args, get_origin
 
 from pydantic import BaseModel
 
@@ -37,6 +42,47 @@ def finished(returned: object) -> object:
     if isinstance(returned, Failed):
         raise ToolRefused(returned.reason)
     return returned
+
+
+def failure_in(returned: object, *, statuses: Collection[str] = ("error",), echoed: Collection[str] = ()) -> str | None:
+    """Describe a value that is an error by a common convention, as clients that don't raise return them.
+
+    Args:
+        returned: What a function has returned. Text is interpreted only if it is a JSON object.
+        statuses: The values of a field ``status`` that mean failure.
+        echoed: Fields to ignore, as they may only repeat the function's arguments.
+    """
+    match returned:
+        case BaseException():
+            return f"the error {type(returned).__name__}"
+        case object(status_code=int(code)) | object(status=int(code), headers=_) if code >= HTTPStatus.BAD_REQUEST:
+            return f"the HTTP status {code}"
+        case object(returncode=int(code)) if code:
+            return f"the exit code {code}"
+        case _:
+            fields = ((name, value) for name, value in _fields_of(returned).items() if name not in echoed)
+            return next((f"{name}={value!r:.80}" for name, value in fields if _is_error(name, value, statuses)), None)
+
+
+def _fields_of(returned: object) -> Mapping[str, object]:
+    if isinstance(returned, str) and returned.startswith("{"):
+        with suppress(ValueError):
+            return json.loads(returned)
+    if isinstance(returned, BaseModel) or is_dataclass(returned):
+        return getattr(returned, "__dict__", {})
+    return cast("Mapping[str, object]", returned) if isinstance(returned, Mapping) else {}
+
+
+def _is_error(name: str, value: object, statuses: Collection[str]) -> bool:
+    match name, value:
+        case ("ok" | "success", False) | ("error" | "isError", True):
+            return True
+        case "error" | "errors", str() | list() | dict():
+            return value not in ("", [], {})
+        case "status", str(status):
+            return status.lower() in statuses
+        case _:
+            return False
 
 
 def result_type(annotation: object) -> object:

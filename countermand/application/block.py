@@ -1,5 +1,7 @@
 """``with sagas.transaction():`` around graphs and plain code."""
 
+import inspect
+import traceback
 from collections.abc import Callable
 from datetime import datetime
 from typing import Self
@@ -15,6 +17,7 @@ from countermand.application.calls.step import Task
 from countermand.application.calls.transaction import Terms, Transaction
 from countermand.application.engine.waiting import Mode, run_sync
 from countermand.application.graphs.threads import join_task
+from countermand.application.langgraph_internals import checkpointer_in
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.types import SagaReport
 from countermand.tools.langchain.saga_tool import block_scope, current_scope
@@ -49,6 +52,11 @@ class TransactionBlock:
         return self._transaction.ended.report if self._transaction.ended else None
 
     @property
+    def refusals(self) -> list[str]:
+        """One message for each refused call. A saga commits without these if it has alternatives, or may continue."""
+        return self._transaction.ledger.refusals()
+
+    @property
     def paused(self) -> bool:
         """Whether a graph was interrupted, so that the saga stays open until the graph is resumed."""
         return bool(self._transaction.ledger.paused) and not self._transaction.closed
@@ -59,6 +67,11 @@ class TransactionBlock:
         return self._transaction.open_until
 
     def __enter__(self) -> Self:
+        if _in_sync_dependency():
+            raise CountermandError(
+                "a sync dependency runs in another context than its endpoint, whose calls would not be in the "
+                "transaction: put 'with sagas.transaction():' in the endpoint"
+            )
         return run_sync(self._enter(Mode.SYNC))
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
@@ -79,7 +92,7 @@ class TransactionBlock:
         settings = ensure_config().get("configurable", {})
         if await join_task(transaction, settings, mode):
             transaction.check_open()
-            questions = Questions(transaction.ledger) if settings.get("__pregel_checkpointer") else None
+            questions = Questions(transaction.ledger) if checkpointer_in(settings) else None
             task = Task((Level(_IN_NODE, 0, ""),), questions)
             transaction.ledger.paused.clear()
             transaction.ledger.task_started(task.position)
@@ -98,3 +111,15 @@ class TransactionBlock:
         report = await transaction.finish(failure, mode)
         if report and isinstance(failure, Exception | None) and not isinstance(failure, SagaRolledBack):
             raise SagaRolledBack(report) from failure or transaction.failure
+
+
+def _in_sync_dependency() -> bool:
+    """Whether FastAPI is entering a generator in one of AnyIO's threads, with a context that it then discards."""
+    modules = (
+        frame.f_globals.get("__name__", "")
+        for frame, _ in traceback.walk_stack(inspect.currentframe())
+        if frame.f_globals is not globals() and not frame.f_code.co_flags & inspect.CO_GENERATOR
+    )
+    if next(modules, "") != "contextlib":
+        return False
+    return next((module for module in modules if module != "contextlib"), "").startswith(("anyio.", "fastapi."))

@@ -16,6 +16,7 @@ from countermand.saga.model.errors import SagaFailed, ToolRefused
 from countermand.saga.model.types import (
     Cause,
     CauseKind,
+    ContextNames,
     Frozen,
     JsonObject,
     Outcome,
@@ -46,6 +47,7 @@ class CallDetails(Frozen):
     notes: JsonObject = Field(default={})
     seen: SessionState = SessionState()
     reason: str = ""
+    context_names: ContextNames = ()
 
 
 class Pause(Frozen):
@@ -216,7 +218,7 @@ class ApplicationSaga(DrivenSaga):
         self._questions.pop(details.identity, None)
         admitted = self._guard.admit(call, ask=rule, consent=consent)
         step = self._steps[request.id] = self._identities[details.identity] = admitted.step
-        step.call = step.call.model_copy(update={"request": request.id})
+        step.call = step.call.model_copy(update={"request": request.id, "context_names": details.context_names})
         # Another process may commit, so a queued call runs wherever an undo can.
         step.task_queue = None if step.tool.outbox else details.queue
         return admitted

@@ -172,6 +172,9 @@ ANONYMOUS = Principal()
 OnBehalfOf = Annotated[Principal, Field(exclude_if=lambda principal: principal == ANONYMOUS)]
 """A principal in what is stored for every step; the default takes no space."""
 
+ContextNames = tuple[tuple[str, str], ...]
+"""The variables that an application had set at a call, each with the principal's field that has its value, or ""."""
+
 
 class StepContext(Frozen):
     """The context of one call to a tool, its undo or its probe.
@@ -202,6 +205,7 @@ class StepContext(Frozen):
     undo_reference: str | None = Field(
         default=None, exclude_if=lambda reference: reference is None, description="Of the undo, while it is pending."
     )
+    context_names: ContextNames = Field(default=(), exclude_if=lambda names: not names)
 
     @property
     def step_key(self) -> str:

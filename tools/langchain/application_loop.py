@@ -2,10 +2,11 @@
 
 import asyncio
 import inspect
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterable
 from concurrent.futures import Future
 from contextvars import ContextVar
 from functools import wraps
+from typing import cast
 
 from countermand.tools.functions import Function
 
@@ -20,7 +21,7 @@ def on_application_loop(function: Function) -> Function:
 
     @wraps(function)
     def call(**arguments: object) -> object:
-        returned = function(**arguments)
+        returned = _started(function(**arguments))
         return _await_there(returned) if inspect.isawaitable(returned) else returned
 
     return (
@@ -28,6 +29,21 @@ def on_application_loop(function: Function) -> Function:
         if callable(function) and not (inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function))
         else function
     )
+
+
+def _started(returned: object) -> object:
+    """A lambda may return work that has not been done: a future, a generator expression, a list of coroutines."""
+    if isinstance(returned, Future):
+        return cast("Future[object]", returned).result()
+    if inspect.isgenerator(returned) or type(returned) is map:
+        returned = list(cast("Iterable[object]", returned))
+    parts = cast("list[object]", returned) if type(returned) in {list, tuple} else []
+    return _in_order(parts) if any(inspect.isawaitable(part) or type(part) is Future for part in parts) else returned
+
+
+async def _in_order(parts: list[object]) -> list[object]:
+    work = (asyncio.wrap_future(cast("Future[object]", part)) if type(part) is Future else part for part in parts)
+    return [await part if inspect.isawaitable(part) else part for part in work]
 
 
 async def _await_there(work: Awaitable[object]) -> object:

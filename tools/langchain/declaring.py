@@ -1,7 +1,7 @@
 """Makes a ``SagaTool`` of a LangChain tool or a plain function."""
 
 import inspect
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import replace
 from datetime import timedelta
 from typing import Annotated, Any
@@ -21,15 +21,19 @@ from countermand.tools.callbacks import Declaration, arguments_of, complete
 from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.application_loop import on_application_loop
+from countermand.tools.langchain.call_context import with_call_context
 from countermand.tools.langchain.invocation import code_of, error_in, is_async, parse, run_detached
 from countermand.tools.langchain.results import results_for
 from countermand.tools.langchain.saga_tool import Definition, SagaTool, StepParameters
 from countermand.tools.options import Cost, Execution, Guarantees, Trust
 from countermand.tools.refusals import Refusals, is_refusal
-from countermand.tools.results import Results, finished, result_type
+from countermand.tools.results import Results, failure_in, finished, result_type
 
 _PATIENT = Execution(timeout=timedelta(minutes=5))
 """For an effect without a key or a probe: giving up on it early would only leave it in doubt."""
+
+_PATIENT_UNDO = Execution(undo_timeout=_PATIENT.timeout)
+"""A slow undo that is given up continues in its thread, and the next attempt would run alongside it."""
 
 
 def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
@@ -49,10 +53,16 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
         frozenset(filter(is_key, names)), frozenset(name for name in names if hints.get(name) is StepContext)
     )
     tool = _without(tool, parameters.keys | parameters.contexts)
+    alternatives = None if declared.alternatives is None else frozenset(declared.alternatives)
+    if alternatives and not alternatives <= set(names):
+        raise ToolDeclarationError(
+            f"tool {tool.name!r}: alternatives is {declared.alternatives!r}: list some of {', '.join(names)}"
+        )
     guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))
     declared = replace(declared, guarantees=guarantees)
-    if not (guarantees.idempotent or declared.probe or declared.effect is Effect.READ):
-        declared = replace(declared, options={"execution": _PATIENT, **declared.options})
+    if declared.effect is not Effect.READ:
+        execution = _PATIENT_UNDO if guarantees.idempotent or declared.probe else _PATIENT
+        declared = replace(declared, options={"execution": execution, **declared.options})
     results = results_for(result_type(hints.get("return", Any)))
     refusals = (ToolException,) if declared.refusals is None else declared.refusals
     bare = Tool(
@@ -61,9 +71,9 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
         effect=declared.effect,
         args=_args_model(tool),
         result=results.model,
-        forward=_forward(tool, parameters, results, refusals, queued=declared.options.get("outbox", False)),
+        forward=_forward(tool, parameters, results, refusals, declared),
     )
-    step = complete(bare, _with_application_loop(declared), results)
+    step = with_call_context(complete(bare, _with_application_loop(declared), results))
     if step.outbox and (names_from_graph := _filled_by_graph(tool)):
         raise ToolDeclarationError(
             f"tool {step.name!r} runs at the commit, when no graph can fill {names_from_graph[0]!r}: take a StepContext"
@@ -78,7 +88,9 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     needs_principal = "principal" not in names and any(
         "principal" in inspect.signature(callback).parameters for callback in callbacks
     )
-    return _wrap(tool, Definition(step, results, refusals, parameters, needs_principal, declared.interrupts_first))
+    return _wrap(
+        tool, Definition(step, results, refusals, parameters, needs_principal, declared.interrupts_first, alternatives)
+    )
 
 
 def from_declaration(tool: AnyTool) -> SagaTool:
@@ -163,11 +175,11 @@ def _filled_by_graph(tool: BaseTool) -> list[str]:
 
 
 def _forward(
-    tool: BaseTool, parameters: StepParameters, results: Results, refusals: Refusals, *, queued: bool
+    tool: BaseTool, parameters: StepParameters, results: Results, refusals: Refusals, declared: Declaration
 ) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
     """The call as a team, a plan or the outbox makes it: on a worker, without a graph."""
     from_graph = _filled_by_graph(tool)
-    run = on_application_loop(run_detached) if queued and is_async(tool) else run_detached
+    run = on_application_loop(run_detached) if declared.options.get("outbox") and is_async(tool) else run_detached
 
     async def forward(call: StepContext, args: BaseModel) -> BaseModel:
         if from_graph:
@@ -188,6 +200,7 @@ def _forward(
             result = await call_function(run, tool=tool, arguments=arguments | parameters.values(call))
         except Exception as error:
             raise as_tool_error(error, refusals) from error
+        check_no_failure(result, declared.effect, given)
         return record_result(result, results, refusals)
 
     return forward
@@ -199,6 +212,12 @@ def as_tool_error(error: BaseException, refusals: Refusals) -> ToolRefused | Too
         return ToolRefused(str(error))
     retry_after = error.retry_after if isinstance(error, ToolUnavailable) else None
     return ToolUnavailable(f"{type(error).__name__}: {error}", retry_after=retry_after)
+
+
+def check_no_failure(result: object, effect: Effect, arguments: Collection[str]) -> None:
+    """Raise ``ToolUnavailable`` if an effect has returned an error value, which may as well hide a timeout."""
+    if effect is not Effect.READ and error_in(result) is None and (failure := failure_in(result, echoed=arguments)):
+        raise ToolUnavailable(f"it returned {failure}: if that means no effect, raise ToolException instead")
 
 
 def record_result(result: object, results: Results, refusals: Refusals) -> BaseModel:

@@ -1,6 +1,7 @@
 """``SagaTool``: a LangChain tool whose calls are steps of the transaction around them."""
 
 import inspect
+import traceback
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -9,13 +10,13 @@ from typing import Annotated, Any, Protocol, cast
 
 from langchain_core.callbacks import AsyncCallbackManagerForToolRun, CallbackManagerForToolRun
 from langchain_core.runnables import RunnableConfig, ensure_config
-from langchain_core.tools import BaseTool
+from langchain_core.tools import BaseTool, convert
 from pydantic import Field, GetPydanticSchema, SkipValidation
 from temporalio import activity
 from typing_extensions import override
 
 from countermand.saga.execution.late_attempts import in_thread
-from countermand.saga.model.errors import NoTransaction
+from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.functions import Function
@@ -46,6 +47,7 @@ class Definition:
     Attributes:
         needs_principal: Whether its undo or probe asks for one.
         interrupts_first: See ``compensable``.
+        alternatives: See ``compensable``.
         on_worker: Whether it has no code of its own, so that the activity runs the declaration's.
     """
 
@@ -55,6 +57,7 @@ class Definition:
     parameters: StepParameters
     needs_principal: bool = False
     interrupts_first: bool = False
+    alternatives: frozenset[str] | None = None
     on_worker: bool = False
 
 
@@ -151,6 +154,18 @@ class SagaTool(BaseTool):
     @override
     def _injected_args_keys(self) -> frozenset[str]:
         return self.wrapped._injected_args_keys  # noqa: SLF001 - keeps them out of traces
+
+    @property
+    def __name__(self) -> str:
+        """The name, as the function that it decorates has one."""
+        return self.name
+
+    @override
+    def get_input_jsonschema(self, config: RunnableConfig | None = None) -> dict[str, Any]:
+        # ``@tool`` asks a Runnable for this. Its wrapper would lose the description, refusals and invalid calls.
+        if any(frame.f_globals is vars(convert) for frame, _ in traceback.walk_stack(inspect.currentframe())):
+            raise ToolDeclarationError(f"tool {self.name!r}: put Countermand's decorator above @tool, or drop @tool")
+        return super().get_input_jsonschema(config)
 
     def __call__(self, *args: object, **kwargs: object) -> Any:  # noqa: ANN401 - what the function returns
         """Call it like the function that it decorates; await the result if that is async."""

@@ -15,7 +15,8 @@ from countermand.saga.driven.messages import CallRequest, Reply
 from countermand.saga.model.errors import ToolDeclarationError, ToolError, ToolRefused
 from countermand.saga.model.scope import bound
 from countermand.saga.model.types import Effect
-from countermand.tools.langchain.declaring import as_tool_error, record_result
+from countermand.tools.langchain.call_context import CallContext
+from countermand.tools.langchain.declaring import as_tool_error, check_no_failure, record_result
 from countermand.tools.langchain.invocation import is_async
 from countermand.tools.langchain.saga_tool import Invocation
 
@@ -40,9 +41,9 @@ class Attempts:
         self.raised: BaseException | None = None
         self.answers = Answers()
 
-    async def send(self, request: CallRequest) -> Reply:
+    async def send(self, request: CallRequest, context: CallContext) -> Reply:
         """Make the call."""
-        engine, handoff = self._transaction.engine, Handoff(self._invocation.tool.definition)
+        engine, handoff = self._transaction.engine, Handoff(self._invocation.tool.definition, context)
         reply = engine.submit(self._transaction.remote.call(request, handoff))
         try:
             while attempt := await self._mode.wait(engine.submit(handoff.next())):
@@ -77,6 +78,7 @@ class Attempts:
         try:
             with bound(running_tool, invocation.tool.name), self.answers.for_attempt():
                 self.returned = [_finished(await mode.call(invocation.run, invocation.arun, attempt.step))]
+            check_no_failure(self.returned[0], definition.tool.effect, invocation.chosen)
             attempt.outcome.set_result(record_result(self.returned[0], definition.results, definition.refusals))
         except BaseException as error:
             if self.returned:

@@ -4,8 +4,8 @@ A call's position is its task's place in the run: graph, superstep and path, for
 depend on the ids of checkpoints, which a crash can lose, or on those that a model gives to its calls.
 
 When LangGraph runs a task again, the calls of that task and of later supersteps are *released*: the graph has forgotten
-them. A call with the same tool and arguments claims a released one, and gets its result. An effect that is never
-claimed would stay behind unnoticed, so its saga does not commit.
+them. So are those of code that has failed. A call with the same tool and arguments claims a released one, and gets its
+result. An effect that is never claimed would stay behind unnoticed, so its saga does not commit.
 """
 
 import json
@@ -20,6 +20,9 @@ from countermand.saga.model.types import ApprovalRequest, JsonObject, Text
 
 DETACHED = "~"
 """Begins the name of a nested graph with a thread of its own, which starts over whenever its parent task does."""
+
+HANDLER = "!"
+"""Begins the path of a node's error handler, which runs after that node within the same superstep."""
 
 
 class Level(NamedTuple):
@@ -39,7 +42,9 @@ class Entry(BaseModel):
     Attributes:
         args: The digest of its arguments; empty if they were invalid.
         call_id: The model's id for it, which only connects it with its message.
-        replaces: The refused call with other arguments that it settles, if it or its own alternative succeeds.
+        values: A digest of each argument.
+        may_differ: The arguments in which an alternative may differ, if its tool declares them.
+        after: The refused calls of its tool to which it can be a reaction.
         interrupts: How many answers the tool's own code has used.
         superseded: It does not count at the end: it is a read, or was refused and then tried again.
         committed_in: The earlier saga that has committed it, if the run is replayed.
@@ -52,7 +57,9 @@ class Entry(BaseModel):
     tool: str
     args: str
     call_id: str | None = None
-    replaces: str = ""
+    values: dict[str, str] = {}
+    may_differ: frozenset[str] | None = None
+    after: tuple[str, ...] = ()
     interrupts: int = 0
     done: bool = False
     released: bool = False
@@ -68,6 +75,14 @@ class Entry(BaseModel):
         """Whether it has ended without an effect, and was not tried again."""
         return not (self.done or self.running or self.superseded or self.released)
 
+    def differences(self, other: "Entry") -> set[str]:
+        """The arguments in which two calls differ."""
+        return {name for name, _ in self.values.items() ^ other.values.items()}
+
+    def abandon(self) -> None:
+        """Release its effect: the code that made the call has failed."""
+        self.released |= self.done or self.running
+
 
 class _Runs(BaseModel):
     paused: list[str] = []
@@ -81,6 +96,7 @@ class Ledger:
         self.entries: list[Entry] = []
         self._runs = _Runs()
         self._failed: set[tuple[Position, str]] = set()
+        self._failed_tasks: set[Position] = set()
         self._sent: JsonObject = {}
         self._lock = threading.RLock()
 
@@ -107,7 +123,7 @@ class Ledger:
             notes: JsonObject = {"runs": self._runs.model_dump()}
             for entry in self.entries:
                 notes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {
-                    "released": self._is_loose(entry)
+                    "released": self._is_loose(entry) and not entry.is_refused
                 }
             sent, self._sent = self._sent, notes
             return {key: note for key, note in notes.items() if sent.get(key) != note}
@@ -116,11 +132,17 @@ class Ledger:
         """Release the calls that the graph has forgotten, if this task has run before."""
         parent, task = position[:-1], position[-1]
         with self._lock:
+            self._failed_tasks.discard(position)
             for entry in self._within(parent, task.graph):
                 level, *below = entry.position[len(parent) :]
                 # A subgraph may continue from its own checkpoint: its tasks tell which calls it makes again.
                 again = level == task and (not below or below[0].graph.startswith(DETACHED))
                 entry.released |= again or level.step > task.step
+
+    def task_failed(self, position: Position) -> None:
+        """The calls of a task and of its subgraphs count as released, until it is run again."""
+        with self._lock:
+            self._failed_tasks.add(position)
 
     def set_failed(self, parent: Position, graph: str, *, failed: bool) -> None:
         """The calls of a graph that has failed count as released, until it is run again."""
@@ -150,7 +172,7 @@ class Ledger:
             only_call: Whether its task exists for this one call, so that a second one is a middleware's retry.
         """
         with self._lock:
-            fingerprint = "" if args is None else _fingerprint(args)
+            fingerprint = _fingerprint(args)
             same = [entry for entry in self.entries if (entry.tool, entry.args) == (tool, fingerprint)]
             repeated = [entry for entry in same if self._is_loose(entry) or (only_call and entry.position == position)]
             if repeated:
@@ -160,9 +182,7 @@ class Ledger:
                 entry.position, entry.released, entry.running = position, False, True
                 entry.superseded = False
                 return entry
-            entry = self._add(position, tool, fingerprint)
-            self._connect_with_refusal(entry, by_model=by_model)
-            return entry
+            return self._add(position, tool, args, by_model=by_model)
 
     def add_blocked(self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str) -> None:
         """Count a model's call as refused, unless it has reached its tool, or its run has committed before."""
@@ -170,18 +190,17 @@ class Ledger:
             if not any(
                 entry.committed_in or (entry.call_id == call_id and not entry.released) for entry in self.entries
             ):
-                entry = self._add(position, tool, _fingerprint(args))
+                entry = self._add(position, tool, args, by_model=True)
                 entry.call_id, entry.refusal, entry.running = call_id, refusal, False
 
     def refused(self) -> list[Entry]:
-        """The calls that are still refused."""
-        replaces = {entry.identity: entry.replaces for entry in self.entries}
-        replaced: set[str] = set()
-        for identity in (entry.identity for entry in self.entries if entry.done or entry.running):
-            earlier = identity
-            while earlier := replaces.pop(earlier, ""):
-                replaced.add(earlier)
-        return [entry for entry in self.entries if entry.is_refused and entry.identity not in replaced]
+        """The calls that are still refused, and that no alternative has replaced."""
+        with self._lock:
+            return _without_alternative(self.entries)
+
+    def refusals(self) -> list[str]:
+        """Why calls were refused that never succeeded with the same arguments."""
+        return [entry.refusal for entry in self.entries if entry.is_refused and entry.refusal]
 
     def forgotten(self) -> list[Entry]:
         """The effects that the graph no longer knows."""
@@ -192,37 +211,73 @@ class Ledger:
                 if entry.done and not (entry.committed_in or entry.superseded) and self._is_loose(entry)
             ]
 
-    def _add(self, position: Position, tool: str, fingerprint: str) -> Entry:
+    def _add(self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool) -> Entry:
+        fingerprint = _fingerprint(args)
         # The same in two processes that resume the same checkpoint.
         identity = digest([repr(position), tool, fingerprint])[-24:]
         while any(entry.identity == identity for entry in self.entries):
             identity = digest(identity)[-24:]
-        self.entries.append(Entry(identity=identity, position=position, tool=tool, args=fingerprint, running=True))
-        return self.entries[-1]
-
-    def _connect_with_refusal(self, entry: Entry, *, by_model: bool) -> None:
-        """A new call is the second try of one refused call at most, or the alternative to one."""
-        tries = [
-            other for other in self.refused() if other.tool == entry.tool and _follows(entry, other, by_model=by_model)
-        ]
-        if same := next((other for other in tries if other.args == entry.args), None):
-            same.superseded, entry.replaces = True, same.replaces
-        elif invalid := next((other for other in tries if not other.args), None):
-            invalid.superseded, entry.replaces = True, invalid.replaces
-        elif tries:
-            # The last of a series of alternatives represents all of them.
-            followed = {other.replaces for other in self.entries}
-            entry.replaces = min(tries, key=lambda other: other.identity in followed).identity
+        values = {name: _fingerprint({name: value})[-8:] for name, value in (args or {}).items()}
+        entry = Entry(identity=identity, position=position, tool=tool, args=fingerprint, values=values, running=True)
+        refused = (other for other in self.entries if other.is_refused and other.tool == tool)
+        tries = [other for other in refused if _follows(entry, other, by_model=by_model)]
+        # It is the second try of one call at most: with the same arguments, or else with invalid ones.
+        if first_tries := [other for other in tries if other.args in {fingerprint, ""}]:
+            max(first_tries, key=lambda other: other.args).superseded = True
+        entry.after = tuple(other.identity for other in tries if other.is_refused)
+        self.entries.append(entry)
+        return entry
 
     def _within(self, parent: Position, graph: str) -> list[Entry]:
         return [entry for entry in self.entries if _is_within(entry.position, parent, graph)]
 
     def _is_loose(self, entry: Entry) -> bool:
-        return entry.released or any(_is_within(entry.position, *graph) for graph in self._failed)
+        return (
+            entry.released
+            or any(_is_within(entry.position, *graph) for graph in self._failed)
+            or any(entry.position[: len(task)] == task for task in self._failed_tasks)
+        )
 
 
-def _fingerprint(args: JsonObject) -> str:
-    return digest(json.dumps(args, sort_keys=True))[-24:]
+def _without_alternative(entries: list[Entry]) -> list[Entry]:
+    """Match each refused call with the most similar later success, which replaces one series of refusals at most.
+
+    After "flight, car (refused)", "hotel" may as well be the next item as the car's replacement. So unless its tool
+    declares what may differ, an alternative must share an argument with the refused call that the other calls don't.
+    """
+    successes = [entry for entry in entries if entry.done or entry.running]
+    replaced: dict[str, list[Entry]] = {success.identity: [] for success in successes}
+    unmatched: list[Entry] = []
+    for refusal in (entry for entry in entries if entry.is_refused):
+        candidates = [
+            success
+            for success in successes
+            if refusal.identity in success.after
+            and all(earlier.identity in refusal.after for earlier in replaced[success.identity])
+            and (success.may_differ is None or refusal.differences(success) <= success.may_differ)
+        ]
+        closest = min(candidates, key=lambda success, refusal=refusal: len(refusal.differences(success)), default=None)
+        (replaced[closest.identity] if closest else unmatched).append(refusal)
+
+    def is_ambiguous(refusal: Entry, alternative: Entry) -> bool:
+        return alternative.may_differ is None and any(
+            refusal.differences(other) <= refusal.differences(alternative)
+            for other in successes
+            if (other.tool, _run_of(other)) == (refusal.tool, _run_of(refusal))
+            # Except the alternatives to this refusal and to its siblings.
+            and not (replaced[other.identity] and other.after == alternative.after)
+        )
+
+    matches = ((refusal, success) for success in successes for refusal in replaced[success.identity])
+    return unmatched + [refusal for refusal, success in matches if is_ambiguous(refusal, success)]
+
+
+def _run_of(entry: Entry) -> str:
+    return entry.position[0].graph if entry.position else ""
+
+
+def _fingerprint(args: JsonObject | None) -> str:
+    return "" if args is None else digest(json.dumps(args, sort_keys=True))[-24:]
 
 
 def _is_within(position: Position, parent: Position, graph: str) -> bool:
@@ -232,7 +287,9 @@ def _is_within(position: Position, parent: Position, graph: str) -> bool:
 def _follows(later: Entry, earlier: Entry, *, by_model: bool) -> bool:
     """Whether a call can be a reaction to another one, and is not parallel to it."""
     for level, other in zip(later.position, earlier.position, strict=False):
-        if level != other:
+        if level.graph != other.graph:
             # Another run, such as one of a batch, has not seen the refusal.
-            return level.step > other.step if level.graph == other.graph else later.args == earlier.args
+            return later.args == earlier.args
+        if level != other:
+            return (level.step, level.path.startswith(HANDLER)) > (other.step, other.path.startswith(HANDLER))
     return not (by_model and later.position)

@@ -8,6 +8,7 @@ from countermand.application.calls.attempts import running_tool
 from countermand.application.calls.step import StepCall, Task
 from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.waiting import Mode, run_sync
+from countermand.application.langgraph_internals import PregelTask
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.tool import AnyTool
@@ -83,7 +84,7 @@ class CallScope:
             raise ToolDeclarationError(
                 f"tool {outer!r} calls the declared tool {invocation.tool.name!r}: declare only one of them"
             )
-        if not task.position and "__pregel_task_id" in invocation.config.get("configurable", {}):
+        if not task.position and PregelTask.of(invocation.config.get("configurable", {})):
             # Its interrupts and retries would go unnoticed.
             self.transaction.failure = CountermandError(
                 "the graph began outside the transaction: call stream() inside the block"

@@ -1,10 +1,11 @@
 """Takes one call of a declared tool through its saga, and gives the caller what the tool would have given it."""
 
 import uuid
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import count
 from typing import cast
+from uuid import UUID
 
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.tools import ToolException
@@ -28,6 +29,7 @@ from countermand.saga.model.types import ApprovalRequest, Effect, JsonObject, Sa
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.arguments import parse_arguments, stored_arguments
+from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.invocation import error_in, message_in, parse
 from countermand.tools.langchain.saga_tool import Invocation
 
@@ -42,6 +44,7 @@ class Task:
         handles_errors: Whether the graph shows a tool's errors to the model.
         subgraphs: Numbers the graphs that it runs.
         finished: The identities of its calls that have a result.
+        on_failure: For each of its calls and graphs: the LangChain run that made it, and what to do if that fails.
     """
 
     position: Position = ()
@@ -51,6 +54,7 @@ class Task:
     messages: Sequence[object] = ()
     subgraphs: "count[int]" = field(default_factory=count)
     finished: set[str] = field(default_factory=set[str])
+    on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
 
     def has_parallel_calls(self, tool: str) -> bool:
         """Whether it answers several calls of a tool. A hand-written tool node passes them on without their ids."""
@@ -82,7 +86,8 @@ class StepCall:
             by_model=invocation.call_id is not None or task.has_parallel_calls(self._tool.name),
             only_call=task.only_call == self._tool.name,
         )
-        entry.call_id = invocation.call_id
+        entry.call_id, entry.may_differ = invocation.call_id, invocation.tool.definition.alternatives
+        task.on_failure.append((invocation.run_manager and invocation.run_manager.parent_run_id, entry.abandon))
         try:
             reply = await self._decide(entry)
             entry.done = reply.result is not None
@@ -148,6 +153,7 @@ class StepCall:
                 if other.refusal:
                     raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
         last = answers[-1] if answers else None
+        context = CallContext.capture(invocation.config)
         details = CallDetails(
             identity=entry.identity,
             tool=describe(self._tool),
@@ -155,6 +161,7 @@ class StepCall:
             notes=transaction.ledger.changes(),
             seen=transaction.reads.state_for(self._tool, args),
             reason=last.message if isinstance(last, Answer) else "",
+            context_names=context.names(self._tool, transaction.remote.start.principal),
         )
         request = CallRequest(
             id=uuid.uuid4().hex,
@@ -164,7 +171,7 @@ class StepCall:
             details=details.model_dump(mode="json", exclude_defaults=True),
         )
         transaction.started, self._attempts = True, Attempts(transaction, invocation, self._mode)
-        reply = await self._attempts.send(request)
+        reply = await self._attempts.send(request, context)
         if places := self._attempts.answers.places:
             self._asked, entry.interrupts = True, len(places)
         return reply

@@ -10,16 +10,15 @@ import linecache
 import traceback
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 from itertools import count
 from types import FrameType
 
 from langchain_core.runnables.config import ensure_config, var_child_runnable_config
 from langgraph.types import interrupt
 
+from countermand.application.langgraph_internals import PregelTask
 from countermand.saga.model.scope import bound
 
-_SCRATCHPAD = "__pregel_scratchpad"
 _PLUMBING = ("countermand.application.", "countermand.tools.", "langchain_core.tools.", "langgraph.types")
 _LOOPS = (ast.For, ast.AsyncFor, ast.While, ast.ListComp, ast.SetComp, ast.DictComp, ast.GeneratorExp)
 _HARMLESS_FUNCTIONS = {
@@ -43,24 +42,22 @@ class Answers:
     def for_attempt(self) -> Generator[None]:
         """Give an attempt the answers that the earlier attempts got."""
         config, asked = var_child_runnable_config.get() or {}, count()
-        settings = config.get("configurable", {})
+        if task := PregelTask.of(config.get("configurable", {})):
 
-        def next_place() -> int:
-            if (number := next(asked)) == len(self.places):
-                self.places.append(settings[_SCRATCHPAD].interrupt_counter())
-            return self.places[number]
+            def next_place() -> int:
+                if (number := next(asked)) == len(self.places):
+                    self.places.append(task.next_question())
+                return self.places[number]
 
-        if _SCRATCHPAD in settings:
-            scratchpad = replace(settings[_SCRATCHPAD], interrupt_counter=next_place)
-            config = config | {"configurable": settings | {_SCRATCHPAD: scratchpad}}
+            config = config | {"configurable": task.numbering_questions(next_place)}
         with bound(var_child_runnable_config, config):
             yield
 
 
 def skip_answers(used: int) -> int:
     """Pass over the answers that a recorded call has used. Returns their number: a fork has dropped them."""
-    scratchpad = ensure_config().get("configurable", {}).get(_SCRATCHPAD)
-    kept = min(used, len(scratchpad.resume)) if scratchpad else 0
+    task = PregelTask.of(ensure_config().get("configurable", {}))
+    kept = min(used, task.answer_count) if task else 0
     for _ in range(kept):
         interrupt(None)
     return kept

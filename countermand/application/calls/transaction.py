@@ -63,6 +63,7 @@ class Transaction:
         on_rollback: By thread, what tells it about a rollback.
         keep_open: How long it waits for its thread's next message; None if it ends with its run or block.
         open_until: The end of that wait, once it has begun.
+        takes_no_effects: Why it may only read, if so.
         aborted: Why its model has given it up.
     """
 
@@ -74,6 +75,7 @@ class Transaction:
         self.keep_open, self.aborted = terms.keep_open, ""
         self.open_until: datetime | None = None
         self.started, self.closed = False, False
+        self.takes_no_effects = ""
         self.ended: Ended | None = None
         self.failure: BaseException | None = None
         self.running: set[object] = set()
@@ -116,6 +118,8 @@ class Transaction:
         tool, policy = definition.tool, self.terms.policy or Policy()
         if self.closed:
             raise NoTransaction(tool.name)
+        if self.takes_no_effects and tool.effect is not Effect.READ:
+            raise CountermandError(f"tool {tool.name!r} was not called: {self.takes_no_effects}")
         if self._tools.setdefault(tool.name, tool) is not tool and catalog.tools().get(tool.name) is not tool:
             raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
         if self.keep_open and not self.on_rollback:
@@ -181,13 +185,18 @@ class Transaction:
             return self._without_saga(cause) if error is None else None
         report = self.ended.report
         if report.state is SagaState.COMMITTED:
+            for refusal in self.ledger.refusals():
+                logger.warning("saga %s committed without a call that was refused: %s", report.id, masked(refusal))
             return None
+        await self._tell_threads(report, mode)
+        return report
+
+    async def _tell_threads(self, report: SagaReport, mode: Mode) -> None:
         for tell in self.on_rollback.values():
             try:
                 await tell(report, mode)
             except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
                 logger.info("the thread of saga %s learns of the rollback in its next run: %r", report.id, problem)
-        return report
 
     async def _stays_open(self, mode: Mode) -> bool:
         if (deadline := self.next_deadline()) and await mode.wait(self.engine.submit(self.remote.is_open())):

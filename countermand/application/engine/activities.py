@@ -18,6 +18,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.workflow_ids import saga_id_of
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.application_loop import application_loop
+from countermand.tools.langchain.call_context import CallContext, captured_contexts
 
 
 class ToolActivities:
@@ -26,14 +27,26 @@ class ToolActivities:
     Attributes:
         handoffs: The calls that wait in this process, by the id of their request.
         used: By saga and name, the very tools that this process has called and may have to undo.
+        contexts: By saga and request, the contexts of those calls.
         loop: The event loop on which the application has last used a transaction.
     """
 
     def __init__(self) -> None:
         self.handoffs: dict[str, Handoff] = {}
         self.used: dict[str, dict[str, AnyTool]] = {}
+        self.contexts: dict[str, dict[str | None, CallContext]] = {}
         self.loop: asyncio.AbstractEventLoop | None = None
         self._attempts = LateAttempts()
+
+    def remember(self, saga_id: str, request_id: str, handoff: Handoff) -> None:
+        """Keep what the undo of a call needs from this process."""
+        self.used.setdefault(saga_id, {})[handoff.tool.name] = handoff.tool
+        self.contexts.setdefault(saga_id, {})[request_id] = handoff.context
+
+    def forget(self, saga_id: str) -> None:
+        """Drop what was kept for a saga."""
+        self.used.pop(saga_id, None)
+        self.contexts.pop(saga_id, None)
 
     def find(self, name: str) -> AnyTool | None:
         """The tool that a step of the running workflow names."""
@@ -50,6 +63,7 @@ class ToolActivities:
         if handoff is None:
             first = activity.info().attempt == 1 and not step.repeated
             raise ApplicationError(CALLER_LEFT, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
+        self._enter_application()
         return await activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step)
 
     @activity.defn(dynamic=True)
@@ -68,8 +82,12 @@ class ToolActivities:
                 next_retry_delay=timedelta(milliseconds=100 * activity.info().attempt),
             )
         input_type = next(iter(get_type_hints(served[name]).values()))
-        application_loop.set(self.loop)
+        self._enter_application()
         return await served[name](activity.payload_converter().from_payload(given[0].payload, input_type))
+
+    def _enter_application(self) -> None:
+        application_loop.set(self.loop)
+        captured_contexts.set(self.contexts.get(saga_id_of(activity.info().workflow_id or ""), {}))
 
     def _tools(self, workflow_id: str) -> dict[str, AnyTool]:
         return catalog.tools() | self.used.get(saga_id_of(workflow_id), {})

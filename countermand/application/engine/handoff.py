@@ -9,6 +9,7 @@ from pydantic import BaseModel
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import StepContext
+from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.saga_tool import Definition
 
 CALLER_LEFT = "not run, because its caller stopped waiting"
@@ -25,7 +26,8 @@ class Attempt:
 class Handoff:
     """The attempts at one call; used on the engine's loop. ``tool`` is the one for the activity to run."""
 
-    def __init__(self, definition: Definition) -> None:
+    def __init__(self, definition: Definition, context: CallContext) -> None:
+        self.context = context
         detached = definition.on_worker or definition.tool.outbox
         self.tool = definition.tool if detached else replace(definition.tool, forward=self._forward)
         self._offers: asyncio.Queue[Attempt | None] = asyncio.Queue()

@@ -56,7 +56,7 @@ class RemoteSaga:
         activities.handoffs[request.id], self._calls[handoff] = handoff, asyncio.Event()
         try:
             await self._engine.client()
-            activities.used.setdefault(self.id, {})[handoff.tool.name] = handoff.tool
+            activities.remember(self.id, request.id, handoff)
             await self.hold()
             reply = await self._request(lambda driven: driven.call(request))
         except WorkflowFailureError:
@@ -182,10 +182,9 @@ class RemoteSaga:
         if self._renewing is not None:
             self._renewing.cancel()
         self._engine.before_exit.pop(self, None)
-        used = self._engine.activities.used
         if ended is not None and ended.report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}:
-            used.pop(self.id, None)
-        elif self.id in used:
+            self._forget()
+        elif self.id in self._engine.activities.used:
             if ended is not None and ended.report.state is SagaState.COMPENSATING:
                 self._engine.before_exit[self] = lambda: self._settle(ended.report)
             kept = open_for + self.start.lease + self._engine.options.heal_for
@@ -201,7 +200,7 @@ class RemoteSaga:
             await settled(client, report)
 
     def _forget(self) -> None:
-        self._engine.activities.used.pop(self.id, None)
+        self._engine.activities.forget(self.id)
         self._engine.before_exit.pop(self, None)
 
     async def _renew(self) -> None:

@@ -2,34 +2,44 @@
 """Wraps ``Pregel.stream`` and ``Pregel.astream``, through which every graph runs, as tracing libraries do.
 
 LangGraph has no hook that sees a run's checkpointer and also every way in which the run ends. A graph that is in no
-transaction and has no ``sagas.middleware()`` gets LangGraph's own stream, unless it resumes a transaction's run.
+transaction and contains no ``sagas.middleware()`` gets LangGraph's own stream, unless it resumes a transaction's run.
 """
 
+import threading
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import aclosing, closing
+from dataclasses import replace
 from functools import cache, partial, wraps
 from typing import Any
 
-from langchain_core.runnables import RunnableConfig
-from langgraph.pregel import Pregel
+from langchain_core.runnables import RunnableConfig, ensure_config
 
 from countermand.application.calls.ledger import DETACHED
 from countermand.application.calls.scope import CallScope
+from countermand.application.calls.thread_pools import follow_thread_pools
 from countermand.application.engine.waiting import Mode, run_sync
-from countermand.application.graphs.middleware import marker_of
+from countermand.application.graphs.middleware import marker_of, marker_within
 from countermand.application.graphs.node_cache import CacheWithoutSteps
 from countermand.application.graphs.notices import Graph
 from countermand.application.graphs.root_run import RootRun
 from countermand.application.graphs.run import GraphRun
 from countermand.application.graphs.stray_resume import StrayResume
+from countermand.application.langgraph_internals import PregelTask, wrap_streams
 from countermand.tools.langchain.saga_tool import current_scope
+
+_instrumenting = threading.Lock()
+
+
+def instrument() -> None:
+    """Follow the graph runs of this process from now on. Raises ``CountermandError`` for an unsupported LangGraph."""
+    with _instrumenting:
+        _instrument_once()
 
 
 @cache
-def instrument() -> None:
-    """Follow the graph runs of this process from now on."""
-    Pregel.stream = _wrapped(Pregel.stream, _follow)
-    Pregel.astream = _wrapped(Pregel.astream, _afollow)
+def _instrument_once() -> None:
+    wrap_streams(partial(_wrapped, follow=_follow), partial(_wrapped, follow=_afollow))
+    follow_thread_pools()
 
 
 def _wrapped(original: Callable[..., Any], follow: Callable[..., Any]) -> Callable[..., Any]:
@@ -47,14 +57,35 @@ def _wrapped(original: Callable[..., Any], follow: Callable[..., Any]) -> Callab
 def _run_of(graph: Graph, config: RunnableConfig) -> GraphRun | None:
     scope, marker = current_scope(config), marker_of(graph)
     if not isinstance(scope, CallScope) or scope.transaction.closed:
-        return RootRun(marker.begin(marker.terms), graph, owns=True) if marker else None
+        return _own_saga(graph, in_node=scope is None and _in_node(config))
     if marker is not None:
         scope.transaction.join(marker.terms)
     task, settings = scope.task(config), config.get("configurable") or {}
     if not task.position:
         return RootRun(scope.transaction, graph, owns=False)
-    detached = "thread_id" in settings and "__pregel_task_id" not in settings
-    return GraphRun(scope.transaction, graph, task, f"{DETACHED if detached else ''}{next(task.subgraphs)}")
+    detached = "thread_id" in settings and not PregelTask.of(settings)
+    name = f"{DETACHED if detached else ''}{next(task.subgraphs)}"
+    caller = getattr(ensure_config().get("callbacks"), "parent_run_id", None)
+    task.on_failure.append((caller, partial(scope.transaction.ledger.set_failed, task.position, name, failed=True)))
+    return GraphRun(scope.transaction, graph, task, name)
+
+
+def _own_saga(graph: Graph, *, in_node: bool) -> RootRun | None:
+    """The run of an agent with the middleware, or of a graph that has one among its nodes."""
+    if (marker := marker_within(graph)) is None:
+        return None
+    # An agent that never runs must not excuse the refusals of others.
+    transaction = marker.begin(marker.terms if marker_of(graph) else replace(marker.terms, on_refusal=None))
+    if in_node:
+        transaction.takes_no_effects = (
+            "its agent runs within a graph that is not in a transaction, and that could fail or repeat it after its "
+            "commit: put 'with sagas.transaction():' around the outer graph"
+        )
+    return RootRun(transaction, graph, owns=True)
+
+
+def _in_node(config: RunnableConfig) -> bool:
+    return any(PregelTask.of(known.get("configurable") or {}) for known in (config, ensure_config()))
 
 
 def _follow(

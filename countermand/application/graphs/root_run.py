@@ -19,11 +19,9 @@ from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.waiting import Mode
 from countermand.application.graphs.notices import Graph, notice_of, tell_thread
 from countermand.application.graphs.run import GraphRun
-from countermand.application.graphs.threads import STAMP, Origin, Stamp, find_origin, join_task, resume, settle
+from countermand.application.graphs.threads import STAMP, Origin, Stamp, find_origin, resume, settle
+from countermand.application.langgraph_internals import PregelTask, checkpointer_in
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
-
-_SAVER = "__pregel_checkpointer"
-"""How a parent graph, or LangGraph's server, hands its checkpointer to a run."""
 
 
 class RootRun(GraphRun):
@@ -40,11 +38,11 @@ class RootRun(GraphRun):
         transaction.running.add(self)
         own = {**(self.graph.config or {}).get("configurable", {}), **config, **(config.get("configurable") or {})}
         settings = own if "thread_id" in own else {**ensure_config().get("configurable", {}), **own}
-        saver = None if self.graph.checkpointer is False else settings.get(_SAVER, self.graph.checkpointer)
+        saver = None if self.graph.checkpointer is False else checkpointer_in(settings, self.graph.checkpointer)
         self.resumable = isinstance(saver, BaseCheckpointSaver) and "thread_id" in settings
-        if self._owns and await join_task(transaction, settings, mode):
-            self.name = "agent"
-        elif self.resumable:
+        # The checkpoints of an outer graph that has no saga would not lead back to this one.
+        self.resumable &= not (self._owns and PregelTask.of(settings))
+        if self.resumable:
             config = await self._join_thread(given, config, cast("BaseCheckpointSaver[Any]", saver), settings, mode)
         transaction.check_open()
         if self.name in transaction.ledger.paused:

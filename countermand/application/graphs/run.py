@@ -9,24 +9,24 @@ from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.runnables.config import merge_configs
 from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
-from langgraph.prebuilt import ToolNode
 from typing_extensions import override
 
 from countermand.application.calls.approvals import Questions
 from countermand.application.calls.attempts import interrupts
-from countermand.application.calls.ledger import DETACHED, Level
+from countermand.application.calls.ledger import DETACHED, HANDLER, Level
 from countermand.application.calls.scope import CallScope
 from countermand.application.calls.step import Task
 from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.waiting import Mode
 from countermand.application.graphs.middleware import marker_of
 from countermand.application.graphs.notices import Graph
+from countermand.application.langgraph_internals import handles_tool_errors, is_error_handler
+from countermand.tools.langchain.invocation import error_in
 from countermand.tools.langchain.saga_tool import SCOPE
 
 _RUN = "__countermand_run"
 _TASK = "langgraph_checkpoint_ns"
 _LIMITS = ("ModelCallLimitMiddleware", "ToolCallLimitMiddleware")
-_UNHANDLED = vars(ToolNode([]))["_handle_tool_errors"]
 
 
 class GraphRun(CallScope, GraphCallbackHandler):
@@ -41,7 +41,7 @@ class GraphRun(CallScope, GraphCallbackHandler):
 
     run_inline = True
     raise_error = True
-    ignore_chat_model = ignore_agent = ignore_retriever = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    ignore_chat_model = ignore_retriever = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(self, transaction: Transaction, graph: Graph, parent: Task, name: str) -> None:
         super().__init__(transaction, parent)
@@ -51,6 +51,8 @@ class GraphRun(CallScope, GraphCallbackHandler):
         self._cut_short = ""
         self._id = uuid.uuid4().hex
         self._chains: dict[UUID | None, str | None] = {}
+        self._parents: dict[UUID, UUID | None] = {}
+        self._executions: dict[str | None, UUID] = {}
         self._tasks: dict[str | None, Task] = {}
         self._messages: Sequence[object] = ()
 
@@ -77,11 +79,7 @@ class GraphRun(CallScope, GraphCallbackHandler):
         """The run has ended."""
         # The interrupt of a graph with its own thread does not pause the graph around it.
         unfinished = self.stopped_at_interrupt and self.name.startswith(DETACHED)
-        if (
-            unfinished
-            or self._cut_short
-            or (error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error))
-        ):
+        if unfinished or self._cut_short or _is_failure(error):
             self.transaction.ledger.set_failed(self._block.position, self.name, failed=True)
 
     @override
@@ -106,14 +104,40 @@ class GraphRun(CallScope, GraphCallbackHandler):
             return
         # The first chain is the graph's own.
         task_id = self._chains[run_id] = metadata.get(_TASK) if self._chains else None
-        parent_id = self._chains.get(parent_run_id, task_id)
+        parent_id, self._parents[run_id] = self._chains.get(parent_run_id, task_id), parent_run_id
         if task_id is not None and (task_id != parent_id or task_id not in self._tasks):
             self._tasks[task_id] = self._start_task(inputs, metadata, self._tasks.get(parent_id))
+            self._executions[task_id] = run_id
+
+    @override
+    def on_tool_start(
+        self,
+        serialized: dict[str, Any],
+        input_str: str,
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        **kwargs: Any,
+    ) -> None:
+        if parent_run_id in self._chains:
+            self._chains[run_id], self._parents[run_id] = self._chains[parent_run_id], parent_run_id
+
+    @override
+    def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
+        if error_in(output) is not None:
+            self._note_failure(run_id)
+
+    @override
+    def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if _is_failure(error):
+            self._note_failure(run_id)
 
     @override
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
         self.interrupted |= isinstance(error, GraphInterrupt) and run_id in self._chains
+        if _is_failure(error):
+            self._note_failure(run_id)
 
     @override
     def on_chain_end(self, outputs: object, *, run_id: UUID, **kwargs: Any) -> None:
@@ -139,6 +163,20 @@ class GraphRun(CallScope, GraphCallbackHandler):
         if event.run_id in self._chains:
             self.interrupted = self.stopped_at_interrupt = True
 
+    def _note_failure(self, run_id: UUID) -> None:
+        """Release the calls of a node, runnable or tool. A handler, a fallback or a retry may hide that it failed."""
+        if (task := self._tasks.get(task_id := self._chains.get(run_id))) is None:
+            return
+        if self._executions[task_id] == run_id:
+            self.transaction.ledger.task_failed(task.position)
+        else:
+            for caller, release in task.on_failure:
+                if self._is_within(caller, run_id):
+                    release()
+
+    def _is_within(self, inner: UUID | None, outer: UUID) -> bool:
+        return inner is not None and (inner == outer or self._is_within(self._parents.get(inner), outer))
+
     def _node_of(self, chain: UUID | None) -> str:
         task = self._tasks.get(self._chains.get(chain))
         return task.position[-1].path.rpartition("[")[0] if task else ""
@@ -147,6 +185,9 @@ class GraphRun(CallScope, GraphCallbackHandler):
         """``caller`` is the task that has called this one, in the functional API."""
         node = metadata["langgraph_node"]
         path = f"{node}{[part for part in metadata['langgraph_path'] if type(part) is int]}"
+        if is_error_handler(self.graph, node):
+            # One handler can serve several nodes.
+            path = f"{HANDLER}{[*metadata['langgraph_path']]}"
         level = Level("task", 0, path) if caller else Level(self.name, metadata["langgraph_step"], path)
         position = (*(caller or self._block).position, level)
         self.transaction.ledger.task_started(position)
@@ -158,9 +199,10 @@ class GraphRun(CallScope, GraphCallbackHandler):
                 self._messages = cast("list[object]", messages) if isinstance(messages, list) else ()
             case _:
                 pass
-        code = self.graph.nodes[node].bound if node in self.graph.nodes else None
-        handles_errors = (
-            marker_of(self.graph) is not None or getattr(code, "_handle_tool_errors", _UNHANDLED) is not _UNHANDLED
-        )
+        handles_errors = marker_of(self.graph) is not None or handles_tool_errors(self.graph, node)
         questions = Questions(self.transaction.ledger) if self.resumable else None
         return Task(position, questions, only_call, handles_errors, self._messages)
+
+
+def _is_failure(error: BaseException | None) -> bool:
+    return error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error)

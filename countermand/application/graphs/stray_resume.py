@@ -10,6 +10,7 @@ from langgraph.types import Command
 from countermand.application.engine.waiting import Mode
 from countermand.application.graphs.notices import Graph
 from countermand.application.graphs.threads import find_origin
+from countermand.application.langgraph_internals import PregelTask
 from countermand.saga.model.errors import CountermandError
 
 
@@ -25,7 +26,7 @@ class StrayResume:
         if not (isinstance(graph.checkpointer, BaseCheckpointSaver) and isinstance(given, Command | None)):
             return None
         settings = {**(graph.config or {}).get("configurable", {}), **ensure_config(config).get("configurable", {})}
-        if "thread_id" not in settings or "__pregel_task_id" in settings:
+        if "thread_id" not in settings or PregelTask.of(settings):
             return None
         return cls(graph.checkpointer, settings | {"thread_id": str(settings["thread_id"])})
 

@@ -11,6 +11,7 @@ from countermand.application.calls.ledger import Ledger
 from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.remote import RemoteSaga
 from countermand.application.engine.waiting import Mode
+from countermand.application.langgraph_internals import PregelTask
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.application import Progress
 from countermand.saga.model.errors import CountermandError
@@ -136,18 +137,16 @@ def _precedes_calls(origin: Origin, progress: Progress) -> bool:
 
 
 async def join_task(transaction: Transaction, settings: dict[str, Any], mode: Mode) -> bool:
-    """Whether a transaction begins in a task of a graph that has none. If the task runs again, its saga continues."""
-    if (scratchpad := settings.get("__pregel_scratchpad")) is None:
+    """Whether a block begins in a task of a graph without a saga. If the task runs again, its saga continues."""
+    if (task := PregelTask.of(settings)) is None:
         return False
-    # LangGraph's count of a task's calls starts over when the task is resumed, but continues when it is retried.
-    numbers = range(scratchpad.call_counter() + 1)
-    *before, saga_id = (f"run-{digest([settings['__pregel_task_id'], number])[-32:]}" for number in numbers)
-    if settings["__pregel_runtime"].execution_info.node_attempt > 1:
+    *before, saga_id = (f"run-{digest([task.id, number])[-32:]}" for number in range(task.next_call() + 1))
+    if task.is_retried:
         for earlier in before:
             progress = await mode.wait(transaction.engine.submit(transaction.saga(earlier).resume()))
             if progress and progress.ended and progress.ended.report.state is SagaState.COMMITTED:
                 transaction.ledger.load(progress, committed_in=earlier)
-    if settings.get("__pregel_resuming"):
+    if task.is_resumed:
         await resume(transaction, Origin(Stamp(saga=saga_id, run=""), 0, 0, datetime.now(UTC)), mode)
     else:
         transaction.remote = transaction.saga(saga_id)

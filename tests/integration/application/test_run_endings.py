@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -21,7 +20,6 @@ from countermand import (
     Limit,
     Limits,
     Money,
-    NoTransaction,
     Policy,
     Principal,
     SagaRolledBack,
@@ -40,7 +38,7 @@ from tests.support.own_graphs import GO, THREAD, Desk, chain
     ("script", "booked"),
     [
         (["book:seat book:seat", "book:seat"], ["seat"] * 3),
-        (["book:seat", "book:car", "book:bike"], ["bike", "seat"]),
+        (["book:car", "book:bike"], ["bike"]),
     ],
 )
 def test_a_run_commits_what_it_intended(sagas: Countermand, desk: Desk, script: list[str], booked: list[str]) -> None:
@@ -208,13 +206,6 @@ async def test_a_run_without_effects_starts_no_workflow(sagas: Countermand, desk
         await desk.agent().ainvoke(GO)
 
     assert await if_found(temporal_local.get_workflow_handle(saga.id).describe()) is None
-
-
-def test_a_call_outside_the_transaction_is_not_made(sagas: Countermand, desk: Desk) -> None:
-    with pytest.raises(NoTransaction), sagas.transaction(), ThreadPoolExecutor() as threads:
-        threads.submit(desk.book, "seat").result()
-
-    assert desk.made == []
 
 
 def test_a_tool_without_a_cost_does_not_slip_under_a_limit(sagas: Countermand, desk: Desk) -> None:

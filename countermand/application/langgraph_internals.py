@@ -1,0 +1,127 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
+"""Everything that Countermand uses of LangGraph beyond its public API, and a check that it is still there."""
+
+from collections.abc import Callable, Mapping
+from contextvars import Context
+from dataclasses import dataclass, replace
+from importlib.metadata import version
+from typing import Any, Self
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
+from langgraph.pregel import Pregel
+from langgraph.types import Command, interrupt
+from langsmith import tracing_context
+
+from countermand.saga.model.errors import CountermandError
+
+TESTED = "1.3.6"
+"""The release of LangGraph with which the tests run. ``pyproject.toml`` allows it and its patch releases."""
+
+_UNHANDLED = vars(ToolNode([])).get("_handle_tool_errors")
+_SCRATCHPAD = "__pregel_scratchpad"
+
+Stream = Callable[..., Any]
+
+
+@dataclass(frozen=True)
+class PregelTask:
+    """The task of a graph that a ``configurable`` belongs to."""
+
+    settings: Mapping[str, Any]
+
+    @classmethod
+    def of(cls, settings: Mapping[str, Any]) -> Self | None:
+        """None outside a task."""
+        return cls(settings) if _SCRATCHPAD in settings else None
+
+    @property
+    def id(self) -> str:
+        """The same when the task is retried or resumed."""
+        return self.settings["__pregel_task_id"]
+
+    @property
+    def is_retried(self) -> bool:
+        """Whether an earlier attempt has failed."""
+        return self.settings["__pregel_runtime"].execution_info.node_attempt > 1
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether its run continues from a checkpoint."""
+        return bool(self.settings.get("__pregel_resuming"))
+
+    @property
+    def answer_count(self) -> int:
+        """How many of its questions were answered in earlier executions."""
+        return len(self.settings[_SCRATCHPAD].resume)
+
+    def next_call(self) -> int:
+        """Count a call. The count starts over when the task is resumed, but continues when it is retried."""
+        return self.settings[_SCRATCHPAD].call_counter()
+
+    def next_question(self) -> int:
+        """Count an ``interrupt()``, whose number selects its answer."""
+        return self.settings[_SCRATCHPAD].interrupt_counter()
+
+    def numbering_questions(self, counter: Callable[[], int]) -> dict[str, Any]:
+        """Its ``configurable``, with ``counter`` in place of ``next_question``."""
+        return {**self.settings, _SCRATCHPAD: replace(self.settings[_SCRATCHPAD], interrupt_counter=counter)}
+
+
+def checkpointer_in(settings: Mapping[str, Any], default: object = None) -> object:
+    """The checkpointer that a parent graph, or LangGraph's server, hands to a run."""
+    return settings.get("__pregel_checkpointer", default)
+
+
+def handles_tool_errors(graph: Pregel[Any, Any, Any, Any], node: str) -> bool:
+    """Whether a node is a ``ToolNode`` that was given ``handle_tool_errors``."""
+    code = graph.nodes[node].bound if node in graph.nodes else None
+    return isinstance(code, ToolNode) and vars(code)["_handle_tool_errors"] is not _UNHANDLED
+
+
+def is_error_handler(graph: Pregel[Any, Any, Any, Any], node: str) -> bool:
+    """Whether a node is the ``error_handler`` of others."""
+    return node in graph.nodes and graph.nodes[node].is_error_handler
+
+
+def wrap_streams(wrap_sync: Callable[[Stream], Stream], wrap_async: Callable[[Stream], Stream]) -> None:
+    """Replace the two methods through which every graph runs. Raises ``CountermandError`` if that is not safe."""
+    check_supported(version("langgraph"))
+    Pregel.stream, Pregel.astream = wrap_sync(Pregel.stream), wrap_async(Pregel.astream)
+
+
+def check_supported(installed: str) -> None:
+    """Raise ``CountermandError`` for a LangGraph whose retries and interrupts might go unnoticed."""
+    message = f"this Countermand does not support LangGraph {installed}: install langgraph=={TESTED}"
+    if installed.split(".")[:2] != TESTED.split(".")[:2]:
+        raise CountermandError(message)
+    try:
+        # Without the caller's context, the trial is not a subgraph of the application's run.
+        as_expected = Context().run(_trial_run)
+    except Exception as error:
+        raise CountermandError(message) from error
+    if not as_expected:
+        raise CountermandError(message)
+
+
+def _trial_run() -> bool:
+    """Whether a task that is interrupted and resumed shows what this module expects. A patch release may change it."""
+    seen: list[tuple[object, ...]] = []
+
+    def node(state: MessagesState, config: RunnableConfig) -> None:
+        task = PregelTask(config.get("configurable", {}))
+        task.numbering_questions(task.next_question)
+        seen.append((task.id, task.is_resumed, task.is_retried, task.next_call(), checkpointer_in(task.settings)))
+        interrupt(state)
+        seen.append((task.answer_count, task.next_question()))
+
+    saver, builder = InMemorySaver(), StateGraph(MessagesState).add_node(node).add_node(ToolNode([]))
+    graph: Any = builder.add_edge(START, "node").compile(saver)
+    with tracing_context(enabled=False):
+        for given in ({"messages": []}, Command(resume=True)):
+            graph.invoke(given, {"configurable": {"thread_id": "trial"}})
+    task_id = seen[0][0]
+    expected = [(task_id, False, False, 0, saver), (task_id, True, False, 0, saver), (1, 1)]
+    return seen == expected and not (handles_tool_errors(graph, "tools") or is_error_handler(graph, "node"))

@@ -1,0 +1,59 @@
+"""Which later call settles a refusal."""
+
+from contextlib import suppress
+
+import pytest
+from langchain_core.tools import ToolException
+
+from countermand import Countermand, SagaRolledBack, ToolDeclarationError, compensable
+from tests.support.own_graphs import GO, Desk
+
+
+@pytest.mark.parametrize("items", ["flight car hotel", "car flight hotel", "flight hotel car"])
+def test_the_next_item_of_an_order_is_no_alternative(sagas: Countermand, desk: Desk, items: str) -> None:
+    with pytest.raises(SagaRolledBack, match="no cars left"):
+        desk.agent(*(f"book:{item}" for item in items.split()), middleware=[sagas.middleware()]).invoke(GO)
+
+    assert (desk.made, desk.booked) == (["flight", "hotel"], [])
+
+
+@pytest.mark.parametrize(
+    ("calls", "alternatives", "booked"),
+    [
+        ("Oslo:bike Rome:car Rome:van", None, ["bike", "van"]),
+        ("Rome:car Oslo:bike Rome:van", None, ["bike", "van"]),
+        ("Oslo:bike Rome:car Bern:van", None, []),
+        ("Rome:bike Rome:car Rome:van", None, []),
+        ("Rome:bike Rome:car Rome:van", ["what"], ["bike", "van"]),
+        ("Rome:car Oslo:van", ["what"], []),
+        ("Rome:car Rome:van", [], []),
+    ],
+)
+def test_an_alternative_resembles_the_refused_call_or_is_declared(
+    sagas: Countermand, desk: Desk, calls: str, alternatives: list[str] | None, booked: list[str]
+) -> None:
+    @compensable(undo=desk.cancel, alternatives=alternatives)
+    def rent(city: str, what: str) -> object:
+        return {**desk.reserve(what), "city": city}
+
+    with suppress(SagaRolledBack), sagas.transaction():
+        for call in calls.split():
+            with suppress(ToolException):
+                rent(*call.split(":"))
+
+    assert desk.booked == booked
+
+
+def test_a_commit_shows_what_was_refused(sagas: Countermand, desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
+    with sagas.transaction() as saga:
+        desk.agent("book:car", "book:bike").invoke(GO)
+
+    (refusal,) = saga.refusals
+    assert desk.booked == ["bike"]
+    assert "no cars left" in refusal
+    assert f"saga {saga.id} committed without a call that was refused: {refusal}" in caplog.messages
+
+
+def test_alternatives_name_arguments(desk: Desk) -> None:
+    with pytest.raises(ToolDeclarationError, match=r"'item'.*what"):
+        compensable(undo=desk.cancel, alternatives=["item"])(desk.reserve)

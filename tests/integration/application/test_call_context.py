@@ -1,0 +1,110 @@
+"""An undo acts for the tenant of its call, or says that it can't."""
+
+import logging
+from contextvars import ContextVar
+from typing import Any
+
+import pytest
+from langchain_core.runnables import RunnableConfig
+from langchain_core.tools import tool
+
+from countermand import (
+    Countermand,
+    Execution,
+    Principal,
+    SagaRolledBack,
+    SagaState,
+    compensable,
+    irreversible,
+)
+from countermand.saga.model.scope import bound
+from tests.support.own_graphs import GO, Desk
+
+TENANT = ContextVar("tenant", default="public")
+ONCE = Execution(undo_attempts=1)
+
+seats: set[tuple[str, str]] = set()
+
+
+class Request:
+    id = ContextVar("request_id", default="")
+
+
+def _free(what: str) -> None:
+    logging.getLogger(__name__).warning("request %s frees a seat", Request.id.get())
+    seats.discard((TENANT.get(), what))
+
+
+@compensable(undo=_free, probe=lambda what: (TENANT.get(), what) in seats, execution=ONCE)
+def seat_by_variable(what: str) -> None:
+    seats.add((TENANT.get(), what))
+    if what == "lost":
+        raise TimeoutError
+
+
+@tool(description="Free a seat.")
+def free_by_config(what: str, config: RunnableConfig = {}) -> None:  # noqa: B006 - as in users' code
+    seats.discard((config.get("configurable", {}).get("tenant", "public"), what))
+
+
+@compensable(undo=lambda what: free_by_config.invoke({"what": what}), execution=ONCE)
+def seat_by_config(what: str, config: RunnableConfig) -> None:
+    seats.add((config.get("configurable", {})["tenant"], what))
+
+
+@pytest.fixture(autouse=True)
+def _another_tenants_seat() -> None:
+    seats.clear()
+    seats.add(("public", "1A"))
+
+
+def _book(tenant: str, *script: str) -> None:
+    agent = Desk().agent(*script, tools=[seat_by_variable, seat_by_config])
+    with bound(TENANT, tenant), bound(Request.id, "r1"):
+        agent.invoke(GO, {"configurable": {"tenant": tenant}})
+
+
+@pytest.mark.parametrize("call", ["seat_by_variable:1A", "seat_by_config:1A", "seat_by_variable:lost"])
+def test_each_undo_and_probe_sees_the_context_of_its_call(sagas: Countermand, call: str) -> None:
+    with pytest.raises(SagaRolledBack), sagas.transaction():
+        raise LookupError(_book("acme", call), _book("globex", call))
+
+    assert seats == {("public", "1A")}
+
+
+async def test_so_do_async_undos_and_queued_calls(sagas: Countermand) -> None:
+    tenants: list[str] = []
+
+    async def note() -> None:
+        tenants.append(TENANT.get())
+
+    with bound(TENANT, "acme"):
+        async with sagas.transaction():
+            await irreversible(outbox=True, approval="never")(note)()
+        with pytest.raises(SagaRolledBack):
+            async with sagas.transaction():
+                raise LookupError(await compensable(undo=note)(note)())
+
+    assert tenants == ["acme"] * 3
+
+
+@pytest.mark.parametrize("name", ["seat_by_variable", "seat_by_config"])
+@pytest.mark.parametrize("principal", [None, Principal(tenant="acme")])
+def test_a_later_undo_gets_the_principals_tenant_or_fails(sagas: Countermand, name: str, principal: Any) -> None:
+    with sagas.transaction(principal=principal) as saga:
+        _book("acme", f"{name}:1A")
+
+    report = sagas.revoke(saga.id, by="grace", reason="booked twice")
+
+    assert seats == {("public", "1A"), *([] if principal else [("acme", "1A")])}
+    assert (report.state is SagaState.COMPENSATED) == bool(principal)
+    assert all("'tenant'" in residual.message for residual in report.residuals)
+
+
+def test_an_undo_tool_with_an_optional_config_gets_that_of_the_call(sagas: Countermand) -> None:
+    seat = compensable(undo=free_by_config)(seat_by_config.wrapped.model_copy(update={"name": "seat"}))
+
+    with pytest.raises(SagaRolledBack), sagas.transaction():
+        raise LookupError(seat.invoke({"what": "1A"}, {"configurable": {"tenant": "acme"}}))
+
+    assert seats == {("public", "1A")}

@@ -1,0 +1,187 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
+"""A failure that the application handles, or only returns, does not commit half of the work."""
+
+import asyncio
+import subprocess
+from concurrent.futures import Future
+from contextlib import suppress
+from itertools import count
+from typing import Any
+
+import httpx
+import pytest
+from langchain_core.messages import ToolMessage
+from langchain_core.runnables import RunnableLambda
+from langchain_core.tools import StructuredTool, ToolException
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.func import entrypoint, task
+from langgraph.types import Command, RetryPolicy, interrupt
+
+from countermand import Countermand, SagaRolledBack, SagaState, compensable
+from tests.support.own_graphs import GO, THREAD, Desk, chain
+
+
+def _ignore(_state: object) -> None: ...
+
+
+@pytest.mark.parametrize("handler", ["node", "subgraph", "timeout", "task", "fallback", "tool"])
+async def test_the_effects_of_failed_code_are_undone(sagas: Countermand, desk: Desk, handler: str) -> None:
+    def fail(what: object) -> None:
+        raise ToolException(what, desk.book("seat"))
+
+    def fail_after_subgraph(state: object) -> None:
+        raise LookupError(desk.agent("book:seat").invoke(state))
+
+    async def hang(_state: object) -> None:
+        await desk.book.ainvoke({"what": "seat"})
+        await asyncio.Event().wait()
+
+    def catch(given: object) -> None:
+        with suppress(ToolException):
+            task(fail)(given).result()
+
+    undeclared = StructuredTool.from_function(fail, description="Fail.", handle_tool_error=True)
+    graphs: dict[str, Any] = {
+        "node": chain(fail, error_handler=_ignore),
+        "subgraph": chain(fail_after_subgraph, error_handler=_ignore),
+        "timeout": chain(hang, error_handler=_ignore, timeout=1),
+        "task": entrypoint()(catch),
+        "fallback": chain(RunnableLambda(fail).with_fallbacks([RunnableLambda(_ignore)])),
+        "tool": desk.agent("fail:trip", tools=[undeclared]),
+    }
+    with pytest.raises(SagaRolledBack, match="called book failed"):
+        async with sagas.transaction():
+            await graphs[handler].ainvoke(GO)
+
+    assert desk.booked == []
+
+
+@pytest.mark.parametrize(("first", "second"), [("seat", "seat"), ("car", "bike")])
+def test_an_error_handler_may_finish_the_work(sagas: Countermand, desk: Desk, first: str, second: str) -> None:
+    def fail(_state: object) -> None:
+        raise LookupError(desk.book(first))
+
+    def handle(_state: object) -> None:
+        desk.book(second)
+
+    with sagas.transaction():
+        chain(fail, error_handler=handle).invoke(GO)
+
+    assert desk.made == desk.booked == [second]
+
+
+@pytest.mark.parametrize("what", ["room", "car"])
+def test_a_failure_is_remembered_over_an_interrupt(sagas: Countermand, desk: Desk, what: str) -> None:
+    def fail(_state: object) -> None:
+        raise LookupError(desk.book(what))
+
+    def ask(_state: object) -> None:
+        interrupt("sure?")
+
+    graph = chain(desk.agent("book:seat"), chain(fail, error_handler=_ignore), ask, checkpointer=InMemorySaver())
+    with sagas.transaction():
+        graph.invoke(GO, THREAD)
+    with pytest.raises(SagaRolledBack), sagas.transaction():
+        graph.invoke(Command(resume="yes"), THREAD)
+
+    assert desk.booked == []
+
+
+@pytest.mark.parametrize("retried", ["runnable", "node"])
+def test_a_retry_repeats_no_effect(sagas: Countermand, desk: Desk, retried: str) -> None:
+    attempts, agent = count(), desk.agent("book:room")
+
+    def flaky(state: object) -> None:
+        desk.book("seat")
+        agent.invoke(state)
+        if next(attempts) == 0:
+            raise ConnectionError
+
+    node = RunnableLambda(flaky).with_retry(wait_exponential_jitter=False) if retried == "runnable" else flaky
+    with sagas.transaction():
+        chain(node, retry_policy=RetryPolicy(initial_interval=0, jitter=False), checkpointer=InMemorySaver()).invoke(
+            GO, THREAD
+        )
+
+    assert desk.made == ["seat", "room"]
+
+
+_FAILURES = [
+    {"error": "timed out"},
+    '{"ok": false}',
+    {"status": "error", "message": "timed out"},
+    ConnectionError(),
+    httpx.Response(504),
+    subprocess.CompletedProcess("book", 1),
+]
+
+
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize(
+    "failure", [*_FAILURES, {"status": "failed"}, ToolMessage("no", tool_call_id="1", status="error"), [{"ok": False}]]
+)
+def test_an_undo_that_returns_an_error_has_not_undone(sagas: Countermand, desk: Desk, failure: object) -> None:
+    answers = [None, failure]
+    book = compensable(undo=lambda result: answers.pop() or desk.cancel(result))(desk.reserve)
+
+    with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
+        raise LookupError(book("seat"))
+
+    assert (raised.value.report.state, desk.booked) == (SagaState.COMPENSATED, [])
+
+
+@pytest.mark.sampled(every=2)
+@pytest.mark.parametrize("failure", _FAILURES)
+def test_a_call_that_returns_an_error_is_in_doubt(sagas: Countermand, desk: Desk, failure: object) -> None:
+    @compensable(undo=desk.cancel)
+    def hold(what: str) -> object:
+        return desk.reserve(what) and failure
+
+    with pytest.raises(SagaRolledBack, match=r"ToolException.*needs_attention"):
+        desk.agent("book:seat", "hold:room", tools=[hold], middleware=[sagas.middleware()]).invoke(GO)
+
+    assert desk.booked == ["room"]
+
+
+def test_a_probe_that_returns_an_error_has_found_nothing(sagas: Countermand, desk: Desk) -> None:
+    answers = [{"error": "try later"}]
+
+    @compensable(undo=desk.cancel, probe=lambda: answers.pop() if answers else None)
+    def hold(idempotency_key: str) -> object:
+        return desk.reserve("lost" if answers and idempotency_key else "seat")
+
+    with sagas.transaction():
+        hold()
+
+    assert desk.booked == ["seat"]
+
+
+def test_a_result_that_repeats_an_argument_is_no_error(sagas: Countermand, desk: Desk) -> None:
+    @compensable(undo=desk.cancel)
+    def open_ticket(error: str) -> object:
+        return {**desk.reserve("ticket"), "error": error, "errors": []}
+
+    with sagas.transaction():
+        open_ticket("disk full")
+
+    assert desk.booked == ["ticket"]
+
+
+@pytest.mark.parametrize("shape", ["coroutine", "list", "generator", "future"])
+def test_work_that_an_undo_returns_is_finished(sagas: Countermand, desk: Desk, shape: str) -> None:
+    async def cancel(result: dict[str, int]) -> None:
+        desk.cancel(result)
+
+    failed = Future[None]()
+    failed.set_exception(ConnectionError())
+    futures = [None, failed]
+    undos: dict[str, Any] = {
+        "coroutine": lambda result: cancel(result=result),
+        "list": lambda result: [cancel(result)],
+        "generator": lambda result: (desk.cancel(booking) for booking in [result]),
+        "future": lambda result: futures.pop() or desk.cancel(result),
+    }
+    with pytest.raises(SagaRolledBack), sagas.transaction():
+        raise LookupError(compensable(undo=undos[shape])(desk.reserve)("seat"))
+
+    assert desk.cancelled == [0]

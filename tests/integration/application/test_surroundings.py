@@ -1,0 +1,103 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
+"""An agent or a block within something else: a larger graph, a thread pool, a web framework."""
+
+from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+import httpx
+import pytest
+from fastapi import Depends, FastAPI
+from langchain_core.tools import tool
+from langgraph.checkpoint.memory import InMemorySaver
+
+from countermand import Countermand, CountermandError, NoTransaction, SagaRolledBack, ToolDeclarationError
+from tests.support.own_graphs import GO, THREAD, Desk, chain
+
+
+@pytest.mark.parametrize("called", [False, True])
+def test_a_graph_of_agents_is_one_saga(sagas: Countermand, desk: Desk, called: bool) -> None:
+    agent = desk.agent("book:seat", middleware=[sagas.middleware()])
+
+    def call(state: object) -> object:
+        return agent.invoke(state)
+
+    def fail(_state: object) -> None:
+        raise LookupError
+
+    with pytest.raises(LookupError, match="Nothing of it remains"):
+        chain(call if called else agent, fail).invoke(GO)
+
+    assert desk.cancelled == [0]
+
+
+def test_an_outer_graph_that_lost_its_checkpoints_books_once(sagas: Countermand, desk: Desk) -> None:
+    graph = chain(
+        desk.agent(), desk.agent("", "book:seat", middleware=[sagas.middleware()]), checkpointer=InMemorySaver()
+    )
+    graph.invoke(GO, THREAD)
+
+    graph.invoke(None, list(graph.get_state_history(THREAD))[-1].config)
+
+    assert desk.made == desk.booked == ["seat"]
+
+
+def test_an_agent_that_its_outer_graph_hides_needs_a_block(sagas: Countermand, desk: Desk) -> None:
+    def node(state: object) -> None:
+        desk.agent("book:seat", middleware=[sagas.middleware()]).invoke(state)
+
+    with pytest.raises(CountermandError, match="around the outer graph"):
+        chain(node).invoke(GO)
+    assert desk.made == []
+    with sagas.transaction():
+        chain(node).invoke(GO)
+
+    assert desk.booked == ["seat"]
+
+
+@pytest.mark.parametrize("in_node", [False, True])
+def test_a_thread_pool_works_for_the_saga_that_submits(sagas: Countermand, desk: Desk, in_node: bool) -> None:
+    agent = desk.agent("book:room", middleware=[sagas.middleware()])
+
+    def work(_state: object) -> None:
+        pool.submit(agent.invoke, GO).result()
+        pool.submit(desk.book, "seat").result()
+        raise LookupError
+
+    with ThreadPoolExecutor(1) as pool:
+        with suppress(SagaRolledBack), sagas.transaction():
+            (chain(work).invoke if in_node else work)(GO)
+        with pytest.raises(NoTransaction):
+            pool.submit(desk.book, "bike").result()
+
+    assert (desk.made, desk.booked) == (["room", "seat"], [])
+
+
+async def test_a_sync_dependency_can_not_hold_a_block(sagas: Countermand, desk: Desk) -> None:
+    def saga() -> Generator[None]:
+        with sagas.transaction():
+            yield
+
+    def outside() -> None:
+        desk.agent("book:seat", middleware=[sagas.middleware()]).invoke(GO)
+
+    def inside() -> None:
+        with sagas.transaction():
+            desk.book("room")
+
+    app = FastAPI()
+    app.get("/outside", dependencies=[Depends(saga)])(outside)
+    app.get("/inside")(inside)
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://app") as client:
+        await client.get("/inside")
+        with pytest.raises(CountermandError, match="in the endpoint"):
+            await client.get("/outside")
+
+    assert desk.made == ["room"]
+
+
+@pytest.mark.parametrize("decorator", [tool, tool("reserve"), tool(description="Book.")])
+def test_decorators_in_the_wrong_order_say_so(desk: Desk, decorator: Any) -> None:
+    with pytest.raises(ToolDeclarationError, match="above @tool"):
+        decorator(desk.book)
