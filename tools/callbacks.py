@@ -158,7 +158,7 @@ def _probe(callback: Callback, results: Results) -> Callable[[StepContext, BaseM
         if isinstance(answer, Probed):
             probed = cast("Probed[Any]", answer)
             return probed if probed.result is None else Probed(probed.answer, results.record(probed.result))
-        if failure := failure_in(answer, echoed=arguments_of(args)):
+        if not isinstance(answer, results.model) and (failure := failure_in(answer, echoed=arguments_of(args))):
             # An error is truthy, and would pass for the call's result.
             raise ToolUnavailable(f"the probe returned {failure}")
         if not finished(answer):

@@ -2,6 +2,7 @@
 
 import logging
 from contextvars import ContextVar
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -11,17 +12,20 @@ from langchain_core.tools import tool
 from countermand import (
     Countermand,
     Execution,
+    Guarantees,
     Principal,
     SagaRolledBack,
     SagaState,
     compensable,
     irreversible,
 )
+from countermand.saga.history.requests import if_found
 from countermand.saga.model.scope import bound
 from tests.support.own_graphs import GO, Desk
 
 TENANT = ContextVar("tenant", default="public")
 ONCE = Execution(undo_attempts=1)
+PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=100))
 
 seats: set[tuple[str, str]] = set()
 
@@ -35,7 +39,7 @@ def _free(what: str) -> None:
     seats.discard((TENANT.get(), what))
 
 
-@compensable(undo=_free, probe=lambda what: (TENANT.get(), what) in seats, execution=ONCE)
+@compensable(undo=_free, probe=lambda what: (TENANT.get(), what) in seats, execution=ONCE, guarantees=PROMPT)
 def seat_by_variable(what: str) -> None:
     seats.add((TENANT.get(), what))
     if what == "lost":
@@ -90,11 +94,16 @@ async def test_so_do_async_undos_and_queued_calls(sagas: Countermand) -> None:
 
 @pytest.mark.parametrize("name", ["seat_by_variable", "seat_by_config"])
 @pytest.mark.parametrize("principal", [None, Principal(tenant="acme")])
-def test_a_later_undo_gets_the_principals_tenant_or_fails(sagas: Countermand, name: str, principal: Any) -> None:
+async def test_a_later_undo_gets_the_principals_tenant_or_fails(sagas: Countermand, name: str, principal: Any) -> None:
     with sagas.transaction(principal=principal) as saga:
         _book("acme", f"{name}:1A")
 
-    report = sagas.revoke(saga.id, by="grace", reason="booked twice")
+    report = await sagas.arevoke(saga.id, by="grace", reason="booked twice")
+    # The application's exit would wait for its retries.
+    client = await sagas.client()
+    async for running in client.list_workflows(f"TaskQueue = '{sagas.task_queue}' AND ExecutionStatus = 'Running'"):
+        if saga.id in running.id:
+            await if_found(client.get_workflow_handle(running.id).terminate())
 
     assert seats == {("public", "1A"), *([] if principal else [("acme", "1A")])}
     assert (report.state is SagaState.COMPENSATED) == bool(principal)

@@ -47,7 +47,7 @@ def test_the_application_decides_who_owns_an_id_also_if_a_tool_returned_it(sagas
         return offer_id in {principal.user, *team_ids}
 
     desk = Desk(trust=Trust(argument_ids={"what": "offer"}, owns={"offer": owns}))
-    middleware = [sagas.middleware(principal=Principal(user="ada"))]
+    middleware = [sagas.middleware(on_refusal="continue", principal=Principal(user="ada"))]
     desk.agent("search:grace", "book:grace", "book:ada", "book:crew", tools=[search], middleware=middleware).invoke(GO)
 
     assert desk.booked == ["ada", "crew"]
