@@ -55,7 +55,9 @@ def failure_in(returned: object, *, statuses: Collection[str] = ("error",), echo
     match returned:
         case BaseException():
             return f"the error {type(returned).__name__}"
-        case object(status_code=int(code)) | object(status=int(code), headers=_) if code >= HTTPStatus.BAD_REQUEST:
+        case object(status_code=int(code)) | object(status=int(code), headers=object()) if (
+            code >= HTTPStatus.BAD_REQUEST
+        ):
             return f"the HTTP status {code}"
         case object(returncode=int(code)) if code:
             return f"the exit code {code}"

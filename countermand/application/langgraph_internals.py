@@ -1,4 +1,4 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Everything that Countermand uses of LangGraph beyond its public API, and a check that it is still there."""
 
 from collections.abc import Callable, Mapping

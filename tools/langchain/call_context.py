@@ -13,7 +13,7 @@ from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import lru_cache, wraps
-from typing import Any, NoReturn, Self, TypeVar
+from typing import Any, NoReturn, Self, TypeVar, cast
 
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
 
@@ -34,7 +34,7 @@ class CallContext:
     """The context variables of a call, and the application's entries of its ``configurable``."""
 
     variables: Mapping[ContextVar[Any], object]
-    settings: dict[str, object]
+    settings: dict[str, Any]
 
     @classmethod
     def capture(cls, config: RunnableConfig) -> Self:
@@ -138,6 +138,6 @@ def _application_variables(tool_module: str) -> Iterator[ContextVar[Any]]:
             modules[name] = members.copy()
     for value in (value for members in modules.values() for value in members.values()):
         # ``isinstance`` would evaluate a lazy proxy.
-        kind = value if issubclass(type(value), type) else type(value)
+        kind = cast("type[object]", value if issubclass(type(value), type) else type(value))
         attributes = [*getattr(value, "__dict__", {}).values()] if kind.__module__ in modules else []
         yield from (member for member in (value, *attributes) if type(member) is ContextVar)

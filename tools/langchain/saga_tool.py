@@ -156,14 +156,14 @@ class SagaTool(BaseTool):
         return self.wrapped._injected_args_keys  # noqa: SLF001 - keeps them out of traces
 
     @property
-    def __name__(self) -> str:
+    def __name__(self) -> str:  # pyright: ignore[reportIncompatibleVariableOverride]
         """The name, as the function that it decorates has one."""
         return self.name
 
     @override
     def get_input_jsonschema(self, config: RunnableConfig | None = None) -> dict[str, Any]:
         # ``@tool`` asks a Runnable for this. Its wrapper would lose the description, refusals and invalid calls.
-        if any(frame.f_globals is vars(convert) for frame, _ in traceback.walk_stack(inspect.currentframe())):
+        if any(frame.f_globals is convert.__dict__ for frame, _ in traceback.walk_stack(inspect.currentframe())):
             raise ToolDeclarationError(f"tool {self.name!r}: put Countermand's decorator above @tool, or drop @tool")
         return super().get_input_jsonschema(config)
 

@@ -1,4 +1,3 @@
-# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false
 """Wraps ``Pregel.stream`` and ``Pregel.astream``, through which every graph runs, as tracing libraries do.
 
 LangGraph has no hook that sees a run's checkpointer and also every way in which the run ends. A graph that is in no

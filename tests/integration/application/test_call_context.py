@@ -1,3 +1,4 @@
+# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """An undo acts for the tenant of its call, or says that it can't."""
 
 import logging

@@ -1,4 +1,5 @@
 # pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
+# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
 """A failure that the application handles, or only returns, does not commit half of the work."""
 
 import asyncio
