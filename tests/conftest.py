@@ -17,7 +17,7 @@ from countermand.saga.model.toolset import Toolset
 from tests.support import ast_parse, overhead
 from tests.support.toolset import SHARED
 
-pytest_plugins = ["tests.support.audit.trails", "tests.support.sagas.fixtures"]
+pytest_plugins = ["tests.support.providers.fixtures", "tests.support.audit.trails", "tests.support.sagas.fixtures"]
 
 ast_parse.make_safe_in_threads()
 overhead.reduce()

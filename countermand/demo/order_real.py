@@ -21,16 +21,16 @@ from countermand.tools.decorator import compensable, irreversible
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 from countermand.tools.providers.aws import instances
 from countermand.tools.providers.aws.instances import Instances, Launch
-from countermand.tools.providers.aws.tools import LATEST
+from countermand.tools.providers.aws.tools import CREATE_TIMEOUT
 from countermand.tools.providers.aws.tools import TOOLS as AWS
 from countermand.tools.providers.mail import smtp
 from countermand.tools.providers.mail.smtp import SentMail
-from countermand.tools.providers.mail.tools import SENT_WITHIN
+from countermand.tools.providers.mail.tools import SEND_TIMEOUT
 from countermand.tools.providers.mail.tools import TOOLS as MAIL
 from countermand.tools.providers.stripe import payments
 from countermand.tools.providers.stripe.effects import list_holds
 from countermand.tools.providers.stripe.payments import CardPayment, Charge
-from countermand.tools.providers.stripe.tools import SLOWEST, PaymentMethod
+from countermand.tools.providers.stripe.tools import BANK_TIMEOUT, PaymentMethod
 from countermand.tools.providers.stripe.tools import TOOLS as STRIPE
 
 INSTANCE_TYPES: dict[Plan, str] = {"small": "t3.small", "medium": "t3.medium", "large": "t3.large"}
@@ -78,7 +78,7 @@ async def release_order_payment(
     probe=payments.find_authorization,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(quote_total, purchase="quote_id"),
-    execution=Execution(timeout=SLOWEST, independent_undo=True, provider="stripe"),
+    execution=Execution(timeout=BANK_TIMEOUT, independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_order_payment"), money="hold"),
 )
 async def hold_order_payment(call: StepContext, args: HoldOrderPayment) -> CardPayment | Pending:
@@ -96,7 +96,7 @@ async def terminate_environment(call: StepContext, _args: OfQuote, result: Insta
     probe=instances.find_launch,
     guarantees=Guarantees(idempotent=True),
     cost=Cost(quote_total, purchase="quote_id", paid_by="hold_order_payment"),
-    execution=Execution(timeout=LATEST, provider="ec2"),
+    execution=Execution(timeout=CREATE_TIMEOUT, provider="ec2"),
     monitoring=Monitoring(list_effects=partial(instances.list_instances, "launch_environment")),
 )
 async def launch_environment(call: StepContext, args: OfQuote) -> Instances:
@@ -116,7 +116,7 @@ async def launch_environment(call: StepContext, args: OfQuote) -> Instances:
     approval="never",
     outbox=True,
     cost="free",
-    execution=Execution(timeout=SENT_WITHIN, max_attempts=1, provider="smtp"),
+    execution=Execution(timeout=SEND_TIMEOUT, max_attempts=1, provider="smtp"),
 )
 async def mail_confirmation(call: StepContext, args: OfQuote) -> SentMail:
     """Mail the customer an order confirmation. It is sent when the transaction commits."""

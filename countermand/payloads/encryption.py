@@ -89,7 +89,7 @@ class EncryptingCodec(PayloadCodec):
 
 
 def key_id_of(payload: Payload) -> str:
-    """The id of the key that encrypted a payload; empty if it is not encrypted, or older than key ids."""
+    """The id of the key that encrypted a payload; empty if it is not encrypted, or by a custom cipher."""
     return payload.metadata.get(_KEY_ID, b"").decode()
 
 

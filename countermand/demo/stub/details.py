@@ -56,7 +56,7 @@ class Details:
         )
 
 
-class _Found(NamedTuple):
+class _Mention(NamedTuple):
     """A match in the message; ``value`` is None if an item is mentioned without a clear number."""
 
     value: Value | None
@@ -139,7 +139,7 @@ def extract_details(message: str) -> Details:
     """Extract the order details from one message."""
     # A card number is masked before the message arrives.
     text = _MASKED_CARD.sub(lambda masked: " " * len(masked[0]), message)
-    mentions: dict[str, list[_Found]] = {}
+    mentions: dict[str, list[_Mention]] = {}
     # Match unambiguous formats first and remove them, so that no part of them matches something else.
     for name, reader in (("email", _emails), ("card", _cards), ("hostname", _hosts), ("region", _regions)):
         mentions[name] = list(reader(text))
@@ -153,7 +153,7 @@ def extract_details(message: str) -> Details:
     return _resolved(message, mentions, unnamed, rest)
 
 
-def _resolved(message: str, mentions: dict[str, list[_Found]], unnamed: str, rest: str) -> Details:
+def _resolved(message: str, mentions: dict[str, list[_Mention]], unnamed: str, rest: str) -> Details:
     values: dict[str, Value] = {}
     conflicting: dict[str, tuple[Value, ...]] = {}
     excluded: dict[str, frozenset[Value]] = {}
@@ -195,34 +195,34 @@ def _unknown_words(unnamed: str) -> tuple[str, ...]:
     return tuple(word for word, own in plain.items() if own not in _VOCABULARY and not own.isdecimal())
 
 
-def _blanked(text: str, mentions: Iterable[_Found]) -> str:
+def _blanked(text: str, mentions: Iterable[_Mention]) -> str:
     """Replace the matches with spaces, so that all other positions stay the same."""
     for mention in mentions:
         text = text[: mention.start] + " " * (mention.end - mention.start) + text[mention.end :]
     return text
 
 
-def _emails(text: str) -> Iterator[_Found]:
+def _emails(text: str) -> Iterator[_Mention]:
     for match in _TOKEN.finditer(text):
         email = match[0].removeprefix("mailto:").strip(".!?:'\"")
         if "@" in email[1:-1]:
-            yield _Found(email, *match.span())
+            yield _Mention(email, *match.span())
 
 
-def _cards(text: str) -> Iterator[_Found]:
+def _cards(text: str) -> Iterator[_Mention]:
     for match in _CARD.finditer(text):
-        yield _Found(match[1], *match.span())
+        yield _Mention(match[1], *match.span())
 
 
-def _hosts(text: str) -> Iterator[_Found]:
+def _hosts(text: str) -> Iterator[_Mention]:
     """Words with a dot inside; they may not be valid host names."""
     for match in _TOKEN.finditer(text):
         named = _HOST.fullmatch(match[0].strip("!?:."))
         if named and max(map(len, named[1].split("."))) > 1:
-            yield _Found(named[1].lower(), *match.span())
+            yield _Mention(named[1].lower(), *match.span())
 
 
-def _regions(text: str) -> Iterator[_Found]:
+def _regions(text: str) -> Iterator[_Mention]:
     """Regions in any wording; text that only looks like a region is returned unchanged."""
     at = 0
     while match := _REGION.search(text, at):
@@ -230,7 +230,7 @@ def _regions(text: str) -> Iterator[_Found]:
         # A false match may contain a region: continue the search inside it.
         at = match.end() if name else match.start() + 1
         if name:
-            yield _Found(name, *match.span())
+            yield _Mention(name, *match.span())
 
 
 def _region(match: re.Match[str]) -> str | None:
@@ -247,7 +247,7 @@ def _region(match: re.Match[str]) -> str | None:
     return f"{short}-{side}" if joined else None
 
 
-def _plans(text: str) -> Iterator[_Found]:
+def _plans(text: str) -> Iterator[_Mention]:
     """Plans; other sizes are returned unchanged."""
     for match in _PLAN.finditer(text):
         word = match["word"].lower().removesuffix("s")
@@ -255,21 +255,21 @@ def _plans(text: str) -> Iterator[_Found]:
         if near is None and word not in _NO_PLAN and len(word) > 3:  # noqa: PLR2004 - shorter words are similar to too many others
             near = nearest(word, [plan for plan in PLANS if plan[0] == word[0]], cutoff=0.8)
         if near:
-            yield _Found(f"{match['more']} {near}".lower() if match["more"] else near, *match.span())
+            yield _Mention(f"{match['more']} {near}".lower() if match["more"] else near, *match.span())
     for match in _OTHER_SIZE.finditer(text):
         size = "after" if match["after"] else "before"
-        yield _Found(match[size].lower(), *match.span(size))
+        yield _Mention(match[size].lower(), *match.span(size))
 
 
-def _counts(text: str, counting: re.Pattern[str]) -> Iterator[_Found]:
+def _counts(text: str, counting: re.Pattern[str]) -> Iterator[_Mention]:
     """Counts of an item; None if it is mentioned in the plural, or as more or fewer, without a number."""
     for match in counting.finditer(text):
         said = match["before"] or match["after"]
         if match["none"]:
-            yield _Found(0, *match.span())
+            yield _Mention(0, *match.span())
         elif match["unsure"]:
-            yield _Found(None, *match.span(), undecided=True)
+            yield _Mention(None, *match.span(), undecided=True)
         elif said:
-            yield _Found(number(said), *match.span())
+            yield _Mention(number(said), *match.span())
         elif _MANY.search(match["noun"]):
-            yield _Found(None, *match.span())
+            yield _Mention(None, *match.span())

@@ -38,7 +38,7 @@ POISON = {
     "an unknown marker": stored(GOOD.canonical, marker=b"q"),
     "truncated zstd": stored(GOOD.canonical, marker=b"s")[:-5],
     "not zstd": b"1\nssssss",
-    "a zstd bomb": stored(b" " * (64 * MIB), marker=b"s"),
+    "a zstd bomb": stored(b" " * (16 * MIB), marker=b"s"),
     "a zstd frame of unknown size": b"1\ns"
     + zstandard.ZstdCompressor(write_content_size=False).compress(GOOD.canonical),
     "only a version": b"1\n",

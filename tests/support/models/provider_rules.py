@@ -4,22 +4,22 @@ import json
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import cache
 from typing import Any
 
-from langchain_anthropic import ChatAnthropic
+from langchain.chat_models import init_chat_model
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolMessage
-from langchain_ollama import ChatOllama
-from langchain_openai import ChatOpenAI
-from pydantic import SecretStr, TypeAdapter
+from pydantic import TypeAdapter
 
 from countermand.saga.model.ijson import violation
 
 _MESSAGES = TypeAdapter(list[dict[str, Any]])
-_NO_KEY = SecretStr("no-key")
 
-_OPENAI = ChatOpenAI(model="gpt-x", api_key=_NO_KEY)
-_ANTHROPIC = ChatAnthropic(model_name="claude-x", api_key=_NO_KEY, timeout=None, stop=None)
-_OLLAMA = ChatOllama(model="qwen-x")
+
+@cache
+def _client(name: str) -> Any:  # noqa: ANN401 - only private methods show a request
+    """On first use, so that only the test processes that need the providers' SDKs import them."""
+    return init_chat_model(name, api_key="no-key")
 
 
 def complaints(messages: Sequence[AnyMessage]) -> list[str]:
@@ -29,7 +29,7 @@ def complaints(messages: Sequence[AnyMessage]) -> list[str]:
 
 def _openai(messages: Sequence[AnyMessage]) -> Iterator[str]:
     """Source: the error texts of api.openai.com for ``/v1/chat/completions``."""
-    sent = _sent(_OPENAI._get_request_payload([*messages]))  # pyright: ignore[reportPrivateUsage, reportUnknownArgumentType]
+    sent = _sent(_client("openai:gpt-x")._get_request_payload([*messages]))
     for place, message in enumerate(sent):
         calls = _calls(message)
         if message["role"] == "assistant" and not calls and not message.get("content"):
@@ -48,7 +48,7 @@ def _openai(messages: Sequence[AnyMessage]) -> Iterator[str]:
 
 def _anthropic(messages: Sequence[AnyMessage]) -> Iterator[str]:
     """Source: the error texts of api.anthropic.com for ``/v1/messages``."""
-    sent = _sent(_ANTHROPIC._get_request_payload([*messages]))  # pyright: ignore[reportPrivateUsage, reportUnknownArgumentType]
+    sent = _sent(_client("anthropic:claude-x")._get_request_payload([*messages]))
     ids: set[str] = set()
     for place, message in enumerate(sent):
         blocks = _blocks(message["content"])
@@ -71,7 +71,7 @@ def _anthropic(messages: Sequence[AnyMessage]) -> Iterator[str]:
 
 def _ollama(messages: Sequence[AnyMessage]) -> Iterator[str]:
     """Source: github.com/ollama/ollama/blob/main/api/types.go: results follow their calls in order, without ids."""
-    sent = _sent(_OLLAMA._chat_params([*messages]))  # pyright: ignore[reportPrivateUsage, reportUnknownArgumentType]
+    sent = _sent(_client("ollama:qwen-x")._chat_params([*messages]))
     for place, message in enumerate(sent):
         calls = _calls(message)
         if len(calls) != len(_following(sent, place, "tool")) and message["role"] == "assistant":

@@ -5,7 +5,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import ClassVar, cast
+from functools import cache
+from typing import ClassVar
 
 from temporalio import workflow
 from temporalio.client import Client
@@ -42,7 +43,11 @@ from tests.support.providers.bank import BANK
 Groups = list[list[tuple[str, JsonObject]]]
 """Calls by tool and arguments; those of an inner list are made in parallel."""
 
-_SDK_TOOLS = {name: tool_for("pydantic-ai", tool) for name, tool in BANK.items()}
+
+@cache
+def _sdk_tools() -> dict[str, Callable[..., Awaitable[str]]]:
+    """On first use, so that only the test processes that need the SDK import it."""
+    return {name: tool_for("pydantic-ai", tool).function for name, tool in BANK.items()}
 
 
 class Job(Frozen):
@@ -87,7 +92,7 @@ class OwnWorkflow:
 
     async def _call(self, saga: Saga, job: Job, tool: str, args: JsonObject) -> None:
         if job.through_sdk:
-            await cast("Callable[..., Awaitable[str]]", _SDK_TOOLS[tool].function)(**args)
+            await _sdk_tools()[tool](**args)
             return
         with suppress(ToolRefused):
             await saga.run(BANK[tool], args, waive_approval=job.waiver)
@@ -131,6 +136,7 @@ class EntryPoints:
         await self.client.execute_workflow(OwnWorkflow.run, job, id=job.id, task_queue=self.queue)
 
     async def tool_for(self, job: Job) -> None:
+        _sdk_tools()  # The import takes longer than a workflow task may.
         await self.transaction(job.model_copy(update={"through_sdk": True}))
 
     async def driven(self, job: Job) -> None:

@@ -1,4 +1,4 @@
-"""The AWS pack: importing this module declares its tools."""
+"""The tools of the AWS pack."""
 
 from datetime import timedelta
 from functools import partial
@@ -19,7 +19,7 @@ from countermand.tools.providers.aws.waiting import SETTLES_WITHIN
 
 InstanceId = Annotated[str, StringConstraints(pattern=r"^i-[0-9a-f]{8,17}$")]
 
-LATEST = timedelta(seconds=15)
+CREATE_TIMEOUT = timedelta(seconds=15)
 """Start-to-close of the calls that create something: the undo of an unknown one waits for this time."""
 
 
@@ -47,7 +47,7 @@ async def terminate_instances(call: StepContext, _args: LaunchInstances, result:
     guarantees=Guarantees(idempotent=True),
     # Its price depends on the account: bound it by a limit on the number of calls.
     cost="free",
-    execution=Execution(timeout=LATEST, provider="ec2"),
+    execution=Execution(timeout=CREATE_TIMEOUT, provider="ec2"),
     trust=Trust(argument_ids={"image_id": None, "subnet_id": None}),
     monitoring=Monitoring(list_effects=partial(instances.list_instances, "launch_instances")),
 )
@@ -72,7 +72,7 @@ async def delete_balancer(call: StepContext, _args: BalanceInstances, _result: L
     probe=load_balancers.find,
     guarantees=Guarantees(idempotent=True),
     cost="free",
-    execution=Execution(timeout=LATEST, parallel=True, provider="elb"),
+    execution=Execution(timeout=CREATE_TIMEOUT, parallel=True, provider="elb"),
     monitoring=Monitoring(list_effects=load_balancers.list_load_balancers),
 )
 async def balance_instances(call: StepContext, args: BalanceInstances) -> LoadBalancer:
@@ -108,7 +108,7 @@ async def restore_host_name(call: StepContext, args: RouteHostName, result: Rout
     probe=routes.find_replacement,
     guarantees=Guarantees(idempotent=True),
     cost="free",
-    execution=Execution(timeout=LATEST, provider="route53"),
+    execution=Execution(timeout=CREATE_TIMEOUT, provider="route53"),
     monitoring=Monitoring(list_effects=routes.list_routes),
 )
 async def route_host_name(call: StepContext, args: RouteHostName) -> Routed | Pending:

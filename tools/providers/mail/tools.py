@@ -1,4 +1,4 @@
-"""The mail pack: importing this module declares its tool."""
+"""The tool of the mail pack."""
 
 from datetime import timedelta
 
@@ -11,7 +11,7 @@ from countermand.tools.options import Execution
 from countermand.tools.providers.mail import smtp
 from countermand.tools.providers.mail.smtp import SentMail
 
-SENT_WITHIN = timedelta(seconds=15)
+SEND_TIMEOUT = timedelta(seconds=15)
 
 
 class SendMail(Frozen):
@@ -24,7 +24,7 @@ class SendMail(Frozen):
 
 @irreversible(
     cost="free",
-    execution=Execution(timeout=SENT_WITHIN, max_attempts=1, provider="smtp"),
+    execution=Execution(timeout=SEND_TIMEOUT, max_attempts=1, provider="smtp"),
 )
 async def send_mail(call: StepContext, args: SendMail) -> SentMail:
     """Send an e-mail. It can't be undone."""

@@ -15,15 +15,15 @@ from countermand.tools.providers.stripe.metadata import CAPTURE_KEY, KEY, TOOL, 
 async def list_holds(tool: str) -> list[ListedEffect]:
     """The payments that a tool authorized; a captured one is passed on to its capture until it is refunded."""
     return [
-        _effect(made, KEY, made.amount, captured=made.status == "succeeded")
-        async for made, left in _payments(KEY)
-        if metadata_of(made, TOOL) == tool and (made.status == "requires_capture" or left)
+        _effect(intent, KEY, intent.amount, captured=intent.status == "succeeded")
+        async for intent, left in _payments(KEY)
+        if metadata_of(intent, TOOL) == tool and (intent.status == "requires_capture" or left)
     ]
 
 
 async def list_captures() -> list[ListedEffect]:
     """The payments that steps captured, with what was not refunded."""
-    return [_effect(made, CAPTURE_KEY, left) async for made, left in _payments(CAPTURE_KEY) if left]
+    return [_effect(intent, CAPTURE_KEY, left) async for intent, left in _payments(CAPTURE_KEY) if left]
 
 
 async def _payments(key: str) -> AsyncIterator[tuple[PaymentIntent, int]]:
@@ -34,18 +34,18 @@ async def _payments(key: str) -> AsyncIterator[tuple[PaymentIntent, int]]:
             {"created": {"gte": since}, "limit": 100, "expand": ["data.latest_charge"]}
         )
     )
-    async for made in listed.auto_paging_iter():
-        if metadata_of(made, key):
-            charge = made.latest_charge
-            yield made, charge.amount_captured - charge.amount_refunded if isinstance(charge, Charge) else 0
+    async for intent in listed.auto_paging_iter():
+        if metadata_of(intent, key):
+            charge = intent.latest_charge
+            yield intent, charge.amount_captured - charge.amount_refunded if isinstance(charge, Charge) else 0
 
 
-def _effect(made: PaymentIntent, key: str, amount: int, *, captured: bool = False) -> ListedEffect:
-    money = from_stripe(amount, made.currency)
+def _effect(intent: PaymentIntent, key: str, amount: int, *, captured: bool = False) -> ListedEffect:
+    money = from_stripe(amount, intent.currency)
     return ListedEffect(
-        key=made.metadata[key],
+        key=intent.metadata[key],
         kind="hold" if key == KEY else "capture",
-        id=made.id,
+        id=intent.id,
         amount=money.amount,
         currency=money.currency,
         status=EffectStatus.PASSED_ON if captured else EffectStatus.IN_EFFECT,

@@ -70,7 +70,7 @@ async def close(key: str, amount: int, currency: str, send: Send[object]) -> Non
 
 async def _occupy(key: str, amount: int, currency: str) -> None:
     intents = client().v1.payment_intents
-    made = await answered(
+    intent = await answered(
         intents.create_async(
             {
                 "amount": amount,
@@ -83,7 +83,7 @@ async def _occupy(key: str, amount: int, currency: str) -> None:
     )
     try:
         await answered(
-            intents.cancel_async(made.id, {"cancellation_reason": "abandoned"}, {"idempotency_key": f"{key}:closed"})
+            intents.cancel_async(intent.id, {"cancellation_reason": "abandoned"}, {"idempotency_key": f"{key}:closed"})
         )
     except ToolRefused:
         # An earlier attempt canceled it more than 24 hours ago.

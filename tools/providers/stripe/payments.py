@@ -49,14 +49,14 @@ class CardPayment(Frozen):
 
 async def authorize(call: StepContext, charge: Charge) -> CardPayment | Pending:
     """Hold an amount on a card. It is pending while the customer answers the bank's challenge."""
-    made = await send_once(call.key, lambda key: _authorize(call, charge, key), lambda: _find(call))
-    return _accepted(_outcome(await _still_in_effect(made), *_HELD))
+    intent = await send_once(call.key, lambda key: _authorize(call, charge, key), lambda: _find(call))
+    return _accepted(_outcome(await _still_in_effect(intent), *_HELD))
 
 
 async def find_authorization(call: StepContext) -> CardPayment | Pending | Failed | None:
     """A step's hold, if it is still held or captured."""
-    made = await _find(call)
-    return _outcome(made, *_HELD) if made else None
+    intent = await _find(call)
+    return _outcome(intent, *_HELD) if intent else None
 
 
 async def release(call: StepContext, charge: Charge | None, result: CardPayment | None) -> Undone | Pending:
@@ -64,48 +64,48 @@ async def release(call: StepContext, charge: Charge | None, result: CardPayment 
     if charge is not None and not (call.reference or call.undo_reference):
         amount = to_stripe(charge.amount)
         await close(call.step_key, amount, charge.amount.currency, lambda key: _authorize(call, charge, key))
-    made = await (_read(result.payment_id) if result else _find(call))
-    if made is None:
+    intent = await (_read(result.payment_id) if result else _find(call))
+    if intent is None:
         return Undone(effective=False)
-    if made.status in _CAPTURED:
-        return await _pay_back(call, made)
-    if made.status == "canceled":
+    if intent.status in _CAPTURED:
+        return await _pay_back(call, intent)
+    if intent.status == "canceled":
         # By an earlier attempt, or by Stripe when the hold expired.
-        return Undone(effective=made.cancellation_reason == _ABANDONED)
+        return Undone(effective=intent.cancellation_reason == _ABANDONED)
     # Stripe would repeat the refusal of a cancel that the end of the challenge has overtaken.
-    key = f"{call.key}:challenge" if made.status == "requires_action" else call.key
+    key = f"{call.key}:challenge" if intent.status == "requires_action" else call.key
     try:
-        await send_once(key, lambda key: _cancel(made.id, key), lambda: _canceled(made.id))
+        await send_once(key, lambda key: _cancel(intent.id, key), lambda: _canceled(intent.id))
     except Refused as refused:
         if refused.code != _WRONG_STATE:
             raise
-        raise ToolUnavailable(f"payment {made.id} changed while it was being canceled") from None
-    held = made.status == "requires_capture"
+        raise ToolUnavailable(f"payment {intent.id} changed while it was being canceled") from None
+    held = intent.status == "requires_capture"
     return Undone(effective=held, detail="hold released" if held else "")
 
 
 async def capture(call: StepContext, payment_id: str, amount: Money | None) -> CardPayment | Pending:
     """Capture a hold, or a part of it; the rest is released."""
     try:
-        made = await send_once(
+        intent = await send_once(
             call.key, lambda key: _capture(call, payment_id, amount, key), lambda: _captured(call, payment_id)
         )
     except Refused as refused:
         if refused.code == _WRONG_STATE and (await _read(payment_id)).cancellation_reason in {"automatic", "expired"}:
             raise ToolRefused(f"the authorization of {payment_id} has expired: hold the amount again") from None
         raise
-    return _accepted(_outcome(await _still_in_effect(made), "succeeded"))
+    return _accepted(_outcome(await _still_in_effect(intent), "succeeded"))
 
 
 async def find_capture(call: StepContext, payment_id: str) -> CardPayment | Pending | Failed | None:
     """A step's capture, unless it is refunded."""
-    made = await (_read(payment_id) if call.reference else _captured(call, payment_id))
-    if made is None or _is_refunded(made):
+    intent = await (_read(payment_id) if call.reference else _captured(call, payment_id))
+    if intent is None or _is_refunded(intent):
         return None
     return (
         Failed(reason="Stripe: the capture failed")
-        if made.status == "requires_capture"
-        else _outcome(made, "succeeded")
+        if intent.status == "requires_capture"
+        else _outcome(intent, "succeeded")
     )
 
 
@@ -116,13 +116,13 @@ async def refund(
     if result is None and not (call.reference or call.undo_reference):
         held = await _read(payment_id)
         await close(call.step_key, held.amount, held.currency, lambda key: _capture(call, payment_id, amount, key))
-    made = await _captured(call, payment_id)
-    return await _pay_back(call, made) if made else Undone(effective=False)
+    intent = await _captured(call, payment_id)
+    return await _pay_back(call, intent) if intent else Undone(effective=False)
 
 
-async def _pay_back(call: StepContext, made: PaymentIntent) -> Undone | Pending:
+async def _pay_back(call: StepContext, intent: PaymentIntent) -> Undone | Pending:
     """A payment that is processing can be neither canceled nor refunded yet."""
-    return _processing(made) if made.status == "processing" else await refund_once(call, made.id)
+    return _processing(intent) if intent.status == "processing" else await refund_once(call, intent.id)
 
 
 async def _authorize(call: StepContext, charge: Charge, key: str) -> PaymentIntent:
@@ -164,13 +164,13 @@ async def _cancel(payment_id: str, key: str) -> PaymentIntent:
 
 
 async def _canceled(payment_id: str) -> PaymentIntent | None:
-    made = await _read(payment_id)
-    return made if made.status == "canceled" else None
+    intent = await _read(payment_id)
+    return intent if intent.status == "canceled" else None
 
 
 async def _captured(call: StepContext, payment_id: str) -> PaymentIntent | None:
-    made = await _read(payment_id)
-    return made if made.status in _CAPTURED and metadata_of(made, CAPTURE_KEY) == call.step_key else None
+    intent = await _read(payment_id)
+    return intent if intent.status in _CAPTURED and metadata_of(intent, CAPTURE_KEY) == call.step_key else None
 
 
 async def _read(payment_id: str) -> PaymentIntent:
@@ -184,54 +184,54 @@ async def _find(call: StepContext) -> PaymentIntent | None:
     intents, key = client().v1.payment_intents, call.step_key
     since = int(time.time() - _SEARCHABLE_AFTER.total_seconds())
     recent = await answered(intents.list_async({"created": {"gte": since}, "limit": 100}))
-    async for made in recent.auto_paging_iter():
-        if metadata_of(made, KEY) == key:
-            return made
+    async for intent in recent.auto_paging_iter():
+        if metadata_of(intent, KEY) == key:
+            return intent
     quoted = key.replace("\\", "\\\\").replace("'", "\\'")
     matches = await answered(intents.search_async({"query": f"metadata['{KEY}']:'{quoted}'", "limit": 1}))
     return matches.data[0] if matches.data else None
 
 
-async def _still_in_effect(made: PaymentIntent) -> PaymentIntent:
+async def _still_in_effect(intent: PaymentIntent) -> PaymentIntent:
     """Check a response that may be a stored one: the step may have been undone since.
 
     Raises:
         ToolRefused: It was undone.
     """
-    response = made.last_response
+    response = intent.last_response
     if response is None or response.headers.get("idempotent-replayed") != "true":
-        return made
-    now = await _read(made.id)
+        return intent
+    now = await _read(intent.id)
     if now.status == "canceled" or _is_refunded(now):
-        raise ToolRefused(f"payment {made.id} was undone")
+        raise ToolRefused(f"payment {intent.id} was undone")
     return now
 
 
-def _is_refunded(made: PaymentIntent) -> bool:
+def _is_refunded(intent: PaymentIntent) -> bool:
     """Whether a payment that ``_read`` returned is fully refunded."""
-    charge = made.latest_charge
+    charge = intent.latest_charge
     return charge is not None and not isinstance(charge, str) and charge.refunded
 
 
-def _outcome(made: PaymentIntent, *done: str) -> CardPayment | Pending | Failed:
+def _outcome(intent: PaymentIntent, *done: str) -> CardPayment | Pending | Failed:
     """What a payment's status means for a step. Source: https://docs.stripe.com/payments/paymentintents/lifecycle."""
-    if made.status in done:
-        return _payment(made)
-    if made.status == "requires_action":
-        redirect = getattr(made.next_action, "redirect_to_url", None)
+    if intent.status in done:
+        return _payment(intent)
+    if intent.status == "requires_action":
+        redirect = getattr(intent.next_action, "redirect_to_url", None)
         within = timedelta(minutes=current_account().challenge_minutes)
-        message = f"the confirmation of {_payment(made).total} with the card's bank"
-        return Pending(reference=made.id, deadline=within, message=message, url=redirect.url if redirect else None)
-    if made.status not in {"canceled", "requires_payment_method"}:
-        return _processing(made)
-    error = getattr(made, "last_payment_error", None)
-    return Failed(reason=f"Stripe: {error.message if error else f'payment {made.id} was canceled'}")
+        message = f"the confirmation of {_payment(intent).total} with the card's bank"
+        return Pending(reference=intent.id, deadline=within, message=message, url=redirect.url if redirect else None)
+    if intent.status not in {"canceled", "requires_payment_method"}:
+        return _processing(intent)
+    error = getattr(intent, "last_payment_error", None)
+    return Failed(reason=f"Stripe: {error.message if error else f'payment {intent.id} was canceled'}")
 
 
-def _processing(made: PaymentIntent) -> Pending:
+def _processing(intent: PaymentIntent) -> Pending:
     # Another reference than the challenge's, so that it gets a deadline of its own.
     return Pending(
-        reference=f"{made.id}/processing", deadline=_PROCESSED_WITHIN, message="Stripe to process the payment"
+        reference=f"{intent.id}/processing", deadline=_PROCESSED_WITHIN, message="Stripe to process the payment"
     )
 
 
@@ -241,9 +241,9 @@ def _accepted(outcome: CardPayment | Pending | Failed) -> CardPayment | Pending:
     return outcome
 
 
-def _payment(made: PaymentIntent) -> CardPayment:
+def _payment(intent: PaymentIntent) -> CardPayment:
     return CardPayment(
-        payment_id=made.id,
-        status=made.status,
-        total=from_stripe(made.amount_received or made.amount, made.currency),
+        payment_id=intent.id,
+        status=intent.status,
+        total=from_stripe(intent.amount_received or intent.amount, intent.currency),
     )

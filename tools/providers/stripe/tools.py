@@ -1,4 +1,4 @@
-"""The Stripe pack: importing this module declares its tools."""
+"""The tools of the Stripe pack."""
 
 from datetime import timedelta
 from functools import partial
@@ -19,7 +19,7 @@ PaymentId = Annotated[str, StringConstraints(pattern=r"^pi_[A-Za-z0-9_]+$", max_
 PaymentMethod = Annotated[str, StringConstraints(pattern=r"^pm_[A-Za-z0-9_]+$", max_length=255)]
 CustomerId = Annotated[str, StringConstraints(pattern=r"^cus_[A-Za-z0-9_]+$", max_length=255)]
 
-SLOWEST = timedelta(seconds=30)
+BANK_TIMEOUT = timedelta(seconds=30)
 """The timeout of a call that waits for the card's bank."""
 
 
@@ -55,7 +55,7 @@ async def _amount(args: HoldCardPayment) -> Money:
     probe=payments.find_authorization,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(_amount),
-    execution=Execution(timeout=SLOWEST, independent_undo=True, provider="stripe"),
+    execution=Execution(timeout=BANK_TIMEOUT, independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_card_payment"), money="hold"),
 )
 async def hold_card_payment(call: StepContext, args: HoldCardPayment) -> CardPayment | Pending:
@@ -79,7 +79,7 @@ async def _find_capture(call: StepContext, args: CaptureCardPayment) -> CardPaym
     probe=_find_capture,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
-    execution=Execution(timeout=SLOWEST, provider="stripe"),
+    execution=Execution(timeout=BANK_TIMEOUT, provider="stripe"),
     monitoring=Monitoring(list_effects=list_captures, money="capture"),
 )
 async def capture_card_payment(call: StepContext, args: CaptureCardPayment) -> CardPayment | Pending:

@@ -1,4 +1,4 @@
-"""pytest fixtures that add the world to those of ``countermand.testing.plugin``. Load them after it, with ``-p``."""
+"""pytest fixtures that add the world to those of ``countermand.testing.plugin``."""
 
 from collections.abc import AsyncGenerator
 
