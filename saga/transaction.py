@@ -129,7 +129,6 @@ async def transaction(
             await saga.run(charge, Charge(amount=500))
     """
     executor = Executor(options, principal=principal, session=session)
-    executor.expect_irreversible(None)
     guard = Guard(executor, policy or Policy(), served_tools(), SessionState())
     async with commit_or_roll_back(guard):
         guard.check_policy()

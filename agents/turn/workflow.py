@@ -11,7 +11,7 @@ from temporalio.client import WorkflowFailureError
 from temporalio.exceptions import FailureError
 
 from countermand.agents.context.history import Compacted, Compaction
-from countermand.agents.context.messages import Message, Notice, as_notice, open_calls, refuse_open_calls
+from countermand.agents.context.messages import Message, Notice, as_notice, refuse_open_calls
 from countermand.agents.models.usage import Usage
 from countermand.agents.turn.batch_waits import report_waits
 from countermand.agents.turn.dry_run import PlanLine
@@ -172,13 +172,9 @@ class AgentSaga:
         await _signal(self._latest.relay.turn if self._latest.relay else None, ANSWERED, result)
 
     def _explain_commit(self) -> None:
-        if open_calls(self._messages):
-            # The turn was stopped after its point of no return. Providers reject a conversation with open calls.
-            self._messages = refuse_open_calls(self._messages, "the transaction was stopped, and is committed")
-            self._messages.append(
-                AIMessage("The transaction could no longer be stopped: everything done so far remains in effect.")
-            )
-        elif isinstance(self._messages[-1], ToolMessage):
+        # Providers reject a conversation with open calls.
+        self._messages = refuse_open_calls(self._messages, "the transaction is already committed")
+        if isinstance(self._messages[-1], ToolMessage):
             # The model failed, or the turn was cancelled, after the commit.
             self._messages.append(AIMessage(COMMITTED_BEFORE))
 
@@ -227,7 +223,8 @@ def describe_rollback(report: SagaReport) -> str:
     if report.state is SagaState.COMPENSATING:
         return f"Rolling back: {cause}. Still under way: {left}."
     if report.state is SagaState.NEEDS_ATTENTION:
-        return f"Rolled back, but not completely: {cause}. Still in effect, until an operator resolves it: {left}."
+        ended = "Rolled back, but not completely" if any(step.undo_no for step in report.steps) else "Stopped"
+        return f"{ended}: {cause}. Still in effect, until an operator resolves it: {left}."
     if left:
         return f"Rolled back: {cause}. Not undone: {left}."
     undone = sorted((step for step in report.steps if step.undo_no), key=lambda step: step.undo_no or 0)

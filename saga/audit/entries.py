@@ -185,7 +185,13 @@ class CloseEntry(EntryBase):
     """The saga closed, or closed again after a recovery, a revocation or the end of its residuals."""
 
     kind: Literal["close"] = "close"
-    state: Literal[SagaState.COMMITTED, SagaState.COMPENSATING, SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION]
+    state: Literal[
+        SagaState.COMMITTED,
+        SagaState.COMPENSATING,
+        SagaState.COMPENSATED,
+        SagaState.PARTLY_COMPENSATED,
+        SagaState.NEEDS_ATTENTION,
+    ]
     cancelled: bool = False
     cause: CauseKind | None = None
     cause_step: int | None = None

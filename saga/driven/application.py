@@ -92,7 +92,6 @@ class ApplicationSaga(DrivenSaga):
     @workflow.init
     def __init__(self, start: OpenTransaction) -> None:
         super().__init__(start)
-        self._saga.expect_irreversible(None)
         self._notes: JsonObject = {}
         self._identities: dict[str, Step] = {}
         self._in_flight: set[str] = set()

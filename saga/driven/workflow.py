@@ -147,7 +147,7 @@ class DrivenSaga:
             problem = str(error)
         finally:
             self._requests_running -= 1
-            self.renew()
+        self.renew()
         if self._start.single:
             self._end = self._end or EndRequest(commit=True)
         ended = await asyncio.shield(self._ended) if self._saga.stopping or self._end else None

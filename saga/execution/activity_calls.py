@@ -61,6 +61,7 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
 
 async def call_probe(step: Step) -> ProbeOutput:
     """Ask whether the forward call landed, and record its result if it did; a probe that fails means ``UNKNOWN``."""
+    step.probe_unavailable = False
     try:
         output = await workflow.execute_activity(
             probe_name(step.tool),
@@ -71,7 +72,8 @@ async def call_probe(step: Step) -> ProbeOutput:
             heartbeat_timeout=HEARTBEAT_TIMEOUT,
             retry_policy=_retries(PROBE_POLICY, 1 if step.wait else PROBE_POLICY.max_attempts),
         )
-    except ActivityError:
+    except ActivityError as error:
+        step.probe_unavailable = not (isinstance(error.cause, ApplicationError) and error.cause.non_retryable)
         return ProbeOutput(answer=ProbeAnswer.UNKNOWN)
     if output.answer is ProbeAnswer.LANDED:
         step.result = output.result

@@ -12,6 +12,9 @@ from countermand.saga.notifications.workflow import Notification, notify, this_h
 SLOW_AFTER = timedelta(minutes=5)
 """A rollback that still retries an undo after this time is slow."""
 
+SLOW = "countermand.slow"
+"""In the memo of a saga's residuals while their rollback is slow. An undo that is pending at its provider is not."""
+
 _WHY = {ResidualStatus.IN_DOUBT: "is in doubt", ResidualStatus.FAILED: "could not be undone"}
 
 
@@ -30,10 +33,12 @@ async def alert_needs_attention(saga_id: str, steps: Sequence[Step]) -> None:
 async def alert_slow_rollback(saga_id: str, step: Step) -> None:
     """This step's undo is still being retried."""
     body = (
-        f"The undo of step {step.no} of saga {saga_id} is still being retried. "
+        f"The {'probe' if step.irreversible else 'undo'} of step {step.no} of saga {saga_id} is still being retried. "
         "See all such sagas: countermand saga list --state compensating"
     )
     await notify(
-        Notification(kind="slow_rollback", title=f"Rollbacks wait for {step.tool.undo_name}", body=body),
+        Notification(
+            kind="slow_rollback", title=f"Rollbacks wait for {step.tool.undo_name or step.tool.name}", body=body
+        ),
         once_per=f"{step.tool.name}/{this_hour()}",
     )

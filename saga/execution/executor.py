@@ -7,7 +7,7 @@ from pydantic import BaseModel
 from temporalio import workflow
 
 from countermand.saga.execution.ledger import Ledger
-from countermand.saga.execution.outbox import Outbox
+from countermand.saga.execution.outbox import send_queued
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
 from countermand.saga.execution.rollback import go_back, hold_residuals, roll_back, undo_all_steps
 from countermand.saga.execution.size_limits import limit_reached
@@ -61,7 +61,6 @@ class Executor:
         self.principal = steps[0].call.principal if steps else principal
         self._ledger = Ledger(self.id, steps, self.options, self.principal)
         self._runner = StepRunner(self._ledger)
-        self._outbox = Outbox(self._ledger, self._runner)
         self._session = session
         self._rollback: asyncio.Task[None] | None = None
         self.journal = self._ledger.journal
@@ -99,7 +98,7 @@ class Executor:
     def expect_irreversible(self, steps: int | None) -> None:
         """Set how many irreversible steps a plan has. If it is stopped between them, it needs attention.
 
-        None is for code whose remaining steps nobody knows: after its pivot, it commits only by reaching its end.
+        Without a plan, nobody knows the remaining steps: after its pivot, a saga commits only by reaching its end.
         """
         self._ledger.planned_irreversible = steps
 
@@ -154,7 +153,7 @@ class Executor:
         """Start or queue a registered step, unless it was started or refused. Raises as ``register`` does."""
         self.check_open()
         if step.is_waiting and step.tool.outbox:
-            self._outbox.add(step)
+            step.queued = True
         elif step.is_waiting:
             step.task = asyncio.create_task(self._runner.run(step), name=step.call.key)
 
@@ -228,7 +227,6 @@ class Executor:
             raise self._ledger.fail(conflict)
         # After a failure it stops: the rollback that follows retries that undo before it undoes earlier steps.
         await uninterrupted(asyncio.create_task(go_back(self._ledger, step_no)))
-        self._outbox.publish()
         if any(step.compensation is not Compensation.NONE and not step.settled for step in self.steps[step_no:]):
             raise self._ledger.fail(Cause(kind=CauseKind.UNKNOWN, message=f"the undo back to step {step_no} failed"))
         # A cancel that arrived meanwhile is delivered only once.
@@ -250,7 +248,7 @@ class Executor:
             if first_reached_after_reset("commit") and (conflict := await reset_conflict(self._ledger)) is not None:
                 self._ledger.fail(conflict)
             self.check_open()
-            await self._outbox.send()
+            await send_queued(self._ledger, self._runner)
             self._ledger.enter(SagaState.COMMITTED)
             await self._close()
         return self.report()

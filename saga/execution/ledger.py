@@ -53,7 +53,7 @@ class Ledger:
         self.local_calls = LocalCalls(options)
         self.locks = StepLocks()
         self.state = SagaState.OPEN
-        self.planned_irreversible: int | None = 0
+        self.planned_irreversible: int | None = None
         self.failure: Cause | None = None
         self._entered: datetime | None = None
         self._rollback_began: datetime | None = None

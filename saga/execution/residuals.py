@@ -10,11 +10,18 @@ from temporalio import workflow
 from temporalio.exceptions import ApplicationError, FailureError
 
 from countermand.saga.audit.signatures import NOT_SIGNED, Signature, is_signed
-from countermand.saga.execution.alerts import SLOW_AFTER, alert_needs_attention, alert_slow_rollback
+from countermand.saga.execution.alerts import SLOW, SLOW_AFTER, alert_needs_attention, alert_slow_rollback
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.metrics import measure_ending
 from countermand.saga.execution.step import Step
-from countermand.saga.execution.undo import check_again, residuals_of, rollback_state, undo_step, waiting_undos
+from countermand.saga.execution.undo import (
+    check_again,
+    probe_pivot,
+    residuals_of,
+    rollback_state,
+    undo_step,
+    waiting_undos,
+)
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.history.steps import RecordedStep
@@ -110,9 +117,8 @@ class ResidualsWorkflow:
         self._start = start
         self._steps = [Step.of(step, served_tools()) for step in start.steps]
         self._ledger = Ledger(start.saga_id, self._steps, start.options, self._steps[0].call.principal)
-        # Whoever revokes a saga knows that its irreversible steps stay.
-        revoked = start.cause is not None and start.cause.kind is CauseKind.REVOKED
-        self._held = [step for step in self._steps if not step.settled and not (revoked and step.irreversible)]
+        self._revoked = start.cause is not None and start.cause.kind is CauseKind.REVOKED
+        self._held = [step for step in self._steps if not step.settled and not (self._revoked and step.irreversible)]
         self._given_up: set[Step] = set()
         self._recorded_as_left: set[Step] = set()
         self._decisions: list[Decided] = []
@@ -139,8 +145,10 @@ class ResidualsWorkflow:
             await workflow.wait_condition(lambda: bool(retried()))
             await workflow.sleep(SLOW_AFTER, summary="is the rollback slow?")
             if steps := retried():
+                workflow.upsert_memo({SLOW: True})
                 await alert_slow_rollback(self._start.saga_id, steps[-1])
-                return
+                await workflow.wait_condition(lambda: not retried())
+                workflow.upsert_memo({SLOW: None})
 
     async def _settle(self) -> None:
         while True:
@@ -170,7 +178,8 @@ class ResidualsWorkflow:
 
     def _start_undo(self, step: Step) -> None:
         undo = check_again if step.awaits_second_check else undo_step
-        self._undos[step.no] = asyncio.create_task(undo(self._ledger, step, healing=True))
+        attempt = probe_pivot(self._ledger, step) if step.irreversible else undo(self._ledger, step, healing=True)
+        self._undos[step.no] = asyncio.create_task(attempt)
         self._undos[step.no].add_done_callback(lambda _: self._undos.pop(step.no))
 
     async def _stop_undo(self, step: Step) -> None:
@@ -194,7 +203,7 @@ class ResidualsWorkflow:
         self._published = state
         publish_state(self._start.options, state, self._ledger.principal)
         session = self._steps[0].call.session
-        if session is not None and state in {SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION}:
+        if session is not None and state not in {SagaState.COMPENSATING, SagaState.COMMITTED}:
             # The conversation may have ended.
             with suppress(FailureError):
                 await workflow.get_external_workflow_handle(session).signal(SETTLED, self.report().saga)
@@ -296,7 +305,7 @@ class ResidualsWorkflow:
         return ResidualsReport(saga=saga, decisions=tuple(self._decisions))
 
     def _state(self) -> SagaState:
-        state = rollback_state(self._held)
+        state = rollback_state(self._steps, revoked=self._revoked)
         return self._start.mended if state is SagaState.COMPENSATED else state
 
     def _open(self) -> list[Step]:

@@ -30,17 +30,28 @@ async def roll_back(ledger: Ledger) -> None:
         if step.irreversible and step.outcome is Outcome.UNKNOWN:
             await ask_probe(step)
             step.wait = None
-    if ledger.pivoted:
-        ledger.enter(SagaState.NEEDS_ATTENTION if orphans or _incomplete(ledger) else SagaState.COMMITTED)
-    else:
+    in_effect = [step for step in ledger.steps if step.may_be_in_effect]
+    if not ledger.pivoted:
         await undo_all_steps(ledger)
+    elif ledger.options.heal_for and all(_awaits_probe(step) for step in in_effect if step.irreversible):
+        # ``probe_pivot`` finds out whether these undos may run.
+        for step in in_effect:
+            step.compensation = Compensation.PENDING
+        ledger.enter(SagaState.COMPENSATING)
+    else:
+        ledger.enter(SagaState.NEEDS_ATTENTION if orphans or _incomplete(ledger) else SagaState.COMMITTED)
+
+
+def _awaits_probe(step: Step) -> bool:
+    """Whether only an outage hides a call's outcome. One that was accepted as pending may finish at any time."""
+    return step.outcome is Outcome.UNKNOWN and step.probe_unavailable and step.call.reference is None
 
 
 async def undo_all_steps(ledger: Ledger) -> None:
     """Undo every step that can be undone, whether or not the saga is past its pivot."""
     ledger.enter(SagaState.COMPENSATING)
     await undo_steps_after(ledger, 0)
-    state = rollback_state([step for step in ledger.steps if not step.irreversible])
+    state = rollback_state(ledger.steps, revoked=ledger.pivoted)
     if state is not ledger.state:
         ledger.enter(state)
 
@@ -140,5 +151,4 @@ def _incomplete(ledger: Ledger) -> bool:
     forbidden = cause is not None and cause.kind is CauseKind.POLICY
     made = sum(step.irreversible and step.outcome is Outcome.DONE for step in ledger.steps)
     missing = ledger.planned_irreversible is None or made < ledger.planned_irreversible
-    unsent = any(step.queued for step in ledger.steps)
-    return unsent or missing or bug or forbidden or failed or unknown
+    return missing or bug or forbidden or failed or unknown

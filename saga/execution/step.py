@@ -48,6 +48,7 @@ class Step:
         derivable: Whether the call may be made before it is recorded: it can be derived from the plan and the results
             that history has, or it is a read.
         stray_attempt: An attempt ended without an answer, so it may still take effect, whatever later ones return.
+        probe_unavailable: Its latest probe failed, but a later one may get an answer.
         result_task: The workflow task that records the result of a local call when it completes, by history length.
         task_queue: The queue of the process that makes the call, if that is not any worker.
         wait: Set while the call or its undo is pending.
@@ -75,6 +76,7 @@ class Step:
     left_out: LeftOut | None = None
     derivable: bool = False
     stray_attempt: bool = False
+    probe_unavailable: bool = False
     result_task: int | None = None
     task_queue: str | None = None
     wait: Wait | None = None
@@ -240,6 +242,8 @@ class Step:
         if self.in_doubt:
             status = ResidualStatus.IN_DOUBT
             message = f"{name} is in doubt: it may have had its effect, and no key or probe can tell"
+        elif pending and self.irreversible:
+            status, message = ResidualStatus.RETRYING, f"{name} may have had its effect, and is probed again"
         elif pending and self.wait is not None:
             status, message = ResidualStatus.PENDING, str(self.wait.pending)
         elif self.awaits_second_check or (pending and self.first_undo is not None):
@@ -247,7 +251,8 @@ class Step:
             message = f"{name} will be checked again, because an unanswered request may still arrive"
         elif waits_for is not None:
             status = ResidualStatus.WAITING
-            message = f"{undo} waits until step {waits_for.no} ({waits_for.tool.name}) is undone"
+            until = "is known to have no effect" if waits_for.irreversible else "is undone"
+            message = f"{undo} waits until step {waits_for.no} ({waits_for.tool.name}) {until}"
         elif pending:
             status = ResidualStatus.RETRYING
             message = f"{undo} is being retried: {error}" if error else f"{undo} is under way"

@@ -18,7 +18,7 @@ from countermand.saga.model.activity_inputs import UndoOutput
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.pending import Completion
 from countermand.saga.model.sizes import truncated
-from countermand.saga.model.types import Compensation, Outcome, Residual, SagaState, Undone
+from countermand.saga.model.types import Compensation, Outcome, ProbeAnswer, Residual, SagaState, Undone
 from countermand.saga.model.wording import as_time
 
 
@@ -154,18 +154,36 @@ async def check_again(ledger: Ledger, step: Step, *, waited: timedelta = timedel
     await undo_step(ledger, step, healing=healing)
 
 
+async def probe_pivot(ledger: Ledger, step: Step) -> None:
+    """Probe an irreversible call again, after its late window. All undos wait for the answer."""
+    step.healing = step.healing or Healing(ledger.options.heal_for)
+    await step.healing.next_attempt()
+    answer, step.wait = (await call_probe(step)).answer, None
+    if answer is ProbeAnswer.NOT_LANDED:
+        step.outcome, step.compensation = Outcome.REFUSED, Compensation.NONE
+        ledger.locks.release([step])
+    elif answer is ProbeAnswer.LANDED:
+        # It can't commit any more: its caller was answered that it failed.
+        step.outcome, step.compensation = Outcome.DONE, Compensation.FAILED
+    elif step.healing.is_over or not step.probe_unavailable:
+        step.compensation = Compensation.FAILED
+    if step.outcome is not Outcome.UNKNOWN:
+        ledger.journal.record_outcome(step)
+
+
 def waiting_undos(steps: Sequence[Step]) -> dict[Step, Step]:
     """The steps whose undo may not begin yet, each with the later step that has to be undone first.
 
     Undoing a transfer's debit while its credit stays would create money. Outside of this order are independent undos,
-    second checks and steps in doubt.
+    second checks and steps in doubt. Nothing is undone while the saga may be past its pivot.
     """
+    unfinished = [step for step in steps if step.compensation in {Compensation.PENDING, Compensation.FAILED}]
+    pivots = [step for step in unfinished if step.irreversible]
     ordered = [
         step
-        for step in steps
-        if step.compensation in {Compensation.PENDING, Compensation.FAILED}
-        and not (step.tool.independent_undo or step.first_undo or step.in_doubt)
-    ]
+        for step in unfinished
+        if not step.irreversible and (pivots or not (step.tool.independent_undo or step.first_undo or step.in_doubt))
+    ] + pivots
     last = {step.call.execution: step for step in ordered}
     return {
         step: last[step.call.execution]
@@ -180,8 +198,10 @@ def residuals_of(steps: Sequence[Step]) -> tuple[Residual, ...]:
     return tuple(step.residual(waiting.get(step)) for step in steps if not step.settled)
 
 
-def rollback_state(steps: Sequence[Step]) -> SagaState:
-    """The state of a saga that has to get rid of these steps."""
-    if any(step.needs_person for step in steps):
-        return SagaState.NEEDS_ATTENTION
-    return SagaState.COMPENSATED if all(step.settled for step in steps) else SagaState.COMPENSATING
+def rollback_state(steps: Sequence[Step], *, revoked: bool) -> SagaState:
+    """The state of a saga that has to get rid of these steps. Whoever revokes it knows that irreversible ones stay."""
+    left = [step for step in steps if not step.settled]
+    unwanted = [step for step in left if not (revoked and step.irreversible)]
+    if unwanted:
+        return SagaState.NEEDS_ATTENTION if any(step.needs_person for step in unwanted) else SagaState.COMPENSATING
+    return SagaState.PARTLY_COMPENSATED if left else SagaState.COMPENSATED

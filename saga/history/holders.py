@@ -7,7 +7,7 @@ from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.types import UNFINISHED, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, saga_id_of
 
-_SETTLED = {SagaState.COMMITTED, SagaState.COMPENSATED}
+_SETTLED = {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
 _CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT}
 
 

@@ -16,9 +16,6 @@ from countermand.saga.model.values import EXACT_VALUE
 COMPLETE = "countermand.complete"
 """The update that hands a ``Delivery`` to the workflow that waits."""
 
-OUTBOX = "countermand.outbox"
-"""The memo with the numbers of a saga's queued steps, of which its history shows nothing else."""
-
 _LONGEST_WAIT = timedelta(days=366)
 
 

@@ -111,12 +111,14 @@ class SagaState(StrEnum):
 
     ``COMMITTED``: every step ran. ``COMPENSATED``: every effect is known to be gone. Until then a rollback is
     ``COMPENSATING``, also after its caller got a report, or ``NEEDS_ATTENTION`` if it can't finish without a person.
+    ``PARTLY_COMPENSATED``: it was revoked, and only its irreversible effects remain, such as an e-mail.
     """
 
     OPEN = "open"
     COMPENSATING = "compensating"
     COMMITTED = "committed"
     COMPENSATED = "compensated"
+    PARTLY_COMPENSATED = "partly_compensated"
     NEEDS_ATTENTION = "needs_attention"
 
 

@@ -160,7 +160,7 @@ class Approvals:
         self._requests[request.id] = request
         undecided = ApprovalStatus.WITHDRAWN
         try:
-            await notify(_notification(request), once_per=step.call.step_key)
+            await notify(_notification(request), once_per=step.call.key)
             await workflow.wait_condition(lambda: request.id in self._closed or stopped(), timeout=expires_in)
         except TimeoutError:
             undecided = ApprovalStatus.EXPIRED

@@ -54,7 +54,7 @@ async def hold_late_result(late: LateResult) -> None:
         raise ApplicationError(f"saga {saga_id} has not ended", category=ApplicationErrorCategory.BENIGN)
     for step in await all_steps(client, saga_id, late.call.execution):
         tool = served_tools().named(late.tool)
-        if (step.no, step.tool) == (late.call.step_no, late.tool) and _is_unwanted(step, tool):
+        if (step.no, step.tool) == (late.call.step_no, late.tool) and _is_unwanted(step, tool, saga.state):
             await reopen_step(client, saga, landed(step, tool, late.result), f"{late.tool} had its effect late")
 
 
@@ -70,10 +70,12 @@ async def reopen_step(client: Client, saga: RecordedSaga, step: RecordedStep, wh
     await hold(client, residuals, task_queue=saga.task_queue)
 
 
-def _is_unwanted(step: RecordedStep, tool: AnyTool) -> bool:
+def _is_unwanted(step: RecordedStep, tool: AnyTool, state: SagaState | None) -> bool:
     """Whether the saga does not keep the step, and has not undone this very effect."""
     if tool.undo is None:
-        return step.probe is ProbeAnswer.NOT_LANDED
+        # The probes of a recovery, or of the residuals' workflow, are not part of the step.
+        given_up = step.outcome is Outcome.UNKNOWN and state in {SagaState.COMPENSATED, SagaState.NEEDS_ATTENTION}
+        return given_up or step.probe is ProbeAnswer.NOT_LANDED
     if step.compensation is Compensation.DONE:
         return tool.repeatable
     return step.compensation is not Compensation.NONE

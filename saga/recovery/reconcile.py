@@ -137,7 +137,8 @@ def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: AnyTool) -> bool:
         return True
     if saga.state in UNFINISHED or step.compensation is Compensation.DONE:
         return False
-    return saga.residuals is SagaState.NEEDS_ATTENTION or tool.effect is Effect.IRREVERSIBLE
+    stays = tool.effect is Effect.IRREVERSIBLE and saga.state is not SagaState.COMPENSATED
+    return stays or saga.residuals is SagaState.NEEDS_ATTENTION
 
 
 def _check_amount(tool: AnyTool, effect: ListedEffect, step: RecordedStep) -> Finding | None:

@@ -12,17 +12,14 @@ from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import (
-    APPLICATION_WORKFLOWS,
-    OWN_WORKFLOWS,
     all_steps,
     describe_workflow,
     inherited_options,
 )
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.pending import OUTBOX
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
-from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, Outcome, SagaOptions, SagaState
+from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, SagaOptions, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals
@@ -48,7 +45,6 @@ class SagaSnapshot:
     run_id: str = ""
     workflow_type: str = ""
     returned: bool = False
-    outbox: frozenset[int] = frozenset()
 
 
 class RecoveryAction(Enum):
@@ -115,7 +111,6 @@ async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
         task_queue=saga.task_queue if saga else "",
         run_id=saga.run_id if saga else "",
         workflow_type=saga.workflow_type if saga else "",
-        outbox=frozenset(await saga.memo_value(OUTBOX, list[int]()) if saga else ()),
         returned=saga is not None and deciding_run(saga, recovery).status not in CUT_OFF,
     )
 
@@ -130,9 +125,6 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
         return False
     status = snapshot.saga.name.lower() if snapshot.saga else "closed"
     plan = await read_start_input(client, saga_id, Plan) if snapshot.workflow_type == PLANNED_SAGA else None
-    unplanned = 0 if snapshot.workflow_type in OWN_WORKFLOWS - APPLICATION_WORKFLOWS else None
-    if snapshot.outbox - {step.no for step in steps if step.outcome is Outcome.DONE}:
-        unplanned = None
     start = RecoveryInput(
         saga_id=saga_id,
         reason=f"the saga's workflow was {status}",
@@ -140,7 +132,7 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
         found=snapshot.state or SagaState.OPEN,
         run_id=snapshot.run_id,
         steps=slim(steps),
-        planned_irreversible=plan.irreversible_steps(tools) if plan else unplanned,
+        planned_irreversible=plan.irreversible_steps(tools) if plan else None,
         options=options,
     )
     # A saga that was recovered, reset and terminated again is recovered again.

@@ -58,12 +58,14 @@ def decide_repair(finding: Finding, state: SagaState | None) -> RepairAction:
 
 def residuals_of(saga_id: str, findings: Sequence[Finding], account: RecordedSaga | None) -> ResidualsInput:
     """The findings of one saga as residuals. Once they are resolved, a committed saga is committed again."""
-    committed = account is not None and account.state is SagaState.COMMITTED
+    state = account.state if account else None
     return ResidualsInput(
         saga_id=saga_id,
         cause=Cause(kind=CauseKind.UNKNOWN, message=f"reconciled: {findings[0].detail}"),
         steps=tuple(_reopened(finding, account) for finding in findings),
-        mended=SagaState.COMMITTED if committed else SagaState.COMPENSATED,
+        mended=state
+        if state is SagaState.COMMITTED or state is SagaState.PARTLY_COMPENSATED
+        else SagaState.COMPENSATED,
     )
 
 

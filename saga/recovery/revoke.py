@@ -1,6 +1,8 @@
 """Revoke: undo a committed saga later, by its compensations in reverse order."""
 
+import asyncio
 from collections.abc import Collection
+from datetime import timedelta
 
 from temporalio.client import Client, WorkflowExecutionStatus
 from temporalio.common import WorkflowIDReusePolicy
@@ -15,7 +17,11 @@ from countermand.saga.model.types import Effect, Frozen, SagaOptions, SagaReport
 from countermand.saga.model.workflow_ids import RECOVER, REVOKE
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.sagas import final_state
+from countermand.saga.recovery.stuck import why_stuck
 from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSaga
+
+_WORKER_WITHIN = timedelta(seconds=15)
+_LOOK_EVERY = 2.0
 
 
 class NotRevocable(CountermandError):
@@ -44,6 +50,7 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
 
     Raises:
         NotRevocable: It did not commit, or did nothing that can be undone.
+        CountermandError: No worker can run its undos. The revocation is stored, and continues when one can.
 
     Example::
 
@@ -51,7 +58,17 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
     """
     steps = await _revocable_steps(client, saga_id)
     await _start(client, RevokeInput(saga_id=saga_id, by=by, actor=actor, reason=reason, steps=slim(steps)))
-    return await client.get_workflow_handle_for(RevokeSaga.run, f"{REVOKE}{saga_id}").result()
+    handle = client.get_workflow_handle_for(RevokeSaga.run, f"{REVOKE}{saga_id}")
+    result = asyncio.create_task(handle.result())
+    try:
+        while not (await asyncio.wait([result], timeout=_LOOK_EVERY))[0]:
+            if stuck := await why_stuck(client, handle.id, _WORKER_WITHIN):
+                raise CountermandError(
+                    f"the revocation of {saga_id} is stored, but not finished: {stuck.detail}: {stuck.what_to_do}"
+                )
+        return result.result()
+    finally:
+        result.cancel()
 
 
 async def revocable(client: Client, saga_id: str) -> bool:

@@ -10,8 +10,8 @@ from temporalio.api.workflowservice.v1 import GetWorkflowExecutionHistoryReverse
 from temporalio.client import Client
 from temporalio.client import WorkflowExecution as Listed
 
-from countermand.saga.history.ledgers import quoted
-from countermand.saga.history.requests import bounded_gather, if_found
+from countermand.saga.history.ledgers import describe_workflow, quoted
+from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.steps import failure_message
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.types import UNFINISHED, Frozen, Text
@@ -108,23 +108,26 @@ async def stuck_workflows(
         which = f"(SagaState IS NOT NULL OR WorkflowType IN ({', '.join(map(quoted, _OTHER_TYPES))}))"
     query = f"{which} AND ExecutionStatus = 'Running' AND StartTime <= '{started_before}'"
     running = [execution async for execution in client.list_workflows(query, limit=None if everything else _QUICK_LOOK)]
-    examined = await bounded_gather(lambda execution: _examine(client, execution, grace_period), running)
+    examined = await bounded_gather(lambda execution: why_stuck(client, execution.id, grace_period), running)
     return [stuck for stuck in examined if stuck is not None]
 
 
-async def _examine(client: Client, execution: Listed, grace_period: timedelta) -> Stuck | None:
-    now = await if_found(client.get_workflow_handle(execution.id, run_id=execution.run_id).describe())
-    if now is None:
+async def why_stuck(client: Client, workflow_id: str, grace_period: timedelta) -> Stuck | None:
+    """Why a workflow makes no progress; None if it does. Its task may wait for a worker for ``grace_period``."""
+    execution = await describe_workflow(client, workflow_id)
+    if execution is None:
         return None
-    task = now.raw_description.pending_workflow_task
+    task = execution.raw_description.pending_workflow_task
     waited = datetime.now(UTC) - task.original_scheduled_time.ToDatetime(UTC)
-    failing = [retried for retried in now.raw_description.pending_activities if retried.attempt >= STUCK_AT_ATTEMPT]
+    failing = [
+        retried for retried in execution.raw_description.pending_activities if retried.attempt >= STUCK_AT_ATTEMPT
+    ]
     if task.attempt >= STUCK_AT_ATTEMPT:
         cause, why = await _cause(client, execution)
         detail = f"its workflow task failed {task.attempt - 1} times: {why}"
     elif task.HasField("original_scheduled_time") and waited > grace_period:
         cause = StuckCause.NO_WORKER
-        detail = f"no worker on {now.task_queue} has taken its workflow task for {waited.total_seconds():.0f} s"
+        detail = f"no worker on {execution.task_queue} has taken its workflow task for {waited.total_seconds():.0f} s"
     elif failing and execution.workflow_type in _DELIVERIES:
         cause, why = StuckCause.UNDELIVERED, await failure_message(client.data_converter, failing[0].last_failure)
         detail = f"{failing[0].activity_type.name} failed {failing[0].attempt - 1} times: {as_one_line(why)}"

@@ -32,7 +32,6 @@ async def recover_superseded(client: Client, run: WorkflowExecution, options: Sa
         closed_as=run.status.name.lower(),
         found=state,
         steps=slim(steps),
-        planned_irreversible=None,
         options=await inherited_options(client, run.id, options),
     )
     try:

@@ -107,7 +107,7 @@ async def _measure(client: Client, swept: Sweep) -> None:
     backlog = await read_backlog(client)
     for name, description, count in (
         ("countermand_open_residuals", "Sagas whose effects wait for a decision.", backlog.needs_attention),
-        ("countermand_slow_rollbacks", "Sagas that have been rolling back for five minutes.", backlog.slow_rollbacks),
+        ("countermand_slow_rollbacks", "Sagas that have retried an undo for five minutes.", backlog.slow_rollbacks),
         ("countermand_audit_backlog", "Sagas whose entries are not in the audit log yet.", backlog.audit_appends),
     ):
         meter.create_gauge(name, description).set(count)

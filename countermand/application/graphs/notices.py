@@ -23,12 +23,14 @@ def notice_of(report: SagaReport) -> str:
     undone = ", ".join(step.tool for step in report.steps if step.compensation is Compensation.DONE)
     left = "; ".join(residual.message for residual in report.residuals) or "its effects"
     ending = {
-        SagaState.COMPENSATED: f"Not undone: {left}." if report.residuals else "Nothing of it remains in effect.",
+        SagaState.COMPENSATED: "Nothing of it remains in effect.",
+        SagaState.PARTLY_COMPENSATED: f"Not undone: {left}.",
         SagaState.COMPENSATING: f"Still being undone: {left}.",
     }
     which = "An earlier" if report.cause and report.cause.kind is CauseKind.REVOKED else "This"
+    ended = "stopped" if report.state is SagaState.NEEDS_ATTENTION and not undone else "rolled back"
     sentences = (
-        f"{which} transaction was rolled back ({report.cause.message if report.cause else report.state}).",
+        f"{which} transaction was {ended} ({report.cause.message if report.cause else report.state}).",
         undone and f"Undone: {undone}.",
         ending.get(report.state, f"Not undone, and left to a person: {left}."),
     )

@@ -135,8 +135,8 @@ def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str
 
 
 _WAITING = (
-    "Still undoing. Is the worker running that served this saga? For transactions of the MCP gateway, that is the "
-    "gateway itself, or 'countermand gateway worker'."
+    "Still undoing. Is the worker running that served this saga? For your own graph, that is the application or "
+    "'countermand worker app:sagas'; for the MCP gateway, the gateway or 'countermand gateway worker'."
 )
 
 

@@ -150,9 +150,11 @@ def _rollbacks(temporal: TemporalFacts) -> Finding:
     if backlog.needs_attention:
         observed = f"steps are in doubt or could not be undone in {counted(backlog.needs_attention, 'saga')}"
         return _error("rollbacks", observed, "'countermand saga list --state needs_attention' lists them")
-    if backlog.rolling_back:
-        observed = f"unfinished in {counted(backlog.rolling_back, 'saga')}, {backlog.slow_rollbacks} for over 5 minutes"
+    if backlog.slow_rollbacks:
+        observed = f"an undo has been retried for over 5 minutes in {counted(backlog.slow_rollbacks, 'saga')}"
         return _warning("rollbacks", observed, "'countermand saga list --state compensating' lists them")
+    if backlog.rolling_back:
+        return _ok("rollbacks", f"under way in {counted(backlog.rolling_back, 'saga')}; none is slow")
     return _ok("rollbacks", "all have finished")
 
 

@@ -48,6 +48,7 @@ _STATES: Mapping[SagaState, RunState] = {
     SagaState.COMPENSATING: "compensating",
     SagaState.COMMITTED: "committed",
     SagaState.COMPENSATED: "compensated",
+    SagaState.PARTLY_COMPENSATED: "compensated",
     SagaState.NEEDS_ATTENTION: "needs attention",
 }
 

@@ -158,7 +158,10 @@ class Trace:
         whole = executor.with_orphans(stopped, self._earlier) if self._earlier else stopped
         yield executor.roll_back(whole, tools, ALL_RULES, orphans=whole != stopped)
         # After the pivot, a failed step needs attention too.
-        yield executor.roll_back(whole, tools, ALL_RULES, orphans=True)
+        yield (held := executor.roll_back(whole, tools, ALL_RULES, orphans=True))
+        if ("irreversible", "done") not in zip(tools, (step.call for step in whole.steps), strict=True):
+            # A pivot that can't be probed now is handed over, with all undos.
+            yield held._replace(state="compensating")
 
 
 def _describe(run: Run) -> str:

@@ -24,7 +24,7 @@ class RecoveryInput(Frozen):
         description="The newest run of the saga's workflow when its histories were read.",
     )
     steps: tuple[RecordedStep, ...] = Field(min_length=1)
-    planned_irreversible: int | None = 0
+    planned_irreversible: int | None = None
     options: SagaOptions = SagaOptions()
 
 

@@ -24,7 +24,7 @@ from countermand.saga.execution.residuals import ResidualsReport
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.types import ResidualStatus, SagaState
+from countermand.saga.model.types import Compensation, ResidualStatus, SagaState
 from countermand.testing.proofs.history import check_history
 from tests.integration.simulation.activities import RegularActivity
 from tests.integration.simulation.attempts import CONVERTER, Attempt, by_name
@@ -62,7 +62,9 @@ class _FindsNothing(OutboundInterceptor):
 
 def left_to_a_person(report: SagaReport) -> list[str]:
     """The tools of the steps because of which a saga needs attention."""
-    return [left.tool for left in report.residuals if left.status in {ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}]
+    undecided = {ResidualStatus.IN_DOUBT, ResidualStatus.FAILED}
+    failed = {step.no for step in report.steps if step.compensation is Compensation.FAILED}
+    return [left.tool for left in report.residuals if left.status in undecided or left.step_no in failed]
 
 
 def simulate(seed: int) -> SagaReport:

@@ -171,6 +171,8 @@ TOOLS = Toolset(*REVERSIBLE, *OUTBOX, NOTIFY)
 def kind_of(name: str) -> str:
     """What a tool's provider offers, in words."""
     tool = TOOLS[name]
+    if name == "sim_post":
+        return "irreversible, pending; may miss its deadline"
     if tool.undo is None or name == REFUSES_UNDOS:
         return "may refuse the undo" if tool.undo else tool.effect.value
     offers = {"key": tool.idempotent, "probe": tool.probe, "fence": tool.fenced, "pending": tool in PENDING}

@@ -212,9 +212,9 @@ class GatewayServer:
         if client.open is None:
             return _no_transaction()
         report = await client.end(client.open, commit=commit, reason=reason)
-        wanted = (report.state == "committed") == commit
+        wanted = report.state in ({SagaState.COMMITTED} if commit else {SagaState.COMPENSATING, SagaState.COMPENSATED})
         return ToolResult(
-            describe(report, wanted=wanted),
+            describe(report),
             structured_content=report.model_dump(mode="json", exclude={"lock_waits"}),
             is_error=not wanted or report.state is SagaState.NEEDS_ATTENTION,
         )

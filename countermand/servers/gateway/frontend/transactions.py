@@ -167,16 +167,11 @@ def waits_of(report: SagaReport) -> list[str]:
     return [*approvals, *(str(wait.redacted()) for wait in report.lock_waits)]
 
 
-def describe(report: SagaReport, *, wanted: bool = True) -> str:
-    """How a transaction ended, in words; ``wanted`` is whether the client asked for this end."""
+def describe(report: SagaReport) -> str:
+    """How a transaction ended, in words."""
     cause = f" ({report.cause.message})" if report.cause else ""
     if report.state is SagaState.COMMITTED:
-        why = (
-            ""
-            if wanted or report.cause is None
-            else " It could not be undone any more, because it contains a call that can't be undone."
-        )
-        return f"The transaction is committed.{why}"
+        return "The transaction is committed."
     if report.state is SagaState.COMPENSATED:
         steps = sorted((step for step in report.steps if step.undo_no), key=lambda step: step.undo_no or 0)
         undone = [f"{step.tool} (step {step.no})" for step in steps]

@@ -53,7 +53,7 @@ export const saga = {
 
 function remains(shown) {
   if (shown.running || !shown.residuals.length) return null;
-  if (shown.state !== "compensated")
+  if (shown.state !== "partly_compensated")
     return h(
       "section",
       { class: "card" },

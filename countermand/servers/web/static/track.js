@@ -187,7 +187,8 @@ export function summary(saga) {
 export function spoken(saga) {
   const undone = saga.steps.filter((step) => UNDONE.has(step.undo.state)).length;
   if (saga.state === "compensating") return `Rolling back: ${count(undone, "step")} undone`;
-  if (saga.state === "compensated") return `Rolled back: ${count(undone, "step")} undone, ${saga.residuals.length} left`;
+  if (saga.state?.endsWith("compensated"))
+    return `Rolled back: ${count(undone, "step")} undone, ${saga.residuals.length} left`;
   if (saga.state === "needs_attention") return "Needs attention: not everything could be undone";
   const last = saga.steps.at(-1);
   return last && saga.running ? `Step ${last.no}, ${title(last.tool)}: ${doing(last)[0]}` : "";

@@ -8,6 +8,7 @@ export const STATES = {
   committed: ["Committed", "good", "check"],
   no_effect: ["Nothing changed", "calm", "check"],
   compensated: ["Rolled back", "undo", "back"],
+  partly_compensated: ["Partly undone", "calm", "back"],
   needs_attention: ["Needs attention", "bad", "alert"],
 };
 

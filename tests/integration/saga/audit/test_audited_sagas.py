@@ -152,7 +152,7 @@ async def test_an_operators_decision_and_a_revocation_are_in_the_log_with_the_op
     await revoke(audited.client, placed.id, by="1", actor="operator:grace", reason="fraud")
 
     resolved = await in_the_log(folder, left.id, SagaState.COMPENSATED)
-    revoked = await in_the_log(folder, placed.id, SagaState.COMPENSATED)
+    revoked = await in_the_log(folder, placed.id, SagaState.PARTLY_COMPENSATED)
     assert [entry.actor for entry in resolved if entry.kind == "residual" and entry.decision == "retry"] == [
         "operator:grace"
     ]

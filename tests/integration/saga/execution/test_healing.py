@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from datetime import datetime, timedelta
 
 import pytest
@@ -14,7 +15,11 @@ from countermand import (
     CountermandPlugin,
     Execution,
     Frozen,
+    Pending,
+    Plan,
+    PlannedSaga,
     PlannedStep,
+    SagaOptions,
     SagaState,
     StepContext,
     ToolRefused,
@@ -22,12 +27,14 @@ from countermand import (
     ToolUnavailable,
     Undone,
     compensable,
+    irreversible,
 )
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.team.definition import Agent, Team
 from countermand.demo.testing import WorldUnderTest
 from countermand.operations import Choice, Decision, decide, settled
 from countermand.runtime.worker import build_worker
+from countermand.saga.execution.alerts import SLOW
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.recovery.backlog import read_backlog
 from countermand.saga.recovery.recover import recover
@@ -51,13 +58,16 @@ class Bank:
 
     def __init__(self, outage: timedelta) -> None:
         self.outage, self.reversed = outage, list[str]()
+        self.pending_debit = False
         self._down_since: datetime | None = None
 
-        async def reverse(_call: StepContext, args: Entry, _result: Entry | None) -> Undone:
+        async def reverse(_call: StepContext, args: Entry, _result: Entry | None) -> Undone | Pending:
             now = activity.info().scheduled_time
             self._down_since = self._down_since or now
             if args.account == "credit" and now - self._down_since < self.outage:
                 raise ToolUnavailable("down for customer Ada")
+            if args.account == "debit" and self.pending_debit:
+                return Pending(reference="r1", deadline=timedelta(days=1))
             self.reversed.append(args.account)
             return Undone(effective=True)
 
@@ -95,6 +105,56 @@ async def test_a_rollback_outlasts_an_outage(outage: timedelta) -> None:
 
     assert ended.saga.state is SagaState.COMPENSATED
     assert bank.reversed == ["credit", "debit"]
+
+
+@pytest.mark.parametrize(
+    ("hours", "sent", "state", "left"),
+    [
+        (0.2, False, SagaState.COMPENSATED, []),
+        (0.2, True, SagaState.NEEDS_ATTENTION, ["waiting", "in_effect"]),
+        (9, False, SagaState.NEEDS_ATTENTION, ["waiting", "in_doubt"]),
+    ],
+)
+async def test_a_pivot_is_probed_until_its_provider_is_back(
+    hours: float, sent: bool, state: SagaState, left: list[str]
+) -> None:
+    bank, probed = Bank(timedelta()), list[datetime]()
+
+    async def find() -> str | None:
+        probed.append(activity.info().scheduled_time)
+        if probed[-1] - probed[0] < timedelta(hours=hours):
+            raise ToolUnavailable("down")
+        return "sent" if sent else None
+
+    @irreversible(probe=find, approval="never")
+    async def send_statement() -> str:
+        """Send a statement."""
+        raise ToolUnavailable("down")
+
+    bank.tools = Toolset(replace(bank.tools["post"], independent_undo=True), send_statement)
+    options = SagaOptions(visibility=False, heal_for=timedelta(minutes=20))
+    plan = Plan(steps=(TRANSFER[0], PlannedStep(tool="send_statement")), options=options)
+    async with skipping(bank) as (env, server):
+        report = await env.client.execute_workflow(PlannedSaga.run, plan, id="pivot", task_queue=env.task_queue)
+        assert (report.state, bank.reversed) == (SagaState.COMPENSATING, [])
+
+        time_passes = asyncio.create_task(server.sleep(timedelta(hours=1)))
+        ended = await settled(env.client, report)
+        time_passes.cancel()
+
+    assert (ended.state, [residual.status for residual in ended.residuals]) == (state, left)
+    assert bank.reversed == ([] if left else ["debit"])
+
+
+async def test_only_an_undo_that_is_retried_is_slow() -> None:
+    async with skipping(bank := Bank(timedelta(minutes=8))) as (env, server):
+        bank.pending_debit = True
+        held = env.client.get_workflow_handle(f"residuals/{(await env.run_plan(*TRANSFER)).id}")
+
+        for minutes, slow in ((6, True), (20, False)):
+            await server.sleep(timedelta(minutes=minutes))
+            assert bool(await (await held.describe()).memo_value(SLOW, False)) is slow
+        assert (await held.query(ResidualsWorkflow.report)).saga.pending
 
 
 async def test_an_outage_of_25_hours_is_reported_to_every_receiver_once() -> None:

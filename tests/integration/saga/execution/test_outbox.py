@@ -59,3 +59,18 @@ async def test_no_recovery_commits_without_a_queued_call(saga_env: SagaEnv, scri
     recovery = saga_env.client.get_workflow_handle_for(RecoverySaga.run, f"recover/{turn.id}")
     assert (await recovery.result()).state is SagaState.NEEDS_ATTENTION
     assert BOOKS[turn.id].mails == ["b"]
+
+
+async def test_a_turn_that_is_cancelled_after_its_pivot_stops_and_needs_attention(
+    saga_env: SagaEnv, script: Callable[..., str]
+) -> None:
+    model = script(calls(("mail_now", {"what": "a"})), calls(("PAY", {"what": "room"})), COMMIT, BYE)
+    turn = await saga_env.start_turn("Go.", model=model, team=TEAM)
+
+    async def waits() -> object:
+        return (report := await read_report(saga_env.client, turn.id)) and report.pending
+
+    await until(waits)
+    await turn.cancel()
+
+    assert ((await turn.result()).ending, BOOKS[turn.id].mails) == ("needs_attention", ["a"])

@@ -72,10 +72,10 @@ async def test_an_order_outlives_its_history(env: DemoEnv, tmp_path: Path) -> No
     assert (compared_later.expired, compared_later.findings) == (compared.effects, ())
 
     first, second = [await revoke(client, order, by=by, actor="user", reason="not needed") for by in ("a", "b")]
-    assert (first.state, second) == (SagaState.COMPENSATED, first)
-    await in_the_log(tmp_path, order, SagaState.COMPENSATED)
+    assert (first.state, second) == (SagaState.PARTLY_COMPENSATED, first)
+    await in_the_log(tmp_path, order, SagaState.PARTLY_COMPENSATED)
     await delete_history(client, f"revoke/{order}")
-    with pytest.raises(NotRevocable, match="is compensated"):
+    with pytest.raises(NotRevocable, match="is partly_compensated"):
         await revoke(client, order, by="c", actor="user", reason="again")
     assert await active_kinds(env) == ["message"]
     assert (await env.world.operations()).count("payments.refund") == 1

@@ -1,13 +1,18 @@
 import asyncio
+from datetime import timedelta
 
 import pytest
+from temporalio.client import Client
 
-from countermand import SagaState
-from countermand.demo.testing import DemoEnv
+from countermand import CountermandError, SagaState
+from countermand.demo.testing import DemoEnv, WorldUnderTest
+from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import NotRevocable, revoke
+from tests.integration.saga.execution.test_healing import TRANSFER, Bank
 from tests.integration.saga.recovery.test_recovery import recovered, terminated_at
 from tests.support.sagas.planned_orders import MAIL, ORDER_PLAN
+from tests.support.served_tools import served
 
 
 async def test_revoking_a_committed_saga_undoes_all_but_the_mail(saga_env: DemoEnv) -> None:
@@ -15,7 +20,7 @@ async def test_revoking_a_committed_saga_undoes_all_but_the_mail(saga_env: DemoE
 
     report = await revoke(saga_env.client, committed.id, by="ada", actor="operator:ada", reason="changed my mind")
 
-    assert report.state is SagaState.COMPENSATED
+    assert report.state is SagaState.PARTLY_COMPENSATED
     assert [residual.step_no for residual in report.residuals] == [MAIL]
     assert [effect.kind for effect in await saga_env.world.active_effects()] == ["message"]
     undos = [step.undo_no for step in report.steps if step.undo_no]
@@ -47,7 +52,7 @@ async def test_an_order_committed_by_its_recovery_can_be_revoked(saga_env: DemoE
 
     report = await revoke(saga_env.client, terminated.id, by="ada", actor="operator:ada", reason="changed my mind")
 
-    assert report.state is SagaState.COMPENSATED
+    assert report.state is SagaState.PARTLY_COMPENSATED
     assert [effect.kind for effect in await saga_env.world.active_effects()] == ["message"]
 
 
@@ -59,3 +64,17 @@ async def test_only_a_committed_saga_can_be_revoked(saga_env: DemoEnv) -> None:
         await revoke(saga_env.client, failed.id, by="ada", actor="operator:ada", reason="?")
     with pytest.raises(NotRevocable, match="does not exist"):
         await revoke(saga_env.client, "no-such-saga", by="ada", actor="operator:ada", reason="?")
+
+
+async def test_a_revocation_says_so_if_no_worker_has_its_undos(temporal_local: Client, world: WorldUnderTest) -> None:
+    bank = Bank(timedelta())
+    async with served(temporal_local, world, bank.tools) as env:
+        posted = await env.run_plan(TRANSFER[0])
+
+    async with build_worker(temporal_local, task_queue=env.task_queue):
+        with pytest.raises(CountermandError, match=r"is stored, but not finished.*post"):
+            await revoke(env.client, posted.id, by="ada", actor="user", reason="wrong")
+    async with build_worker(env.client, task_queue=env.task_queue):
+        await env.client.get_workflow_handle(f"revoke/{posted.id}").result()
+
+    assert bank.reversed == ["debit"]

@@ -185,7 +185,7 @@ async def test_a_transaction_is_kept_after_a_call_that_cannot_be_undone(gateway:
         aborted = await call(client, "abort")
 
     assert aborted.is_error
-    assert "It could not be undone any more, because it contains a call that can't be undone." in text_of(aborted)
+    assert "an operator must decide what remains" in text_of(aborted)
     assert store.effects() == ["reserve chair", "ship chair"]
 
 

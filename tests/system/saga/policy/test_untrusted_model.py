@@ -174,6 +174,6 @@ async def test_a_turn_stopped_after_its_point_of_no_return_leaves_no_open_calls(
     stop = calls(("abort", {"reason": "changed my mind"}))
     result = await (await saga_env.start_turn("An order", model=script(QUOTE, RESERVE, MAIL, stop))).result()
 
-    assert result.saga.state is SagaState.COMMITTED
+    assert result.saga.state is SagaState.NEEDS_ATTENTION
     assert open_calls(result.messages) == []
-    assert "could no longer be stopped" in result.text
+    assert result.text.startswith("Stopped: changed my mind. Still in effect")

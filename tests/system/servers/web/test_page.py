@@ -192,7 +192,7 @@ async def test_a_committed_saga_is_revoked(page: Page, served: Served) -> None:
     await page.get_by_text("Revoke this order").click()
     await expect(page.locator(".revoke")).to_contain_text("Can't be undone: Send confirmation")
     await page.get_by_role("button", name="Revoke").click()
-    await expect(page.locator(".head .badge")).to_have_text("Rolled back")
+    await expect(page.locator(".head .badge")).to_have_text("Partly undone")
     await expect(page.get_by_text("remains in effect: Send confirmation")).to_be_visible()
     await expect(page.locator("[data-key=step-2] .undo.done")).to_contain_text("Undone")
     assert {effect.provider for effect in await served.world.active_effects()} == {"mail"}

@@ -104,7 +104,7 @@ def test_embedded_servers_need_no_payload_key() -> None:
     ("backlog", "problem"),
     [
         (Backlog(needs_attention=1), ("rollbacks", Status.ERROR)),
-        (Backlog(rolling_back=1), ("rollbacks", Status.WARNING)),
+        (Backlog(rolling_back=1, slow_rollbacks=1), ("rollbacks", Status.WARNING)),
         (Backlog(audit_appends=1), ("audit log", Status.ERROR)),
     ],
 )
