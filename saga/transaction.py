@@ -128,7 +128,7 @@ async def transaction(
         async with transaction(policy=Policy(four_eyes=True), principal=Principal(user="ada")) as saga:
             await saga.run(charge, Charge(amount=500))
     """
-    executor = Executor(options, principal=principal, session=session)
+    executor = Executor(options, principal=principal, session=session, finishes_after_pivot=True)
     guard = Guard(executor, policy or Policy(), served_tools(), SessionState())
     async with commit_or_roll_back(guard):
         guard.check_policy()

@@ -80,9 +80,6 @@ class Turn:
             SagaFailed: The model call failed or was cancelled, a limit is reached, a person refused to extend a budget,
                 or the worker does not serve all tools of the team.
         """
-        if self.saga.state is SagaState.OPEN and (cancelled := self.saga.cancel_cause()) is not None:
-            # After the pivot it interrupts no call, but an agent that was stopped must not choose further ones.
-            raise SagaFailed(cancelled)
         self.thoughts += 1
         if self.thoughts > (limit := self.request.team.max_model_calls):
             raise _failure(CauseKind.LIMIT, f"the turn was stopped after {limit} model calls (max_model_calls)")

@@ -46,6 +46,7 @@ class Executor:
         principal: On whose behalf it runs; a recovered saga keeps that of its steps.
         session: The conversation that it belongs to, if any.
         recovered: The id and the steps of a saga whose own workflow is gone, to undo it from this workflow.
+        finishes_after_pivot: Whether a cancel no longer interrupts its steps then. An agent must remain stoppable.
     """
 
     def __init__(
@@ -55,7 +56,9 @@ class Executor:
         principal: Principal = ANONYMOUS,
         session: str | None = None,
         recovered: tuple[str, list[Step]] | None = None,
+        finishes_after_pivot: bool = False,
     ) -> None:
+        self._finishes_after_pivot = finishes_after_pivot
         self.id, steps = recovered or (workflow.info().workflow_id, [])
         self.options = options or SagaOptions()
         self.principal = steps[0].call.principal if steps else principal
@@ -182,7 +185,7 @@ class Executor:
         try:
             await asyncio.shield(task)
         except asyncio.CancelledError:
-            must_reach_end = self._ledger.planned_irreversible is None and (step.irreversible or self.pivoted)
+            must_reach_end = self._finishes_after_pivot and (step.irreversible or self.pivoted)
             if not must_reach_end or self.cancel_cause() is None:
                 raise
             # The workflow's cancel comes too late, unless the irreversible call turns out to have had no effect.

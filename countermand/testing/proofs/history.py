@@ -123,7 +123,7 @@ class _Reader:
         recorded = [*taken_over, *earlier, *await recorded_steps(events, converter, tools)]
         optional = started.workflow_type.name in _DRIVEN
         effects: dict[int, Tool] = {
-            step.no - 1: "optional" if optional or (step.call.reference and tool.undo) else _kind(tool)
+            step.no - 1: "optional" if (optional or step.call.reference) and tool.undo else _kind(tool)
             for step in recorded
             if (tool := tools.named(step.tool)).effect is not Effect.READ
             # An unused reservation is released outside the order of undos.

@@ -11,7 +11,7 @@ from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.models.chat_orders import BYE, COMMIT, calls
-from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books
+from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, Books, awaited
 
 SERVED = SLOW_BANK
 TEAM = Team(agents=(Agent(name="desk", instructions="Go.", tools=tuple(SLOW_BANK)),))
@@ -64,13 +64,10 @@ async def test_no_recovery_commits_without_a_queued_call(saga_env: SagaEnv, scri
 async def test_a_turn_that_is_cancelled_after_its_pivot_stops_and_needs_attention(
     saga_env: SagaEnv, script: Callable[..., str]
 ) -> None:
-    model = script(calls(("mail_now", {"what": "a"})), calls(("PAY", {"what": "room"})), COMMIT, BYE)
+    model = script(calls(("mail_now", {"what": "a"})), calls(("slow_transfer", {})), COMMIT, BYE)
     turn = await saga_env.start_turn("Go.", model=model, team=TEAM)
 
-    async def waits() -> object:
-        return (report := await read_report(saga_env.client, turn.id)) and report.pending
-
-    await until(waits)
+    await awaited(saga_env.client, turn.id)
     await turn.cancel()
 
     assert ((await turn.result()).ending, BOOKS[turn.id].mails) == ("needs_attention", ["a"])
