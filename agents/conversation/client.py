@@ -192,7 +192,7 @@ class Chat:
                 while not words.empty():
                     yield words.get_nowait()
                 running = not answer.done()
-                report = await self._report(ticket) if running else None
+                report = await self.report(ticket) if running else None
                 if report is not None and report != seen:
                     seen = report
                     yield report
@@ -202,7 +202,8 @@ class Chat:
             answer.cancel()
             following.cancel()
 
-    async def _report(self, ticket: TurnTicket) -> SagaReport | None:
+    async def report(self, ticket: TurnTicket) -> SagaReport | None:
+        """The report of a turn's saga; None if it has not started, or no worker responds."""
         saga_id = ticket.saga_id
         if self.team.spans_messages:
             with suppress(RPCError):

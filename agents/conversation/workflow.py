@@ -19,7 +19,7 @@ from countermand.agents.context.history import (
 from countermand.agents.context.ledger_note import TRANSACTIONS
 from countermand.agents.context.messages import Notice, as_json, as_notice
 from countermand.agents.conversation.state import Say, SessionInput, SessionStatus, TurnState, TurnTicket
-from countermand.agents.turn.graph_turn import start_turn
+from countermand.agents.turn.relay import start_turn
 from countermand.agents.turn.request import Relay, TurnInput
 from countermand.agents.turn.think import TOOL_MISSING
 from countermand.agents.turn.workflow import TurnResult, describe_settlement, result_of_turn

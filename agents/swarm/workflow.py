@@ -18,7 +18,7 @@ from countermand.agents.swarm.line_results import TERMINATED, LineEnd, end_of, w
 from countermand.agents.swarm.state import MAX_PENDING, SwarmState, SwarmStatus, status_of
 from countermand.agents.turn.batch_waits import LINE_WAITS, LineWait
 from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.graph_turn import start_turn
+from countermand.agents.turn.relay import start_turn
 from countermand.agents.turn.turn import TurnInput
 from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.uninterrupted import uninterrupted

@@ -1,7 +1,7 @@
-"""``GraphTurn``: a turn, or a line of a batch, that an application's own graph answers."""
+"""``GraphTurn``: one or several turns, or a line of a batch, that an application's own graph answers."""
 
 import asyncio
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import Any
 
 from langchain_core.messages import AIMessage
@@ -15,12 +15,13 @@ from countermand.agents.context.messages import Message
 from countermand.agents.models.usage import Usage
 from countermand.agents.turn.batch_waits import report_waits
 from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.saga_turns import SagaTurns
 from countermand.agents.turn.workflow import TurnResult, describe_rollback
 from countermand.saga.driven.application import ApplicationSaga
 from countermand.saga.driven.described import DescribedTool
 from countermand.saga.driven.messages import OpenTransaction
 from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.history.search_attributes import initial_state, owned_by
+from countermand.saga.history.search_attributes import initial_state
 from countermand.saga.model.types import Frozen, JsonObject, SagaState
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Call
@@ -66,37 +67,27 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
 
 @workflow.defn(name="GraphTurn")
 class GraphTurn(ApplicationSaga):
-    """Starts its own client: one activity runs the graph, which drives this saga like any other of its application."""
+    """Starts its own client: for each message, an activity runs the graph, which drives this saga."""
 
     @workflow.init
     def __init__(self, turn: TurnInput) -> None:
         super().__init__(transaction_of(turn))
-        self._graph_answer = GraphAnswer()
+        self._turns = SagaTurns(self._saga, turn)
+        self._graph_answer, self._earlier_verdicts = GraphAnswer(), 0
+        self._committed_state = self._graph_state = turn.graph_state
+        self._running: asyncio.Task[None] | None = None
 
     @workflow.run
     @override
     async def run(self, turn: TurnInput) -> TurnResult:  # pyright: ignore[reportIncompatibleMethodOverride] - only Temporal calls it
-        if turn.principal.user is not None:
-            self._saga.journal.record_message(turn.text, by=turn.principal.user)
         report_waits(self._saga)
-        running = asyncio.create_task(self._run_graph(turn))
-        ended = await super().run(self._start)
-        if self._end is None:
-            running.cancel()
-        await uninterrupted(asyncio.create_task(workflow.wait_condition(running.done)))
-        answer, committed = self._graph_answer, ended.report.state is SagaState.COMMITTED
-        messages = [*answer.messages] if committed else [*answer.messages, AIMessage(describe_rollback(ended.report))]
-        return TurnResult(
-            session=turn.session,
-            turn=turn.turn,
-            saga=ended.report,
-            verdicts=tuple(self._guard.verdicts),
-            usage=answer.usage,
-            session_state=ended.session.merged(answer.seen),
-            graph_state=answer.state if committed and answer.state is not None else turn.graph_state,
-            no_effect=committed and not any(step.may_be_in_effect for step in self._saga.steps),
-            messages=messages or [AIMessage("The transaction is committed, but there is no answer from the graph.")],
-        )
+        await super().run(self._start)
+        if self._running is not None:
+            if self._end is None:
+                self._running.cancel()
+            await uninterrupted(asyncio.create_task(workflow.wait_condition(self._running.done)))
+        await self._turns.close()
+        return self._result()
 
     @workflow.update(name=ASK)
     async def ask(self, question: Question) -> ClosedApproval:
@@ -107,14 +98,23 @@ class GraphTurn(ApplicationSaga):
 
     @override
     async def _wait_for_end(self) -> None:
-        await workflow.wait_condition(self._is_over)
+        while True:
+            self._turns.admit()
+            turn, self._awaits_message = self._turns.current, False
+            self._guard.seen = self._guard.seen.merged(SessionState(tainted=bool(turn.attachments)))
+            running = self._running = asyncio.create_task(self._run_graph(turn))
+            await workflow.wait_condition(lambda running=running: self._is_over() or running.done())
+            if self._is_over():
+                return
+            await self._turns.advance(self._result(workflow.now() + self._lease), self._lease)
+            self._graph_answer, self._earlier_verdicts = GraphAnswer(), len(self._guard.verdicts)
 
     async def _run_graph(self, turn: TurnInput) -> None:
         graph = turn.team.graph
         try:
             self._graph_answer = await workflow.execute_activity(
                 RUN_GRAPH,
-                turn,
+                turn.model_copy(update={"graph_state": self._graph_state}),
                 result_type=GraphAnswer,
                 task_queue=graph and graph.run_queue,
                 start_to_close_timeout=_LONGEST_RUN,
@@ -123,16 +123,42 @@ class GraphTurn(ApplicationSaga):
                 retry_policy=RetryPolicy(maximum_attempts=1),
                 cancellation_type=workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED,
             )
-            self._gone = "the graph stopped without ending its saga"
         except ActivityError as error:
             self._gone = f"the process that ran the graph failed: {error.cause or error}"
+            return
+        self._guard.seen = self._guard.seen.merged(self._graph_answer.seen)
+        if self._graph_answer.state is not None:
+            self._graph_state = self._graph_answer.state
+        if not self._awaits_message:
+            self._gone = "the graph stopped without ending its saga"
+        elif turn.relay is None:
+            self._gone = "the agent did not call commit_transaction, and a line of a batch gets no further message"
+
+    def _result(self, open_until: datetime | None = None) -> TurnResult:
+        turn, report, messages = self._turns.current, self._saga.report(), [*self._graph_answer.messages]
+        committed = report.state is SagaState.COMMITTED
+        if not (committed or open_until):
+            messages.append(AIMessage(describe_rollback(report)))
+        return TurnResult(
+            session=turn.session,
+            turn=turn.turn,
+            saga=report,
+            verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
+            usage=self._graph_answer.usage,
+            # The session gets neither the spending nor the state of an open saga, which silence would undo.
+            session_state=self._guard.seen if open_until else self._guard.session_state(),
+            graph_state=self._graph_state if committed else self._committed_state,
+            no_effect=committed and not any(step.may_be_in_effect for step in self._saga.steps),
+            open_until=open_until,
+            messages=messages or [AIMessage(f"The transaction is {report.state}, but the graph gave no answer.")],
+        )
 
 
-async def start_turn(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
-    """Start a turn as a child that outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id."""
+async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
+    """Start a turn's saga, which outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id."""
     graph = turn.team.graph
     return await workflow.start_child_workflow(
-        "GraphTurn" if graph else "RelayedTurn" if turn.relay else "AgentSaga",
+        "GraphTurn" if graph else "AgentSaga",
         turn,
         result_type=TurnResult,
         id=saga_id,
@@ -140,5 +166,5 @@ async def start_turn(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHan
         task_queue=graph and graph.task_queue,
         id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
         parent_close_policy=workflow.ParentClosePolicy.ABANDON,
-        search_attributes=(owned_by if turn.relay else initial_state)(turn.options, turn.principal),
+        search_attributes=initial_state(turn.options, turn.principal),
     )

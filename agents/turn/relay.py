@@ -3,17 +3,20 @@
 import asyncio
 from contextlib import suppress
 from datetime import timedelta
+from typing import Any
 
 from langchain_core.messages import AIMessage
 from temporalio import workflow
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlreadyStartedError
 
+from countermand.agents.turn.graph_turn import start_saga
 from countermand.agents.turn.request import Relay, TurnInput
-from countermand.agents.turn.workflow import ANSWERED, AgentSaga, TurnResult, describe_rollback, result_of_turn
+from countermand.agents.turn.saga_turns import ANSWERED, NEXT_MESSAGE
+from countermand.agents.turn.workflow import TurnResult, describe_rollback, result_of_turn
 from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.history.search_attributes import initial_state
+from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 
 _FIRST_CHECK = timedelta(seconds=5)
@@ -39,7 +42,7 @@ class RelayedTurn:
             return result
         # Acting on "yes, book it" in a new saga would confirm what no longer exists.
         notice = AIMessage(f"{describe_rollback(result.saga)} Your last message came too late, and was not acted on.")
-        kept = result.model_dump(include={"session", "saga", "session_state", "budget_used"})
+        kept = result.model_dump(include={"session", "saga", "session_state", "budget_used", "graph_state"})
         return TurnResult(**kept, turn=request.turn, messages=[notice])
 
     @workflow.signal(name=ANSWERED)
@@ -69,7 +72,7 @@ class RelayedTurn:
                     lambda: bool(self._answers) or workflow.cancellation_reason() is not None, timeout=pause
                 )
             except TimeoutError:
-                await workflow.get_external_workflow_handle(saga_id).signal(AgentSaga.next_message, None)
+                await workflow.get_external_workflow_handle(saga_id).signal(NEXT_MESSAGE, None)
                 pause *= 2
         if (reason := workflow.cancellation_reason()) is not None:
             await cancel_workflow(saga_id, reason)
@@ -78,14 +81,21 @@ class RelayedTurn:
 
 async def _hand_over(request: TurnInput, relay: Relay) -> None:
     if relay.continues:
-        await workflow.get_external_workflow_handle(relay.saga).signal(AgentSaga.next_message, request)
+        await workflow.get_external_workflow_handle(relay.saga).signal(NEXT_MESSAGE, request)
         return
     with suppress(WorkflowAlreadyStartedError):
-        await workflow.start_child_workflow(
-            AgentSaga.run,
-            request,
-            id=relay.saga,
-            id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
-            parent_close_policy=workflow.ParentClosePolicy.ABANDON,
-            search_attributes=initial_state(request.options, request.principal),
-        )
+        await start_saga(request, relay.saga)
+
+
+async def start_turn(turn: TurnInput, turn_id: str) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
+    """Start a turn as a child that outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id."""
+    if turn.relay is None:
+        return await start_saga(turn, turn_id)
+    return await workflow.start_child_workflow(
+        RelayedTurn.run,
+        turn,
+        id=turn_id,
+        id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+        parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+        search_attributes=owned_by(turn.options, turn.principal),
+    )

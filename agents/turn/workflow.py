@@ -1,14 +1,11 @@
 """``AgentSaga``: one or several turns of a conversation, or one line of a batch, as one saga."""
 
-import asyncio
-from contextlib import suppress
-from datetime import datetime, timedelta
+from datetime import datetime
 
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage
 from pydantic import Field
 from temporalio import activity, workflow
 from temporalio.client import WorkflowFailureError
-from temporalio.exceptions import FailureError
 
 from countermand.agents.context.history import Compacted, Compaction
 from countermand.agents.context.messages import Message, Notice, as_notice, refuse_open_calls
@@ -17,23 +14,19 @@ from countermand.agents.turn.batch_waits import report_waits
 from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.request import BudgetUsed, GraphState, TurnInput
+from countermand.agents.turn.saga_turns import SagaTurns
 from countermand.agents.turn.turn import COMMITTED_BEFORE, Turn
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
-from countermand.saga.execution.residuals import SETTLED
-from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.model.errors import SagaFailed, SagaRolledBack
+from countermand.saga.model.errors import SagaRolledBack
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import Cause, CauseKind, Frozen, SagaReport, SagaState
+from countermand.saga.model.types import Frozen, SagaReport, SagaState
 from countermand.saga.model.wording import as_one_line, as_time
 from countermand.saga.policy.calls import Verdict
 from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.model_budgets import Used
 from countermand.saga.policy.session import SessionState
 from countermand.saga.transaction import commit_or_roll_back
-
-ANSWERED = "countermand.answered"
-"""The signal to a relayed turn: its result, or None if that is the result of its saga's workflow."""
 
 
 class TurnResult(Frozen):
@@ -101,49 +94,41 @@ class AgentSaga:
     def __init__(self, request: TurnInput) -> None:
         self._saga = Executor(request.options, principal=request.principal, session=request.session)
         self._guard = Guard(self._saga, request.team.policy, served_tools(), request.session_state)
-        self._latest = request
+        self._turns = SagaTurns(self._saga, request)
         self._begin_turn()
 
     @workflow.run
-    async def run(self, request: TurnInput) -> TurnResult:
+    async def run(self, request: TurnInput) -> TurnResult:  # noqa: ARG002 - ``__init__`` has it
         """Run turns until the saga is committed or rolled back."""
         report_waits(self._saga)
         try:
             async with commit_or_roll_back(self._guard):
                 await self._run_agents()
                 while open_for := self._turn.open_for:
-                    await self._await_message(open_for)
+                    await self._turns.advance(self._result(workflow.now() + open_for), open_for)
+                    self._begin_turn()
                     await self._run_agents()
             self._explain_commit()
         except SagaRolledBack as error:
             self._messages = refuse_open_calls(self._messages, "the transaction was rolled back")
             self._messages.append(AIMessage(describe_rollback(error.report)))
-        if self._answered:
-            await _signal(request.session, SETTLED, self._saga.report())
-        await self._answer(None)
+        await self._turns.close()
         return self._result()
 
-    @workflow.signal(name="countermand.next_message")
-    def next_message(self, request: TurnInput | None) -> None:
-        """Take the next turn. None only lets its sender find out whether this workflow still runs."""
-        if request is not None and request.turn > self._latest.turn:
-            self._latest = request
-
     def _begin_turn(self) -> None:
-        request = self._latest
+        request = self._turns.current
         self._turn = Turn(request, self._guard.for_dry_run() if request.dry_run else self._guard)
         self._messages: list[AnyMessage] = [HumanMessage(request.text)]
-        self._earlier_verdicts, self._answered = len(self._guard.verdicts), False
+        self._earlier_verdicts = len(self._guard.verdicts)
 
     async def _run_agents(self) -> None:
         # Loaded by the worker's plugin. Clients, which import this class too, start much faster without it.
         from countermand.agents.turn.graph import GRAPH  # noqa: PLC0415
 
+        self._turns.admit()
         request, guard, served = self._turn.request, self._turn.guard, served_tools()
         guard.follows_values = any(served[name].sensitive is not None for name in request.team.tools if name in served)
         guard.remember_message(request.text, with_files=bool(request.attachments))
-        if request.principal.user is not None:
-            self._saga.journal.record_message(request.text, by=request.principal.user)
         steps = GRAPH.astream(
             {"messages": self._messages, "active": request.team.entry.name},
             context=self._turn,
@@ -152,24 +137,6 @@ class AgentSaga:
         )
         async for state in steps:
             self._messages = state["messages"]
-
-    async def _await_message(self, within: timedelta) -> None:
-        """Answer this turn, and begin the next. Raises ``SagaFailed`` if none comes."""
-        deadline, self._answered = workflow.now() + within, True
-        await self._answer(self._result(deadline))
-        self._saga.check_open()
-        try:
-            await workflow.wait_condition(
-                lambda: self._latest is not self._turn.request, timeout=within, timeout_summary="the next message"
-            )
-        except TimeoutError:
-            raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(deadline)}")) from None
-        self._begin_turn()
-        if self._latest.principal != self._saga.principal:
-            raise SagaFailed(Cause(kind=CauseKind.POLICY, message="another user continued the conversation"))
-
-    async def _answer(self, result: TurnResult | None) -> None:
-        await _signal(self._latest.relay.turn if self._latest.relay else None, ANSWERED, result)
 
     def _explain_commit(self) -> None:
         # Providers reject a conversation with open calls.
@@ -195,15 +162,6 @@ class AgentSaga:
             open_until=open_until,
             messages=self._messages[1:],
         )
-
-
-async def _signal(workflow_id: str | None, name: str, value: object) -> None:
-    if workflow_id is not None:
-        # It may have ended.
-        with suppress(FailureError):
-            await uninterrupted(
-                asyncio.create_task(workflow.get_external_workflow_handle(workflow_id).signal(name, value))
-            )
 
 
 @activity.defn(name="result_of_turn")

@@ -8,12 +8,12 @@ from pathlib import Path
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.turn.workflow import TurnResult
+from countermand.application.calls.pending import log_pending
 from countermand.application.calls.transaction import logger
 from countermand.application.engine.waiting import blocking
-from countermand.saga.recovery.sagas import read_report
 
 _LOOK_EVERY = 2.0
-"""Seconds between looks for calls that wait for a person."""
+"""Seconds between looks for calls that wait for a person or a provider."""
 
 
 class Conversation:
@@ -69,11 +69,15 @@ async def _result(chat: Chat, ticket: TurnTicket) -> TurnResult:
     result, announced = asyncio.create_task(chat.result(ticket)), set[str]()
     try:
         while not (await asyncio.wait([result], timeout=_LOOK_EVERY))[0]:
-            report = await read_report(chat.client, ticket.saga_id)
+            report = await chat.report(ticket)
             for request in report.approvals if report else ():
                 if request.id not in announced:
                     announced.add(request.id)
                     logger.warning("%s waits for a person: countermand approvals grant %s", request.tool, request.id)
+            for pending in report.pending if report else ():
+                if report and pending.key not in announced:
+                    announced.add(pending.key)
+                    log_pending(pending, report.id)
         return result.result()
     finally:
         result.cancel()

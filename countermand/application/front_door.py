@@ -39,7 +39,6 @@ from countermand.application.turns.host import GraphHost
 from countermand.application.turns.state import ChatGraph
 from countermand.runtime.approver import options_of
 from countermand.saga.history.ledgers import all_steps
-from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.serving import tools_of
@@ -167,11 +166,10 @@ class Countermand:
         """
         instrument()
         served, marker = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), marker_within(graph)
-        if marker and marker.terms.keep_open:
-            raise CountermandError("each message to a served graph is one saga: remove keep_open from its middleware")
         host, engine = GraphHost(graph, served.run_queue, self._begin), self._running_engine()
         engine.submit(host.start(engine, self.settings)).result()
-        return Team(agents=(), graph=served, policy=policy or (marker and marker.terms.policy) or Policy())
+        terms = marker.terms if marker else Terms(None, None, None)
+        return Team(agents=(), graph=served, policy=policy or terms.policy or Policy(), keep_open=terms.keep_open)
 
     def chat(
         self,

@@ -28,11 +28,14 @@ async def await_pending(transaction: Transaction, pending: PendingStep, mode: Mo
         raise GraphInterrupt((Interrupt.from_ns(shown, get_config().get("configurable", {})["checkpoint_ns"]),))
     with suppress(RuntimeError, KeyError):  # Plain code has no stream.
         get_stream_writer()(shown)
-    # Whoever has the URL can act in the user's place.
-    logger.warning(
-        "%s: see 'countermand saga show %s'", pending.model_copy(update={"url": None}), transaction.remote.id
-    )
+    if transaction.remote.start.agent is None:  # The chat or batch of a served graph shows it itself.
+        log_pending(pending, transaction.remote.id)
     pause = _FIRST_PAUSE
     while await mode.wait(transaction.engine.submit(transaction.remote.still_awaits(pending, after=pause))):
         transaction.check_open()
         pause = min(1.5 * pause, _LONGEST_PAUSE)
+
+
+def log_pending(pending: PendingStep, saga_id: str) -> None:
+    """Say why a call blocks; without its URL, since whoever has that can act in the user's place."""
+    logger.warning("%s: see 'countermand saga show %s'", pending.model_copy(update={"url": None}), saga_id)

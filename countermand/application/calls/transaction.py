@@ -122,7 +122,7 @@ class Transaction:
             raise CountermandError(f"tool {tool.name!r} was not called: {self.takes_no_effects}")
         if self._tools.setdefault(tool.name, tool) is not tool and catalog.tools().get(tool.name) is not tool:
             raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
-        if self.keep_open and not self.on_rollback:
+        if self.keep_open and not (self.on_rollback or self.started):
             raise CountermandError(
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
             )

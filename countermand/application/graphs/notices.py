@@ -18,7 +18,7 @@ Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 _WRITER = "countermand_rollback"
 
 
-def notice_of(report: SagaReport) -> str:
+def notice_of(report: SagaReport, *, earlier: bool = False) -> str:
     """The outcome of a saga that did not commit."""
     undone = ", ".join(step.tool for step in report.steps if step.compensation is Compensation.DONE)
     left = "; ".join(residual.message for residual in report.residuals) or "its effects"
@@ -27,7 +27,7 @@ def notice_of(report: SagaReport) -> str:
         SagaState.PARTLY_COMPENSATED: f"Not undone: {left}.",
         SagaState.COMPENSATING: f"Still being undone: {left}.",
     }
-    which = "An earlier" if report.cause and report.cause.kind is CauseKind.REVOKED else "This"
+    which = "An earlier" if earlier or (report.cause and report.cause.kind is CauseKind.REVOKED) else "This"
     ended = "stopped" if report.state is SagaState.NEEDS_ATTENTION and not undone else "rolled back"
     sentences = (
         f"{which} transaction was {ended} ({report.cause.message if report.cause else report.state}).",
@@ -37,13 +37,15 @@ def notice_of(report: SagaReport) -> str:
     return " ".join(filter(None, sentences))
 
 
-async def tell_thread(graph: Graph, config: RunnableConfig, report: SagaReport, mode: Mode) -> RunnableConfig:
+async def tell_thread(
+    graph: Graph, config: RunnableConfig, report: SagaReport, mode: Mode, *, earlier: bool = False
+) -> RunnableConfig:
     """Append the notice to the state's ``messages``, if it has any and not yet this one; returns the new checkpoint."""
     if "messages" not in graph.channels:
         return config
     state = await mode.call(graph.get_state, graph.aget_state, config)
     messages: list[object] = list(state.values.get("messages", ()))
-    notice = as_notice(AIMessage(notice_of(report), id=f"{report.id}-rollback"), Notice.ROLLBACK)
+    notice = as_notice(AIMessage(notice_of(report, earlier=earlier), id=f"{report.id}-{report.state}"), Notice.ROLLBACK)
     if any(isinstance(message, BaseMessage) and message.id == notice.id for message in messages):
         return config
     # Model providers reject a conversation in which a call has no answer.

@@ -26,7 +26,7 @@ def commit_transaction() -> str:
     Until then nothing is final, and everything is undone if the user stops replying: say so in your answers.
     """
     _transaction().keep_open = None
-    if not _transaction().started:
+    if not _transaction().ledger.entries:
         return "Nothing is open. What was rolled back earlier stays undone: do it again if the user wants it."
     return "It commits when you have answered."
 

@@ -116,7 +116,7 @@ class RootRun(GraphRun):
         thread = {"thread_id": str(settings["thread_id"]), "checkpoint_ns": ""}
         start: RunnableConfig = {"configurable": thread | ({"checkpoint_id": checkpoint_id} if checkpoint_id else {})}
         origin = await find_origin(saver, start, mode)
-        committed = origin.stamp.committed if origin else ()
+        before = origin.stamp if origin else Stamp(saga="", run="")
         if origin is None:
             pass
         elif given is None or isinstance(given, Command):
@@ -126,9 +126,9 @@ class RootRun(GraphRun):
                 transaction.ledger.paused.remove(origin.stamp.run)
                 transaction.ledger.set_failed((), origin.stamp.run, failed=True)
         else:
-            undone, committed = await settle(transaction, origin.stamp, mode)
+            undone, before = await settle(transaction, origin.stamp, mode)
             for report in undone:
-                start = await tell_thread(graph, start, report, mode)
+                start = await tell_thread(graph, start, report, mode, earlier=report.id != before.saga)
             if checkpoint_id:
                 config = config | {"configurable": config.get("configurable", {}) | start.get("configurable", {})}
         if not (checkpoint_id and transaction.ended):
@@ -140,7 +140,8 @@ class RootRun(GraphRun):
             saga=transaction.remote.id,
             run=self.name,
             may_stay_open=transaction.keep_open is not None,
-            committed=tuple(committed),
+            committed=before.committed,
+            rolling_back=before.rolling_back,
             earlier=transaction.earlier.model_copy(update={"owned": ()}),
         )
         return config | {

@@ -1,5 +1,6 @@
 """Connects a run with the saga of its thread's checkpoint: it continues that saga, or settles it and begins another."""
 
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -9,16 +10,18 @@ from langgraph.checkpoint.base import BaseCheckpointSaver
 
 from countermand.application.calls.ledger import Ledger
 from countermand.application.calls.transaction import Transaction
+from countermand.application.engine.engine import Engine
 from countermand.application.engine.remote import RemoteSaga
 from countermand.application.engine.waiting import Mode
 from countermand.application.langgraph_internals import PregelTask
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.application import Progress
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import Cause, CauseKind, Frozen, SagaReport, SagaState
+from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, Frozen, SagaReport, SagaState
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.namespace import retention
 from countermand.saga.recovery.revoke import revoked_among
+from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 
 STAMP = "countermand"
 """The entry of a run's metadata that holds its ``Stamp``. LangGraph copies it into each checkpoint."""
@@ -35,6 +38,7 @@ class Stamp(Frozen):
     earlier: SessionState = SessionState()
     may_stay_open: bool = False
     committed: tuple[str, ...] = ()
+    rolling_back: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -60,15 +64,26 @@ async def find_origin(saver: BaseCheckpointSaver[Any], config: RunnableConfig, m
     return None
 
 
-async def settle(transaction: Transaction, stamp: Stamp, mode: Mode) -> tuple[list[SagaReport], list[str]]:
-    """Before new input: the thread's sagas that were rolled back or revoked, and the ids of its committed ones."""
-    engine, last = transaction.engine, await _continue_or_end(transaction, stamp, mode)
-    undone = [last] if last and last.state is not SagaState.COMMITTED else []
+async def settle(transaction: Transaction, stamp: Stamp, mode: Mode) -> tuple[list[SagaReport], Stamp]:
+    """Before new input: the rollbacks and revocations that the thread has to learn of, and which may follow."""
+    last = await _continue_or_end(transaction, stamp, mode)
+    return await mode.wait(transaction.engine.submit(_news(transaction.engine, stamp, last)))
+
+
+async def _news(engine: Engine, stamp: Stamp, last: SagaReport | None) -> tuple[list[SagaReport], Stamp]:
+    client, undone = await engine.client(), [last] if last and last.state is not SagaState.COMMITTED else []
     committed = [*stamp.committed, *([last.id] if last and not undone else [])][-_REMEMBERED:]
+    rolling_back: list[str] = []
+    for saga_id in [*stamp.rolling_back, *(report.id for report in undone if report.state in UNFINISHED)]:
+        with suppress(SagaNotFound):
+            if (saga := await read_saga(client, saga_id)).state in UNFINISHED:
+                rolling_back.append(saga_id)
+            else:
+                undone.append(saga.as_report())
     if committed:
-        client = await mode.wait(engine.submit(engine.client()))
-        undone += await mode.wait(engine.submit(revoked_among(client, committed)))
-    return undone, [saga_id for saga_id in committed if all(report.id != saga_id for report in undone)]
+        undone += await revoked_among(client, committed)
+    kept = tuple(saga_id for saga_id in committed if all(report.id != saga_id for report in undone))
+    return undone, stamp.model_copy(update={"committed": kept, "rolling_back": tuple(rolling_back)})
 
 
 async def _continue_or_end(transaction: Transaction, stamp: Stamp, mode: Mode) -> SagaReport | None:

@@ -10,6 +10,7 @@ from temporalio.client import Client
 from temporalio.worker import Worker
 
 from countermand.agents.context.reader import ContextReader
+from countermand.agents.swarm.state import MAX_PENDING
 from countermand.application.calls.transaction import Terms, Transaction
 from countermand.application.engine.engine import Engine
 from countermand.application.turns.runner import GraphRunner
@@ -22,6 +23,9 @@ from countermand.runtime.embedded import use_servers
 from countermand.runtime.worker import ACTIVITIES
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from countermand.settings import Settings
+
+_RUNS = ACTIVITIES + MAX_PENDING
+"""A run stays in this process while its call is pending, and a batch starts other lines meanwhile."""
 
 
 class GraphHost:
@@ -47,7 +51,7 @@ class GraphHost:
         try:
             with closing(asyncio.new_event_loop()) as loop:
                 # A sync node holds its thread while it waits for a model or an approval.
-                loop.set_default_executor(ThreadPoolExecutor(ACTIVITIES))
+                loop.set_default_executor(ThreadPoolExecutor(_RUNS))
                 loop.run_until_complete(self._serve(client, settings))
         finally:
             self._stopped.set_result(None)
@@ -60,7 +64,7 @@ class GraphHost:
                 Client(client.service_client, namespace=client.namespace, data_converter=client.data_converter),
                 task_queue=self._task_queue,
                 activities=[runner.run],
-                max_concurrent_activities=ACTIVITIES,
+                max_concurrent_activities=_RUNS,
                 max_heartbeat_throttle_interval=4 * HEARTBEAT_INTERVAL,
             ):
                 await asyncio.wrap_future(self._stopping)

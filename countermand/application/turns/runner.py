@@ -17,7 +17,7 @@ from countermand.agents.context.history import drop_oldest_turns
 from countermand.agents.context.messages import provider_messages
 from countermand.agents.context.reader import ContextReader
 from countermand.agents.context.step_feed import TEXT
-from countermand.agents.turn.graph_turn import RUN_GRAPH, GraphAnswer, transaction_of
+from countermand.agents.turn.graph_turn import RUN_GRAPH, GraphAnswer, GraphTurn, transaction_of
 from countermand.agents.turn.request import TurnInput
 from countermand.application.calls.ledger import Level
 from countermand.application.calls.scope import CallScope
@@ -49,11 +49,13 @@ class GraphRunner:
 
     @activity.defn(name=RUN_GRAPH)
     async def run(self, turn: TurnInput) -> GraphAnswer:
-        """Answer a turn, and end its saga."""
+        """Answer a turn, and end its saga or leave it open for the next."""
         saga, tenant = activity.client().get_workflow_handle(activity.info().workflow_id or ""), turn.principal.tenant
-        transaction = self.begin(Terms(None, turn.team.policy, None))
+        transaction = self.begin(Terms(None, turn.team.policy, None, turn.team.keep_open))
         transaction.remote, transaction.started = RemoteSaga(transaction.engine, saga.id, transaction_of(turn)), True
         async with heartbeats():
+            if turn.relay and turn.relay.continues:
+                transaction.ledger.load(await saga.query(GraphTurn.progress))
             earlier = await self.contexts.read(turn.context, tenant) if turn.context else []
             said = [*earlier, user_message(turn.text, turn.attachments)]
             written = [HumanMessage(message.text) for message in said if isinstance(message, HumanMessage)]
@@ -80,9 +82,10 @@ class GraphRunner:
         """Run the graph from ``values`` to its end, through its interrupts, and keep them up to date."""
         graph, given = self.graph.copy({"checkpointer": InMemorySaver()}), {**values}
         modes: list[StreamMode] = ["values", "updates", "messages"] if turn.session else ["values", "updates"]
+        turn_id = turn.relay.turn if turn.relay else saga.id
         while True:
             # As a task that can't be interrupted, its calls wait for their approvals.
-            block_scope.set(CallScope(transaction, Task((Level("turn", 0, ""),))))
+            block_scope.set(CallScope(transaction, Task((Level("turn", turn.turn, ""),))))
             interrupts: list[Interrupt] | None = None
             async for part in graph.astream(
                 given,
@@ -98,7 +101,7 @@ class GraphRunner:
                     interrupts = [*(interrupts or ()), *chunk["__interrupt__"]]
                 elif mode == "messages" and isinstance(chunk[0], AIMessage) and chunk[0].text:
                     feed = self.feed.for_tenant(turn.principal.tenant)
-                    await feed.append(turn.session or "", TEXT, {"saga": saga.id, "text": well_formed(chunk[0].text)})
+                    await feed.append(turn.session or "", TEXT, {"saga": turn_id, "text": well_formed(chunk[0].text)})
             if interrupts is None:
                 return
             given = await resumption(saga, interrupts)

@@ -10,7 +10,7 @@ from langgraph.types import Command
 from temporalio.client import Client
 
 from countermand import Countermand, Failed, Limit, Limits, Pending, Policy, SagaRolledBack, compensable, irreversible
-from countermand.operations import Completion, InvalidCompletion, complete
+from countermand.operations import Completion, InvalidCompletion, complete, settled
 from countermand.testing.waiting import until
 from tests.support.own_graphs import GO, THREAD, Desk
 
@@ -146,3 +146,23 @@ async def test_silence_rolls_back_and_the_thread_learns_it(sagas: Countermand, d
     state = await trip.say()
     assert "no reply came by" in state["messages"][-3].text
     assert state["open_until"] is None
+
+
+async def test_a_thread_learns_the_end_of_a_rollback_that_outlasts_a_message(sagas: Countermand, desk: Desk) -> None:
+    @compensable(undo=lambda: Pending(reference="r1", deadline=timedelta(days=1)))
+    def charge(what: str) -> str:
+        return what
+
+    trip, client = Trip(sagas, desk, keep_open=None), await sagas.client()
+    trip.options["tools"] = [charge]
+    with pytest.raises(SagaRolledBack) as rolled_back:
+        await trip.say("charge:a", "book:car")
+    await trip.say("book:taxi")
+    await complete(client, Completion(key=rolled_back.value.report.pending[0].key, status="done"))
+    await settled(client, rolled_back.value.report)
+
+    await trip.say()
+    first, last = [message.text for message in (await trip.say())["messages"] if "rolled back" in message.text]
+    assert "Still being undone" in first
+    assert last.startswith("An earlier")
+    assert last.endswith("Nothing of it remains in effect.")

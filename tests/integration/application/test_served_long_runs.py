@@ -1,0 +1,101 @@
+"""A served graph whose saga waits: for the next message, or for a provider."""
+
+import asyncio
+import uuid
+from datetime import timedelta
+from typing import Any, NotRequired
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import AgentState, before_agent
+from langchain_core.messages import BaseMessage, HumanMessage
+from langchain_core.outputs import ChatResult
+from typing_extensions import override
+
+from countermand import Countermand, Principal, Team
+from countermand.agents.conversation.workflow import ChatSession
+from countermand.servers.web.sagas import read_view
+from countermand.testing import until
+from tests.integration.application.test_long_runs import Bank
+from tests.support.own_graphs import Desk, Scripted
+from tests.support.providers.slow_bank import awaited
+
+
+class Obedient(Scripted):
+    """Takes the user's last message as its script."""
+
+    @override
+    def _generate(self, messages: list[BaseMessage], *args: object, **kwargs: object) -> ChatResult:
+        said = [message.text for message in messages if isinstance(message, HumanMessage)][-1]
+        return Scripted(script=said.split())._generate(messages)
+
+
+class Counted(AgentState[Any]):
+    runs: NotRequired[int]
+
+
+@before_agent(state_schema=Counted)
+def count_runs(state: Counted, _runtime: object) -> dict[str, Any]:
+    return {"runs": state.get("runs", 0) + 1}
+
+
+def serve(sagas: Countermand, *tools: Any, keep_open: timedelta | None = timedelta(hours=1)) -> Team:
+    middleware: list[Any] = [sagas.middleware(keep_open=keep_open), count_runs]
+    agent: Any = create_agent(Obedient(script=()), tools, middleware=middleware)
+    return sagas.serve(agent, name="travel")
+
+
+@pytest.mark.parametrize(
+    ("last", "user", "commits"),
+    [("commit_transaction:", "ada", True), ("book:car", "ada", False), ("commit_transaction:", "eve", False)],
+)
+def test_the_last_message_decides_about_all(
+    sagas: Countermand, desk: Desk, last: str, user: str, commits: bool
+) -> None:
+    bank = Bank(outbox=True)
+    team = serve(sagas, desk.book, *bank.tools)
+    chat = sagas.chat(team, principal=Principal(user="ada"))
+    for message in ("book:seat mail:a", "book:seat"):
+        assert "Nothing is final yet" in chat.say(message).text
+    assert (desk.booked, bank.log) == (["seat", "seat"], [])
+
+    turn = sagas.chat(team, session=chat.session, principal=Principal(user=user)).say(last)
+
+    ended = ("committed", [], ["mail a"], {"runs": 3}) if commits else ("compensated", [1, 0], [], {})
+    assert (turn.ending, desk.cancelled, bank.log, turn.graph_state) == ended
+
+
+async def test_silence_undoes_the_effects_and_the_state(sagas: Countermand, desk: Desk) -> None:
+    chat, client = sagas.chat(serve(sagas, desk.book, keep_open=timedelta(seconds=0.2))), await sagas.client()
+    await client.get_workflow_handle((await chat.asay("book:flight")).saga.id).result()
+
+    assert "no reply came by" in str(await client.get_workflow_handle(chat.session).query(ChatSession.context))
+    turn = await chat.asay("commit_transaction:")
+    assert (turn.ending, turn.graph_state, desk.booked) == ("no_effect", {"runs": 1}, [])
+    assert "Nothing is open" in turn.messages[1].text
+
+
+async def test_the_page_shows_a_pending_call_and_a_cancel_recalls_it(sagas: Countermand, desk: Desk) -> None:
+    bank, client = Bank(), await sagas.client()
+    chat = sagas.chat(serve(sagas, desk.book, *bank.tools))
+    opened = await chat.asay("book:flight")
+    paying = asyncio.create_task(chat.asay("pay:a"))
+    await awaited(client, opened.saga.id)
+
+    shown = (await read_view(client, f"{chat.session}/t2")).steps[-1].pending
+    paying.cancel()
+    await asyncio.wait([paying])
+
+    assert (shown and shown.url, desk.booked, bank.log) == ("https://bank.example", [], ["pay a", "recall p1"])
+
+
+async def test_a_line_neither_blocks_its_batch_nor_stays_open(sagas: Countermand, desk: Desk) -> None:
+    bank = Bank(poll_after=timedelta(seconds=0.1))
+    team, lines = serve(sagas, desk.book, *bank.tools), ["pay:a commit_transaction:", "book:hotel"]
+    batch = asyncio.create_task(sagas.arun_batch(lines, batch_id=uuid.uuid4().hex, team=team, concurrency=1))
+
+    await until(lambda: asyncio.to_thread(lambda: desk.cancelled))
+    bank.answer = {"receipt": 7}
+
+    assert [line.ending for line in await batch] == ["committed", "compensated"]
+    assert (bank.log, desk.booked) == (["pay a"], [])
