@@ -109,6 +109,9 @@ class TransactionBlock:
         if interrupts(error) and not transaction.ledger.paused:
             transaction.ledger.paused.append(_IN_NODE)
         report = await transaction.finish(failure, mode)
+        if transaction.unknown_end and isinstance(failure, Exception):
+            # The block's own error would say that it had no step.
+            raise transaction.unknown_end from failure
         if report and isinstance(failure, Exception | None) and not isinstance(failure, SagaRolledBack):
             raise SagaRolledBack(report) from failure or transaction.failure
 

@@ -353,6 +353,8 @@ class Countermand:
         return Transaction(self._running_engine(), terms, lease=self._lease, resume_within=self._resume_within)
 
     def _running_engine(self) -> Engine:
+        if self._engine is not None:
+            self._engine.check_not_forked()
         with self._starting:
             if self._engine is None or not self._engine.running:
                 self._engine = Engine(self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])

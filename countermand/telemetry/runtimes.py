@@ -1,6 +1,7 @@
 """Runtimes of Temporal's SDK: where its core writes its log, and where a worker serves its metrics."""
 
 import logging
+import os
 from functools import cache
 
 from temporalio.runtime import LogForwardingConfig, LoggingConfig, PrometheusConfig, Runtime, TelemetryConfig
@@ -20,6 +21,9 @@ class MetricsUnavailable(CountermandError):
 def silent_runtime() -> Runtime:
     """The runtime of clients."""
     return create_runtime()
+
+
+os.register_at_fork(after_in_child=silent_runtime.cache_clear)
 
 
 def create_runtime(*, metrics: str | None = None, forward_log: bool = False) -> Runtime:

@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from typing import TypeVar
 
 from temporalio import activity
+from temporalio.client import Client
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
@@ -99,14 +100,20 @@ async def _report(tool: str, call: StepContext, attempt: asyncio.Task[JsonObject
     if attempt.cancelled() or attempt.exception() is not None:
         return
     activity.logger.warning("%s (%s) had its effect after its attempt was given up", tool, call.step_key)
+    await report_late(activity.client(), LateResult(tool=tool, call=call, result=attempt.result()))
+
+
+async def report_late(client: Client, late: LateResult) -> None:
+    """Have an effect undone whose result its saga has missed. Keeps trying while Temporal is unreachable."""
+    call = late.call
     while True:
         try:
             # This activity's own queue may serve no workflows.
-            saga = await activity.client().get_workflow_handle(call.saga_id).describe()
+            saga = await client.get_workflow_handle(call.saga_id).describe()
             with suppress(WorkflowAlreadyStartedError):
-                await activity.client().start_workflow(
+                await client.start_workflow(
                     LATE_ATTEMPT,
-                    LateResult(tool=tool, call=call, result=attempt.result()),
+                    late,
                     id=f"{LATE}{call.step_key}/{call.attempt}",
                     task_queue=saga.task_queue,
                 )

@@ -5,6 +5,7 @@ values may be secrets, so a saga records only their names. Another process gets 
 user or tenant, and for the others a placeholder whose use fails the undo.
 """
 
+import inspect
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -59,7 +60,7 @@ class CallContext:
     def from_names(cls, tool: AnyTool, call: StepContext) -> Self:
         """As much of it as another process can know."""
         values = {
-            name: getattr(call.principal, field) if field else _Unknown(name.removeprefix(_SETTING))
+            name: getattr(call.principal, field) if field else _unknown(name.removeprefix(_SETTING))
             for name, field in call.context_names
         }
         settings = {name.removeprefix(_SETTING): values.pop(name) for name in [*values] if name.startswith(_SETTING)}
@@ -96,11 +97,8 @@ def with_call_context(tool: AnyTool) -> AnyTool:
 class _Unknown:
     """A value that only the calling process had. It can be logged, as a request's id is, but not used."""
 
-    def __init__(self, name: str) -> None:
-        self._name = name
-
     def __repr__(self) -> str:
-        modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe()))
         return "unknown" if any(module.partition(".")[0] in _LOGGERS for module in modules) else self._fail()
 
     def __bool__(self) -> bool:
@@ -108,13 +106,18 @@ class _Unknown:
 
     def _fail(self, *_operands: object) -> NoReturn:
         raise ToolUnavailable(
-            f"it uses {self._name!r} from its call's context, which this process does not have: make that value the "
+            f"it uses {type(self).__name__}, which this process does not have: make that value the "
             "principal's tenant or user, or set it in the undo",
             # The calling process may get the next attempt.
             retry_after=timedelta(milliseconds=200),
         )
 
     __getattr__ = __getitem__ = __eq__ = __hash__ = __add__ = __radd__ = _fail
+
+
+def _unknown(name: str) -> object:
+    # Code that only checks a value's type names that in its error.
+    return type(f"{name!r} of the call's context", (_Unknown,), {})()
 
 
 def _is_default(variable: ContextVar[object], value: object) -> bool:

@@ -64,6 +64,7 @@ class Transaction:
         keep_open: How long it waits for its thread's next message; None if it ends with its run or block.
         open_until: The end of that wait, once it has begun.
         takes_no_effects: Why it may only read, if so.
+        unknown_end: Why its rollback could not be awaited.
         aborted: Why its model has given it up.
     """
 
@@ -77,6 +78,7 @@ class Transaction:
         self.started, self.closed = False, False
         self.takes_no_effects = ""
         self.ended: Ended | None = None
+        self.unknown_end: CountermandError | None = None
         self.failure: BaseException | None = None
         self.running: set[object] = set()
         self.on_rollback: dict[object, Callable[[SagaReport, Mode], Awaitable[object]]] = {}
@@ -181,6 +183,7 @@ class Transaction:
                 if error is None:
                     raise
                 error.add_note(str(problem))
+                self.unknown_end = problem
         if self.ended is None:
             return self._without_saga(cause) if error is None else None
         report = self.ended.report

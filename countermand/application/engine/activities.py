@@ -12,7 +12,7 @@ from temporalio.exceptions import ApplicationError
 
 from countermand.application.engine.handoff import CALLER_LEFT, Handoff
 from countermand.saga.execution.activities import activities_of
-from countermand.saga.execution.late_attempts import LateAttempts
+from countermand.saga.execution.late_attempts import LateAttempts, LateResult
 from countermand.saga.model.activity_inputs import REFUSED, UNAVAILABLE, StepInput
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.workflow_ids import saga_id_of
@@ -64,7 +64,11 @@ class ToolActivities:
             first = activity.info().attempt == 1 and not step.repeated
             raise ApplicationError(CALLER_LEFT, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
         self._enter_application()
-        return await activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step)
+        tool = handoff.tool
+        output = await activities_of([tool], attempts=self._attempts)[tool.name](step)
+        if tool.undo and not (tool.repeatable or tool.probe or output.pending):
+            handoff.only_evidence = LateResult(tool=tool.name, call=step.call, result=output.result)
+        return output
 
     @activity.defn(dynamic=True)
     async def recorded(self, given: Sequence[RawValue]) -> object:

@@ -73,10 +73,19 @@ class Engine:
         """False once it is closed, and in a forked process."""
         return self._pid == os.getpid() and not self._stop.is_set()
 
+    def check_not_forked(self) -> None:
+        """Raise ``CountermandError`` in a copy of a connected process, whose locks and database handles are unsafe."""
+        if self._pid != os.getpid() and not self._stop.is_set():
+            raise CountermandError(
+                "this process was forked while Countermand was connected: call sagas.close() before the fork, "
+                "connect only after it (in a lifespan), or use the start method 'spawn'"
+            )
+
     def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
         """Run a coroutine on the engine's loop, without the caller's context variables."""
         if not self.running:
             work.close()
+            self.check_not_forked()
             raise CountermandError("this Countermand was closed while the transaction was open")
         future = contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._loop)
         if threading.current_thread() is self._thread:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from pydantic import BaseModel
 
+from countermand.saga.execution.late_attempts import LateResult
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import StepContext
 from countermand.tools.langchain.call_context import CallContext
@@ -24,7 +25,12 @@ class Attempt:
 
 
 class Handoff:
-    """The attempts at one call; used on the engine's loop. ``tool`` is the one for the activity to run."""
+    """The attempts at one call; used on the engine's loop.
+
+    Attributes:
+        tool: The tool for the activity to run.
+        only_evidence: The activity's result, if neither a key nor a probe could find its effect again.
+    """
 
     def __init__(self, definition: Definition, context: CallContext) -> None:
         self.context = context
@@ -33,6 +39,7 @@ class Handoff:
         self._offers: asyncio.Queue[Attempt | None] = asyncio.Queue()
         self._attempts: list[Attempt] = []
         self._closed = False
+        self.only_evidence: LateResult | None = None
 
     async def next(self) -> Attempt | None:
         """The next attempt, or None if there are no more."""

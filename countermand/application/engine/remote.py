@@ -17,8 +17,9 @@ from countermand.runtime.client import TemporalUnreachable
 from countermand.saga.driven.application import ApplicationSaga, Pause, Progress
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
+from countermand.saga.execution.late_attempts import LateResult, report_late
 from countermand.saga.history.requests import if_found
-from countermand.saga.model.types import Cause, CauseKind, PendingStep, SagaReport, SagaState
+from countermand.saga.model.types import Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, REVOKE
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.recover import recover
@@ -61,12 +62,19 @@ class RemoteSaga:
             reply = await self._request(lambda driven: driven.call(request))
         except WorkflowFailureError:
             reply = Reply(ended=self._terminated())
+        except TemporalUnreachable:
+            await self._hand_in(handoff.only_evidence)
+            raise
         finally:
             del activities.handoffs[request.id]
             self._calls.pop(handoff).set()
             await handoff.close()
         if reply.ended is not None:
             self._release(reply.ended)
+            left, evidence = reply.ended.report.residuals, handoff.only_evidence
+            in_doubt = {residual.key for residual in left if residual.status is ResidualStatus.IN_DOUBT}
+            if evidence and evidence.call.step_key in in_doubt:
+                await self._hand_in(evidence)
         return reply
 
     async def begin(self) -> None:
@@ -134,6 +142,13 @@ class RemoteSaga:
         finally:
             self._release(ended)
         return ended
+
+    async def _hand_in(self, evidence: LateResult | None) -> None:
+        """In the background, deliver a result that an outage has kept from the saga, so that it needs no person."""
+        if evidence is not None:
+            delivery = asyncio.create_task(report_late(await self._engine.client(), evidence))
+            self._engine.before_exit[delivery] = lambda: delivery
+            delivery.add_done_callback(self._engine.before_exit.pop)
 
     async def _after_revocation(self, progress: Progress) -> Progress:
         """A run that is replayed must not get the results of calls that were revoked since."""

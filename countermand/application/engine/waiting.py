@@ -20,7 +20,12 @@ class Mode(Enum):
 
     async def wait(self, future: Future[T]) -> T:
         """The result of work in another thread, which continues if the caller is cancelled."""
-        return future.result() if self is Mode.SYNC else await asyncio.shield(asyncio.wrap_future(future))
+        if self is Mode.SYNC:
+            return future.result()
+        outcome = asyncio.wrap_future(future)
+        # Otherwise asyncio logs the error that a cancelled caller has not read.
+        outcome.add_done_callback(lambda _: outcome.cancelled() or outcome.exception())
+        return await asyncio.shield(outcome)
 
     async def call(
         self, sync: Callable[P, T], asynchronous: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
