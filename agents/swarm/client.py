@@ -13,6 +13,7 @@ from countermand.agents.swarm.amendments import Amendment, amend
 from countermand.agents.swarm.batch_file import MAX_LINES, BadLine
 from countermand.agents.swarm.batch_store import load_lines, split_into_pages, store_pages
 from countermand.agents.swarm.ended_attempts import EndedAttempt, EndedAttempts
+from countermand.agents.swarm.late_rollbacks import find_late_rollbacks, up_to_date
 from countermand.agents.swarm.line import Line, saga_id
 from countermand.agents.swarm.line_results import LineEnd, end_if_closed
 from countermand.agents.swarm.state import MAX_ATTEMPTS, SwarmState, SwarmStatus, status_of
@@ -29,7 +30,7 @@ from countermand.agents.swarm.status import (
     read_swarm,
     read_swarm_with_retries,
 )
-from countermand.agents.swarm.workflow import Swarm
+from countermand.agents.swarm.workflow import ENDED_PER_QUERY, Swarm
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.model.errors import CountermandError
@@ -97,7 +98,7 @@ async def start(client: Client, batch_id: str, lines: Sequence[Line], settings: 
         else:
             amendment = await _amendment(client, known, lines)
             ref, pages = split_into_pages(batch_id, amendment.lines)
-            known = await _with_unrecorded_ends(client, known, amendment)
+            known = await up_to_date(client, await _with_unrecorded_ends(client, known, amendment))
             last = known.ended.last()
             if refused := amendment.refused(batch_id, last):
                 raise AlreadyPlaced(refused)
@@ -132,10 +133,10 @@ async def resume(client: Client, batch_id: str, *, retry: bool, task_queue: str)
     if isinstance(known, SwarmStatus):
         if retry:
             failed = sum(lines for state, lines in known.states.items() if not state.placed)
-            _check_attempts(batch_id, known.attempts + failed)
+            _check_attempts(batch_id, known.attempts + failed + await _report_late_rollbacks(client, known))
         await handle_of(client, batch_id).signal(Swarm.retry if retry else Swarm.resume)
         return True
-    state = known.resumed(retry=retry)
+    state = (await up_to_date(client, known)).resumed(retry=retry)
     if not state.waiting:
         return False
     await _start(client, state, task_queue=task_queue)
@@ -169,7 +170,7 @@ async def status(client: Client, batch_id: str) -> SwarmStatus:
     known = await read_swarm(client, batch_id)
     if known is None:
         raise NoSuchSwarm(batch_id)
-    return status_of(known) if isinstance(known, SwarmState) else known
+    return status_of(await up_to_date(client, known)) if isinstance(known, SwarmState) else known
 
 
 async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[SwarmStatus, tuple[EndedAttempt, ...]]]:
@@ -186,6 +187,8 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[SwarmStat
             if isinstance(known, SwarmStatus):
                 ended = await handle.query(Swarm.ended, seen, rpc_timeout=QUERY_TIMEOUT)
             else:
+                # Attempts that were yielded before must agree with the last status.
+                known = await up_to_date(client, known) if known and not seen else known
                 ended = known.ended.part(seen) if known else ()
         except (SwarmUnresponsive, RPCError, WorkflowQueryFailedError):
             # No worker is available, or the swarm is continuing as new.
@@ -199,6 +202,14 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[SwarmStat
         if isinstance(known, SwarmState) or (now.stopped and not now.running and seen >= now.attempts):
             return
         await asyncio.sleep(POLL_INTERVAL.total_seconds())
+
+
+async def _report_late_rollbacks(client: Client, known: SwarmStatus) -> int:
+    """Bring a running swarm up to date; returns how many more lines it can retry."""
+    rollbacks, handle = await find_late_rollbacks(client, known), handle_of(client, known.batch.id)
+    for first in range(0, len(rollbacks), ENDED_PER_QUERY):
+        await handle.signal(Swarm.rolled_back, rollbacks[first : first + ENDED_PER_QUERY])
+    return len(rollbacks)
 
 
 async def _amendment(client: Client, known: SwarmStatus | SwarmState, lines: Sequence[Line]) -> Amendment:
@@ -224,6 +235,7 @@ async def _end_to_amend(client: Client, known: SwarmStatus, amendment: Amendment
         SwarmConflict: The file changes the lines, but the swarm is running.
         AlreadyPlaced: See ``start``.
     """
+    await _report_late_rollbacks(client, known)
     last = (await read_ended_attempts(client, known)).last()
     if refused := amendment.refused(known.batch.id, last):
         raise AlreadyPlaced(refused)

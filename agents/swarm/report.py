@@ -17,8 +17,9 @@ from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.serving import tools_of
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Cause, CauseKind, Frozen, Outcome, Residual, SagaReport, SagaState
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.sagas import read_saga, read_state
 
 
 class LineReport(Frozen):
@@ -176,7 +177,7 @@ async def _report_line(
 ) -> ReportLine:
     sagas = [saga_id(batch_id, line, attempt.attempt) for attempt in attempts]
     results = [await _read_saga(client, saga, attempt.state) for saga, attempt in zip(sagas, attempts, strict=True)]
-    money = [money_moved(result, tools_of(client)) for _, result in results if result]
+    money = [_money(report, result, tools_of(client)) for report, result in results if result]
     report, result = results[-1]
     execution = executions.get(sagas[-1])
     return ReportLine(
@@ -196,6 +197,13 @@ async def _report_line(
         returned=_total(returned for _, returned in money),
         residuals=report.residuals,
     )
+
+
+def _money(report: SagaReport, result: TurnResult, tools: Toolset) -> tuple[Amounts, Amounts]:
+    """What a saga took and returned, including the refunds of a rollback that finished after its line."""
+    taken, returned = money_moved(result, tools)
+    finished_later = report.state is SagaState.COMPENSATED and result.saga.state is not SagaState.COMPENSATED
+    return taken, taken if finished_later else returned
 
 
 def _failed_tool(report: SagaReport) -> str:
@@ -219,9 +227,10 @@ async def _read_saga(client: Client, saga: str, state: Ending) -> tuple[SagaRepo
         detail = await read_saga(client, saga)
         fields = detail.model_dump(include={"cause", "cancelled", "residuals"})
         return SagaReport.model_validate(fields | {"id": saga, "state": detail.state or state}), None
-    if result.saga.state is SagaState.COMPENSATING:
+    unsettled = result.saga.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+    if unsettled and await read_state(client, saga) is not result.saga.state:
         # The rollback continued after the line had ended.
         detail = await read_saga(client, saga)
-        if detail.state not in {None, SagaState.COMPENSATING}:
+        if detail.state is not None:
             return result.saga.model_copy(update={"state": detail.state, "residuals": detail.residuals}), result
     return result.saga, result

@@ -5,12 +5,13 @@ The field names are part of the histories of running swarms: never rename them.
 
 import math
 from collections import Counter
+from collections.abc import Iterable
 from typing import Self
 
 from pydantic import Field
 
 from countermand.agents.swarm.batch_pages import BatchRef
-from countermand.agents.swarm.ended_attempts import EndedAttempts, EndedField
+from countermand.agents.swarm.ended_attempts import EndedAttempt, EndedAttempts, EndedField
 from countermand.agents.swarm.line_results import Amounts
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.batch_waits import LineWait
@@ -42,6 +43,13 @@ class StopAfter(Frozen):
         """Whether ``failed`` of ``lines`` lines are enough to pause."""
         limit = self.lines if self.percent is None else math.ceil(lines * self.percent / 100)
         return limit is not None and failed >= limit
+
+
+class LateRollback(Frozen):
+    """An attempt that was undone completely only after it had ended, and the money that this returned."""
+
+    attempt: EndedAttempt
+    returned: Amounts
 
 
 class SwarmState(Frozen):
@@ -80,6 +88,19 @@ class SwarmState(Frozen):
         withdrawn = {*self.withdrawn}
         last = self.ended.last_states.items()
         return [place for place, state in last if state in _WITHOUT_EFFECT and place not in withdrawn]
+
+    def after(self, rollbacks: Iterable[LateRollback]) -> Self:
+        """The state with these attempts as compensated; those that already are don't count again."""
+        refunds = {rollback.attempt: rollback.returned for rollback in rollbacks}
+        if not refunds:
+            return self
+        returned, states = Counter(self.returned), [*self.ended.states]
+        for index, attempt in enumerate(self.ended):
+            if attempt in refunds:
+                states[index] = Ending.COMPENSATED
+                returned.update(refunds[attempt])
+        ended = EndedAttempts([*self.ended.places], [*self.ended.numbers], states)
+        return self.model_copy(update={"ended": ended, "returned": dict(returned)})
 
     def resumed(self, *, retry: bool) -> Self:
         """The state to start the swarm with again; with ``retry`` its failed lines are tried again."""

@@ -15,7 +15,7 @@ from countermand.agents.swarm.batch_pages import Page, fetch_page
 from countermand.agents.swarm.ended_attempts import EndedAttempt
 from countermand.agents.swarm.line import Line, saga_id
 from countermand.agents.swarm.line_results import TERMINATED, LineEnd, end_of, wait_for_end
-from countermand.agents.swarm.state import MAX_PENDING, SwarmState, SwarmStatus, status_of
+from countermand.agents.swarm.state import MAX_PENDING, LateRollback, SwarmState, SwarmStatus, status_of
 from countermand.agents.turn.batch_waits import LINE_WAITS, LineWait
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.relay import start_turn
@@ -106,6 +106,12 @@ class Swarm:
         due = {waiting.place for waiting in self._again} | self._running.keys()
         self._again.extend(self._next_attempts(place for place in self._state().failures() if place not in due))
         self.resume()
+
+    @workflow.signal(name="countermand.rolled_back")
+    def rolled_back(self, rollbacks: list[LateRollback]) -> None:
+        """Record that nothing remains of lines that had ended with residuals."""
+        state = self._state().after(rollbacks)
+        self._ended, self._returned = state.ended, Counter(state.returned)
 
     @workflow.signal(name=LINE_WAITS)
     def line_waits(self, saga: str, wait: LineWait | None) -> None:

@@ -10,11 +10,13 @@ from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Self, cast
+from typing import Any, Self, cast
 
+from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
 from temporalio.client import Client
 from temporalio.worker import Interceptor
 
+from countermand._env_file import load_env_file
 from countermand.agents.conversation.client import Chat
 from countermand.agents.models.files import grant_model
 from countermand.agents.models.names import check_model_name, with_absolute_paths
@@ -35,8 +37,8 @@ from countermand.application.engine.waiting import Mode, blocking
 from countermand.application.graphs.instrumentation import instrument
 from countermand.application.graphs.middleware import SagaMiddleware, marker_within
 from countermand.application.graphs.open_sagas import OpenSagaMiddleware
+from countermand.application.turns.entrypoints import as_chat_graph
 from countermand.application.turns.host import GraphHost
-from countermand.application.turns.state import ChatGraph
 from countermand.runtime.approver import options_of
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.plan import Plan
@@ -87,6 +89,8 @@ class Countermand:
         name = _default_name() if name is None else _checked_id("name", name)
         if not all(type(time) is timedelta and time > timedelta() for time in (lease, resume_within)):
             raise ValueError(f"lease is {lease!r} and resume_within is {resume_within!r}: pass positive timedeltas")
+        if settings is None:
+            load_env_file()
         self.settings, self.activities = settings or Settings(), ToolActivities()
         self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
         self.task_queue = f"{self.settings.task_queue}-app-{name}"
@@ -149,11 +153,12 @@ class Countermand:
         instrument()
         return TransactionBlock(self._begin, Terms(principal, policy, on_refusal, keep_open))
 
-    def serve(self, graph: ChatGraph, *, name: str, policy: Policy | None = None) -> Team:
+    def serve(self, graph: Pregel[Any, Any, Any, Any], *, name: str, policy: Policy | None = None) -> Team:
         """Let this process answer conversations and batches with a graph until it closes, as ``--graph`` does.
 
         Args:
-            graph: A compiled graph with ``messages``. It runs on an event loop of its own, without its checkpointer.
+            graph: A compiled graph with ``messages``, or an ``@entrypoint`` that takes a text or messages. It runs on
+                an event loop of its own, without its checkpointer.
             name: The same in all processes that serve this graph.
             policy: By default that of its middleware.
 
@@ -166,7 +171,7 @@ class Countermand:
         """
         instrument()
         served, marker = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), marker_within(graph)
-        host, engine = GraphHost(graph, served.run_queue, self._begin), self._running_engine()
+        host, engine = GraphHost(as_chat_graph(graph), served.run_queue, self._begin), self._running_engine()
         engine.submit(host.start(engine, self.settings)).result()
         terms = marker.terms if marker else Terms(None, None, None)
         return Team(agents=(), graph=served, policy=policy or terms.policy or Policy(), keep_open=terms.keep_open)

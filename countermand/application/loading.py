@@ -16,6 +16,8 @@ from countermand.application.graphs.middleware import marker_within
 from countermand.application.turns.state import ChatGraph
 from countermand.saga.model.errors import CountermandError
 
+_PROJECT = Path("langgraph.json")
+
 
 class _Entry(BaseModel):
     path: str
@@ -31,6 +33,7 @@ class _Project(BaseModel):
 
 def load_application(name: str) -> Countermand:
     """The ``Countermand`` that a command names as ``module:attribute``. Raises ``CountermandError``."""
+    _prepare_current_folder()
     sagas = import_named(name, "the command")
     if not isinstance(sagas, Countermand):
         raise CountermandError(f"{name!r} is not a Countermand: name the module and its variable, as in app:sagas")
@@ -47,9 +50,11 @@ def load_graph(chosen: str) -> tuple[Countermand, ChatGraph, str]:
     Raises:
         CountermandError: It is not found, or has no ``Countermand``.
     """
+    if ":" in chosen:
+        _prepare_current_folder()
     place, _, attribute = (chosen if ":" in chosen else _look_up(chosen)).rpartition(":")
     module = _module_at(Path(place).resolve()) if place.endswith(".py") else place
-    graph: Any = import_named(f"{module}:{attribute}", "it")
+    graph: Any = import_named(f"{module}:{attribute}", "--graph" if ":" in chosen else "langgraph.json")
     if inspect.isfunction(graph) and not (inspect.signature(graph).parameters or inspect.iscoroutinefunction(graph)):
         graph = graph()
     graph = cast("Any", graph).compile() if isinstance(graph, StateGraph) else graph
@@ -64,7 +69,25 @@ def load_graph(chosen: str) -> tuple[Countermand, ChatGraph, str]:
 
 
 def _look_up(chosen: str) -> str:
-    file = Path(chosen if chosen.endswith(".json") else "langgraph.json")
+    file = Path(chosen) if chosen.endswith(".json") else _PROJECT
+    graphs = _prepare_project(file).graphs
+    entries = [entry for name, entry in graphs.items() if name == chosen or chosen.endswith(".json")]
+    if len(entries) != 1:
+        raise CountermandError(f"--graph: choose one of the graphs in {file}: {', '.join(graphs)}")
+    target = entries[0] if isinstance(entries[0], str) else entries[0].path
+    return str(file.parent / target) if ".py:" in target else target
+
+
+def _prepare_current_folder() -> None:
+    """Give the application the same variables, such as its model's key, however a command names it."""
+    if _PROJECT.is_file():
+        _prepare_project(_PROJECT)
+    else:
+        load_dotenv(".env")
+
+
+def _prepare_project(file: Path) -> _Project:
+    """Read a project's file, set its variables, and make its folders importable."""
     try:
         project = _Project.model_validate_json(file.read_bytes())
     except OSError as error:
@@ -72,16 +95,12 @@ def _look_up(chosen: str) -> str:
     except ValidationError as error:
         problem = error.errors()[0]
         raise CountermandError(f"{file}: {'.'.join(map(str, problem['loc']))}: {problem['msg']}") from error
-    entries = [entry for name, entry in project.graphs.items() if name == chosen or chosen.endswith(".json")]
-    if len(entries) != 1:
-        raise CountermandError(f"choose one of the graphs in {file}: {', '.join(project.graphs)}")
     if isinstance(project.env, str):
         load_dotenv(file.parent / project.env)
     else:
         os.environ.update((project.env or {}) | dict(os.environ))
     sys.path += [str((file.parent / folder).resolve()) for folder in project.dependencies if folder.startswith(".")]
-    target = entries[0] if isinstance(entries[0], str) else entries[0].path
-    return str(file.parent / target) if ".py:" in target else target
+    return project
 
 
 def _module_at(file: Path) -> str:

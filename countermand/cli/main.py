@@ -16,8 +16,9 @@ from importlib.metadata import entry_points, version
 from inspect import BoundArguments, iscoroutinefunction
 from typing import TYPE_CHECKING, cast
 
-from cyclopts import App, CycloptsError, Parameter, UnknownCommandError
+from cyclopts import App, CycloptsError, Group, Parameter, UnknownCommandError, UnusedCliTokensError
 
+from countermand._env_file import load_env_file
 from countermand._extras import install_command
 from countermand.cli.options.secrets_folder import load_secrets
 from countermand.cli.terminal import interruption
@@ -38,18 +39,30 @@ if TYPE_CHECKING:
 
 app = App(
     name="countermand",
-    help="""Run teams of LLM agents whose tool calls are steps of sagas: committed, or undone in reverse order.
+    help="""Run your LLM agent's tool calls as sagas: committed, or undone in reverse order.
 
-Example: countermand chat""",
+Example: countermand chat --graph app:agent""",
+    group_commands="Other",
     help_epilogue=EXIT_CODES,
     version=lambda: version("countermand"),
     default_parameter=Parameter(negative=(), show_default=lambda value: str(value) if value else None),
 )
+_GROUPS = {
+    name: group
+    for title, names in (
+        ("Run agents", "chat swarm web gateway"),
+        ("Inspect and decide", "saga approvals audit recover reconcile forget"),
+        ("Develop and test", "replay tool drill agents new-pack"),
+        ("Run servers", "up down worker setup doctor upgrade token cache codec"),
+    )
+    for group in [Group.create_ordered(title)]
+    for name in names.split()
+}
 # The help texts are here so that the overview does not import the commands.
 for _place, _help in (
     (
         "chat.command:chat",
-        """Chat with a team of agents. Each turn is one saga: committed, or undone completely.
+        """Chat with your graph, a team or the demo agent. Each message is one saga.
 
         The exit code is that of the worst turn; 5 if no turn had an effect, for example because it only quoted a price.
 
@@ -111,7 +124,7 @@ for _place, _help in (
     ),
     (
         "agents:agents",
-        """Show a team's agents, their tools, limits and handoffs.
+        """Show a built-in team: its agents, tools, limits and handoffs.
 
         Example: countermand agents show --team four
         """,
@@ -144,7 +157,7 @@ for _place, _help in (
         "replay:replay",
         """Record sagas as bundles, and check that the current code still replays them.
 
-        Example: countermand replay check tests/integration/testing/replay/bundles/*.json
+        Example: countermand replay check order.json
         """,
     ),
     (
@@ -176,7 +189,7 @@ for _place, _help in (
     ),
     (
         "setup:setup",
-        """Prepare your own Temporal server: create the search attribute and the janitor's schedule.
+        """Prepare your own Temporal server: create the search attributes and the janitor's schedule.
 
         The command can be repeated safely.
 
@@ -237,7 +250,8 @@ for _place, _help in (
         """,
     ),
 ):
-    app.command(f"countermand.cli.commands.{_place}", name=_place.partition(":")[2].replace("_", "-"), help=_help)
+    _name = _place.partition(":")[2].replace("_", "-")
+    app.command(f"countermand.cli.commands.{_place}", name=_name, help=_help, group=_GROUPS[_name])
 for _entry in entry_points(group="countermand.commands"):
     _entry.load()(app)
 
@@ -254,6 +268,8 @@ def run(arguments: list[str] | None = None, *, ready: Callable[[], None] = lambd
         check_arguments(given)
         load_secrets(os.environ)
         check_environment(os.environ)
+        load_env_file()
+        load_secrets(os.environ)  # .env may name the folder
         command, bound, _ = app.parse_args(given, exit_on_error=False, print_error=False)
         ready()
         code = _run(command, bound)
@@ -318,6 +334,9 @@ def _describe(error: Exception) -> tuple[int, *tuple[str, ...]]:
 
 
 def _describe_usage(error: CycloptsError | CommandError) -> str:
+    if isinstance(error, UnusedCliTokensError) and error.unused_tokens:
+        command = " ".join(("countermand", *(error.command_chain or ())))
+        return f"unexpected argument {error.unused_tokens[0]!r}: see {command} --help"
     if not isinstance(error, UnknownCommandError) or error.app is not app or not error.unused_tokens:
         return str(error)
     # Cyclopts' own message would import all commands, which takes seconds.

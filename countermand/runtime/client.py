@@ -121,7 +121,8 @@ async def _connect(
     except RPCError as error:
         if error.status == RPCStatusCode.NOT_FOUND:
             raise TemporalUnreachable(
-                f"Temporal at {host} has no namespace {namespace!r}: create it, or set COUNTERMAND_NAMESPACE"
+                f"Temporal at {host} has no namespace {namespace!r}: create it with `temporal operator namespace "
+                f"create -n {namespace} --retention 7d --address {host}`, or set COUNTERMAND_NAMESPACE"
             ) from error
         raise TemporalUnreachable(f"Temporal at {host} rejected the connection: {error.message}") from error
     except (RuntimeError, TimeoutError) as error:

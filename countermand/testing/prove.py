@@ -22,7 +22,7 @@ from countermand.application.front_door import Countermand
 from countermand.saga.model.errors import SagaRolledBack
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, Outcome, SagaReport, SagaState
+from countermand.saga.model.types import Effect, Outcome, ResidualStatus, SagaReport, SagaState
 from countermand.saga.planned import PlannedSaga
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.residuals import settled
@@ -37,6 +37,11 @@ Stage = Callable[[], object]
 Snapshot = Callable[[], Mapping[str, object] | Awaitable[Mapping[str, object]]]
 _Subject = tuple[Client, Callable[[], Awaitable[SagaReport]]]
 """A client, and a function that runs the saga once."""
+
+_IN_DOUBT = (
+    "To undo a call whose response is lost, give its tool an idempotency_key and an undo by key, or a probe. "
+    "To leave such calls to a person, pass moments=[Moment.CANCEL, Moment.KILL]."
+)
 
 
 async def prove_rollback(
@@ -75,6 +80,7 @@ async def prove_rollback(
 
         await prove_rollback(sagas, lambda: agent.invoke(request), stage=airline.reset, snapshot=airline.bookings)
     """
+    __tracebackhide__ = True  # pytest shows the failure in the caller's test
     injector = FaultInjector(replaceable=isinstance(env, SagaEnv))
     if isinstance(env, SagaEnv) and isinstance(what, str):
         given = TurnInput(text=what, model=model, team=team or pack_of(env.client).default_team(), confirmed=True)
@@ -99,6 +105,7 @@ async def prove_rollback(
             raise AssertionError(f"without a fault, the saga must commit, but it is {whole.state}: {cause}")
         points = [point for point in _points(whole, await tools_for(client, whole.id)) if point.moment in moments]
         leaks: list[str] = []
+        in_doubt = False
         for point in points:
             report, changed = await trial(point)
             where = f"step {point.step_no} ({point.tool}), {point.moment}"
@@ -107,9 +114,11 @@ async def prove_rollback(
                 raise AssertionError(f"{where}: not reached ({cause}): make the saga possible again in stage=")
             if report.state is not SagaState.COMPENSATED or changed:
                 left = changed or "; ".join(residual.message for residual in report.residuals)
+                in_doubt |= any(residual.status is ResidualStatus.IN_DOUBT for residual in report.residuals)
                 leaks.append(f"{where}: the saga is {report.state}; {left}")
     if leaks:
-        raise AssertionError("the rollback left effects behind:\n" + "\n".join(leaks))
+        advice = [_IN_DOUBT] if in_doubt else []
+        raise AssertionError("\n".join(["the rollback left effects behind:", *leaks, *advice]))
     return points
 
 

@@ -48,7 +48,7 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
             dev_server_existing_path=program,
             # Its banner would be printed to standard output, which is for results.
             dev_server_extra_args=[*LOW_LATENCY, "--output", "none"],
-            dev_server_log_level="error",
+            dev_server_log_level="never",  # it logs an error for each poll that a stopping worker cancels
             dev_server_startup_timeout=_START_TIMEOUT,
             search_attributes=SEARCH_ATTRIBUTES,
             plugins=[plugin or CountermandPlugin(load_tools(Settings().tools))],

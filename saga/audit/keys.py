@@ -105,7 +105,10 @@ def load_signer(folder: Path, environment: Mapping[str, str] = os.environ) -> Lo
         path = folder / KEY_FILE
         source = str(path)
         if not path.exists():
-            raise AuditError(f"no audit key: set {KEY_VARIABLE} to an Ed25519 key in PEM, or put one in {path}")
+            raise AuditError(
+                f"no audit key: set {KEY_VARIABLE} to the output of `openssl genpkey -algorithm ed25519`, "
+                f"or save that as {path}"
+            )
         pem = path.read_bytes()
     try:
         private = load_pem_private_key(pem, password=None)

@@ -1,6 +1,7 @@
 """Lists sagas, and reads one saga with its steps."""
 
 from collections.abc import Collection
+from contextlib import suppress
 from datetime import datetime, timedelta
 
 from pydantic import Field
@@ -15,6 +16,7 @@ from temporalio.client import (
 from temporalio.common import QueryRejectCondition
 from temporalio.service import RPCError
 
+from countermand.saga.audit.errors import AuditError
 from countermand.saga.execution.residuals import ResidualsReport
 from countermand.saga.history.closed import read_closed, why_gone
 from countermand.saga.history.ledgers import all_steps, describe_workflow, predates_saga, quoted
@@ -185,6 +187,11 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     else:
         report = await read_report(client, last.id)
     state = last.typed_search_attributes.get(SAGA_STATE)
+    # Without a worker to answer the query, the record still has the cause and the residuals.
+    closed = None
+    with suppress(AuditError):
+        closed = None if report else await read_closed(client, saga_id)
+    outcome = report or (closed if closed and closed.state == state else None)
     # No history shows that an undo is no longer retried.
     failed = {step.key for step in report.steps if step.compensation is Compensation.FAILED} if report else set[str]()
     steps = [
@@ -197,14 +204,21 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
         running=any(
             execution.status is WorkflowExecutionStatus.RUNNING and execution.id == saga_id for execution in executions
         ),
-        cause=report.cause if report else None,
+        cause=outcome.cause if outcome else None,
         cancelled=report.cancelled if report else False,
-        residuals=report.residuals if report else (),
+        residuals=outcome.residuals if outcome else (),
         pending=report.pending if report else (),
         approvals=report.approvals if report else (),
         lock_waits=report.lock_waits if report else (),
         steps=tuple(steps),
     )
+
+
+async def read_state(client: Client, saga_id: str) -> SagaState | None:
+    """A saga's current state, which needs no worker; None if Temporal does not have it."""
+    executions = await _workflows_of(client, saga_id)
+    state = executions[-1].typed_search_attributes.get(SAGA_STATE) if executions else None
+    return SagaState(state) if state else None
 
 
 async def _from_record(client: Client, saga_id: str) -> SagaDetail:

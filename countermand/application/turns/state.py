@@ -25,10 +25,9 @@ class StateCodec:
     """Carries the keys of a graph's input from turn to turn. Raises ``CountermandError`` if it has no messages."""
 
     def __init__(self, graph: ChatGraph) -> None:
-        builder = getattr(graph, "builder", None)
-        keys: set[str] = {*builder.schemas[builder.input_schema]} & graph.channels.keys() if builder else set()
+        keys = {*graph.builder.schemas[graph.builder.input_schema]} & graph.channels.keys()
         if "messages" not in keys:
-            raise CountermandError("to hold a conversation, it must be a compiled StateGraph with 'messages' as input")
+            raise CountermandError("to hold a conversation, the graph must have 'messages' as input")
         self._channels: dict[str, Any] = {key: graph.channels[key] for key in keys - {"messages"}}
         self._context = get_type_hints(graph.context_schema) if graph.context_schema else None
 

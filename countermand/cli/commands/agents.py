@@ -12,6 +12,7 @@ from countermand.cli.terminal.console import COMMITTED, Json, print_json, stderr
 from countermand.saga.model.guarantee import guarantee_of
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, Limit
+from countermand.saga.model.wording import counted
 from countermand.saga.policy.model_budgets import Budget
 from countermand.saga.policy.ownership import unchecked_ids
 from countermand.settings import Settings
@@ -94,6 +95,6 @@ def _row(agent: Agent) -> list[str]:
 
 
 def _format_limit(limit: Limit) -> str:
-    count = [] if limit.count is None else [f"{limit.count} times"]
+    count = [] if limit.count is None else [counted(limit.count, "call")]
     money = [] if limit.money is None else [str(limit.money)]
     return ", ".join(count + money)

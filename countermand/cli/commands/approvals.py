@@ -40,7 +40,7 @@ async def list_(*, json_output: Json = False) -> int:
             "\n".join([request.rule, *request.origins]),
             request.expires.isoformat(timespec="seconds"),
         )
-    stdout().print(table)
+    stdout().print(table if waiting else "No call is waiting for approval.")
     return COMMITTED
 
 

@@ -9,6 +9,7 @@ from pydantic import ValidationError
 from rich.table import Table
 
 from countermand.agents.turn.saga_usage import usage_in
+from countermand.cli.options.graphs import serve_local_undos
 from countermand.cli.options.sagas import By, SagaId, checked_id, temporal_client
 from countermand.cli.terminal.console import (
     COMMITTED,
@@ -68,12 +69,12 @@ async def list_(
     if json_output:
         print_json([line.model_dump(mode="json") for line in lines])
         return COMMITTED
-    table = Table("saga", "state", "running", "started", "seconds")
+    table = Table("saga", "state", "running", "started (UTC)", "seconds")
     for line in lines:
         seconds = f"{(line.closed - line.started).total_seconds():.2f}" if line.closed else ""
         running = "yes" if line.running else ""
-        table.add_row(line.id, line.state, running, line.started.isoformat(timespec="seconds"), seconds)
-    stdout().print(table)
+        table.add_row(line.id, line.state, running, f"{line.started:%Y-%m-%d %H:%M:%S}", seconds)
+    stdout().print(table if lines else "No sagas found.")
     if janitor.problem:
         stderr().print(f"warning: {janitor.problem}", style="yellow")
     return COMMITTED
@@ -135,8 +136,8 @@ def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str
 
 
 _WAITING = (
-    "Still undoing. Is the worker running that served this saga? For your own graph, that is the application or "
-    "'countermand worker app:sagas'; for the MCP gateway, the gateway or 'countermand gateway worker'."
+    "Still waiting. This needs a process that has the saga's tools: your application, 'countermand worker app:sagas', "
+    "or for the MCP gateway 'countermand gateway worker'."
 )
 
 
@@ -165,12 +166,13 @@ async def resolve(
     if len(chosen) != 1:
         raise CommandError("choose exactly one of --retry, --done-by-hand and --give-up", USAGE)
     decision = Decision(step_no=step, choice=chosen[0], by=by or getpass.getuser(), reason=reason)
+    serve_local_undos()
     async with temporal_client() as client:
         tools = await tools_for(client, saga_id)
         for known in await all_steps(client, saga_id):
             # Fail here if a pack is missing: a worker without it would never respond.
             tools.named(known.tool)
-        decided = await decide(client, saga_id, decision, load_approver(Settings()))
+        decided = await with_hint(stderr(), _WAITING, decide(client, saga_id, decision, load_approver(Settings())))
     if json_output:
         print_json(decided.model_dump(mode="json"))
     else:
@@ -224,6 +226,7 @@ async def revoke(
     Example: countermand saga revoke chat-1a2b3c4d/t2
     """
     who = checked_id("--by", by or getpass.getuser())
+    serve_local_undos()
     async with temporal_client() as client:
         revoking = revoke_saga(client, saga_id, by=who, actor=f"operator:{who}", reason=reason)
         report = await with_hint(stderr(), _WAITING, revoking)

@@ -1,5 +1,6 @@
 """The option ``--graph``: the command's own process serves the user's graph."""
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, NamedTuple
 
@@ -52,7 +53,23 @@ def choose_responder(graph: str | None, team: str | None = None, model: str | No
     try:
         sagas, loaded, name = load_graph(graph)
     except CountermandError as error:
-        raise CommandError(f"--graph: {error}", USAGE) from error
+        raise CommandError(str(error), USAGE) from error
     at_exit.callback(sagas.close)
     print_progress(f"Starting {name} …")
     return Responder(sagas.settings, sagas.tools, sagas.task_queue, sagas.serve(loaded, name=name), "")
+
+
+def serve_local_undos() -> None:
+    """On embedded servers, run the undos of the project in the current folder until the process exits.
+
+    On a cluster, its workers run them: an operator's copy of the project may be configured for other providers.
+    """
+    if not (Settings().embedded and Path(_PROJECT).is_file()):
+        return
+    from countermand.application.loading import load_graph  # noqa: PLC0415 - it loads LangChain's agents
+
+    # The saga may belong to something else; if not, the command says which worker it waits for.
+    with suppress(CountermandError):
+        sagas, _, _ = load_graph(_PROJECT)
+        if sagas.settings.embedded:
+            at_exit.enter_context(sagas)

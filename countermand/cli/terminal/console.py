@@ -38,10 +38,8 @@ PARTLY_COMPENSATED = 8
 BROKEN_PIPE = 141
 
 EXIT_CODES = (
-    "Exit codes: 0 committed or done, 1 error, 2 usage, 3 compensated, 4 needs attention, 5 no effect, 6 still "
-    "rolling back, 7 open for the next message, 8 revoked except for its irreversible steps. If stopped by a "
-    "signal, 128 plus its number: 130 Ctrl-C, 143 SIGTERM, 129 terminal closed, 141 output closed. Servers (up, "
-    "worker, serve) exit with 0 when stopped."
+    "Exit codes: 0 committed or done, 1 error, 2 usage, 3 rolled back, 4 needs attention, 5 no effect, 6 still "
+    "rolling back, 7 still open, 128 + N stopped by signal N."
 )
 
 _CODES = {

@@ -61,7 +61,7 @@ def silence_libraries() -> None:
     """
     if debugging():
         return
-    logging.lastResort = None
+    logging.lastResort = logging.NullHandler()
     if not sys.warnoptions:
         warnings.simplefilter("ignore")
     # Failures in destructors and threads: those that matter also fail in the command itself.

@@ -9,7 +9,8 @@ from typing import Annotated, Any, NotRequired
 
 import pytest
 from langchain.agents.middleware import HumanInTheLoopMiddleware
-from langchain_core.messages import AIMessage
+from langchain_core.messages import AIMessage, AnyMessage
+from langgraph.func import entrypoint, task  # pyright: ignore[reportMissingTypeStubs]
 from langgraph.graph import START, MessagesState, StateGraph  # pyright: ignore[reportMissingTypeStubs]
 from langgraph.types import interrupt
 
@@ -142,3 +143,36 @@ def test_a_value_that_the_user_wrote_needs_no_approval_after_a_file(sagas: Count
     turn = chat.say("Book a flight", files=[file])
 
     assert (turn.ending, desk.made, desk.booked) == ("compensated", ["flight"], [])
+
+
+@pytest.mark.parametrize("takes", ["text", "messages", "state"])
+async def test_an_entrypoint_holds_a_conversation(sagas: Countermand, desk: Desk, takes: str) -> None:
+    @task
+    def book(wish: str) -> None:
+        desk.book(wish)
+
+    def text(request: str) -> str:
+        for wish in request.split():
+            book(interrupt("What else?") if wish == "more" else wish).result()
+        return "Done."
+
+    def messages(said: "list[AnyMessage]") -> list[AnyMessage]:
+        return [*said, AIMessage(text(said[-1].text))]
+
+    def state(given: MessagesState) -> MessagesState:
+        return {"messages": messages(given["messages"])}
+
+    chat = sagas.chat(serve(sagas, entrypoint()({"text": text, "messages": messages, "state": state}[takes])))
+
+    first, _ = await asyncio.gather(chat.asay("flight more"), decide(sagas, chat, granted=True, reason="taxi"))
+    second = await chat.asay("hotel car")
+
+    assert (first.text, second.ending, desk.booked) == ("Done.", "compensated", ["flight", "taxi"])
+
+
+def test_an_entrypoint_with_other_input_is_refused(sagas: Countermand) -> None:
+    def count(number: int) -> int:
+        return number
+
+    with pytest.raises(CountermandError, match="must take 'number' as str"):
+        serve(sagas, entrypoint()(count))

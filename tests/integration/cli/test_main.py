@@ -221,3 +221,8 @@ def test_relative_paths_of_models_are_resolved_in_the_working_directory(
     assert [with_absolute_paths(name) for name in ("stub", "stub:order", "openai:gpt-5")] == [
         "stub", "stub:order", "openai:gpt-5"
     ]  # fmt: skip
+
+
+def test_an_unexpected_argument_points_to_the_help(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.run(["chat", "hello"]) == 2
+    assert capsys.readouterr().err == "error: unexpected argument 'hello': see countermand chat --help\n"

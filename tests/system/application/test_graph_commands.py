@@ -55,3 +55,24 @@ async def test_ctrl_c_undoes_the_running_lines_before_the_command_exits(commands
     ran = await commands.run("swarm", "run", "stopped.csv")
 
     assert (ran.code, booked(tmp_path)) == (128 + signal.SIGINT, [])
+
+
+async def test_a_retry_finds_the_graph_of_the_project(commands: Commands, tmp_path: Path) -> None:
+    (tmp_path / "trips.csv").write_text("text\nflight car\n")
+    batch = uuid.uuid4().hex
+    first = await commands.run("swarm", "run", "trips.csv", "--batch", batch)
+    (tmp_path / "app.py").write_text((tmp_path / "app.py").read_text().replace('"car"', '"yacht"'))
+
+    retried = await commands.run("swarm", "resume", batch, "--retry-failed")
+
+    assert first.err == f"batch {batch}\n1 of 1 ended, 0 running, 0 committed, 1 compensated\n"
+    assert (retried.code, booked(tmp_path)) == (0, ["car", "flight"])
+
+
+async def test_keys_come_from_the_env_file(commands: Commands, tmp_path: Path) -> None:
+    (tmp_path / "langgraph.json").unlink()
+    (tmp_path / ".env").write_text("COUNTERMAND_PAYLOAD_KEY=short\nMODEL_KEY=from-the-file\n")
+    (tmp_path / "app.py").write_text("import os\nraise ValueError(os.environ['MODEL_KEY'])")
+
+    assert "COUNTERMAND_PAYLOAD_KEY" in (await commands.run("saga", "list")).err
+    assert "from-the-file" in (await commands.run("chat", "--graph", "app:agent", "-m", "flight")).err

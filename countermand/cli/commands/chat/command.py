@@ -1,4 +1,4 @@
-"""``countermand chat``: a conversation with a team of agents, at a prompt or with ``-m``."""
+"""``countermand chat``: a conversation with a graph or a team, at a prompt or with ``-m``."""
 
 import asyncio
 import re

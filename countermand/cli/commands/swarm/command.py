@@ -24,7 +24,7 @@ from countermand.agents.swarm.status import read_start_state
 from countermand.agents.team.packs import Pack
 from countermand.cli.commands.swarm.progress import SwarmProgress, status_line
 from countermand.cli.commands.swarm.report_files import as_csv, as_html
-from countermand.cli.options.graphs import GraphChoice, choose_responder
+from countermand.cli.options.graphs import GraphChoice, choose_responder, default_graph
 from countermand.cli.options.models import TeamChoice, check_lines
 from countermand.cli.options.sagas import checked_id, local_user, temporal_client
 from countermand.cli.terminal.console import (
@@ -142,9 +142,17 @@ async def resume(
 
     Example: countermand swarm resume orders-1a2b3c4d --retry-failed
     """
-    served = choose_responder(graph) if graph else None
-    queue = swarms.queue_of_swarms((served or Settings()).task_queue)
-    async with temporal_client(served.settings if served else None) as client:
+    served = choose_responder(graph) if graph or default_graph(None, None) else None
+    settings = served.settings if served else Settings()
+    async with temporal_client(settings) as client:
+        start = await read_start_state(client, batch)
+        needed, offered = start.team.graph if start else None, served.team.graph if served else None
+        if needed and offered and needed.run_queue != offered.run_queue:
+            raise CommandError(f"batch {batch} runs another graph: pass --graph for {needed.name}", USAGE)
+        if needed and not offered:
+            hint = f"batch {batch} needs its graph {needed.name}: unless a worker serves it, run this with --graph"
+            stderr().print(hint, style="yellow", soft_wrap=True)
+        queue = swarms.queue_of_swarms((needed or settings).task_queue)
         await swarms.resume(client, batch, retry=retry_failed, task_queue=queue)
         return await _watch(client, batch, as_json=json_output)
 
@@ -221,9 +229,11 @@ async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
     states: dict[int, int] = {}
     start = await read_start_state(client, batch)
     graph = start and start.team.graph
-    where = f"while a command serves its graph {graph.name} (--graph)" if graph else "in the background"
-    if graph and not as_json:
-        stderr().print(f"batch {batch} runs {where}", style="dim", soft_wrap=True)
+    after_exit = (
+        f"batch {batch} continues only while its graph {graph.name} is served: run this command again"
+        if graph
+        else f"batch {batch} continues in the background: see 'countermand swarm status {batch}'"
+    )
     try:
         with SwarmProgress(stderr(), batch, quiet=as_json) as progress:
             async with aclosing(swarms.watch(client, batch)) as updates:
@@ -237,7 +247,7 @@ async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
                     if as_json:
                         await _print_lines(client, batch, lines, ended)
     except asyncio.CancelledError:
-        stderr().print(f"batch {batch} continues {where}: see 'countermand swarm status {batch}'", soft_wrap=True)
+        stderr().print(after_exit, soft_wrap=True)
         raise
     return worst(list(states.values()))
 

@@ -97,7 +97,7 @@ def _running(now: SwarmStatus) -> str:
 
 
 def _shown_states(now: SwarmStatus) -> list[tuple[Ending, str, str]]:
-    return [row for row in _STATES if row[0] is not Ending.COMPENSATING or now.states.get(row[0])]
+    return [row for row in _STATES if row[0] is Ending.COMMITTED or now.states.get(row[0])]
 
 
 def _counts(now: SwarmStatus) -> Text:
@@ -105,7 +105,12 @@ def _counts(now: SwarmStatus) -> Text:
     for state, name, colour in _shown_states(now):
         count = now.states.get(state, 0)
         shown.append(f"{count:,} {name}", style=colour if count else "dim").append("  ")
-    return shown.append(f"{money(now.taken)} charged, {money(now.returned)} refunded")
+    return shown.append(", ".join(_totals(now)))
+
+
+def _totals(now: SwarmStatus) -> list[str]:
+    """Only tools that declare their amounts are counted, so "nothing charged" could be untrue."""
+    return [f"{money(now.taken)} charged", f"{money(now.returned)} refunded"] if now.taken or now.returned else []
 
 
 def status_line(now: SwarmStatus) -> str:
@@ -114,8 +119,7 @@ def status_line(now: SwarmStatus) -> str:
         f"{now.ended:,} of {now.lines:,} ended",
         _running(now),
         *(f"{now.states.get(state, 0):,} {name}" for state, name, _ in _shown_states(now)),
-        f"{money(now.taken)} charged",
-        f"{money(now.returned)} refunded",
+        *_totals(now),
     ]
     why = "cancelled" if now.cancelled else now.paused and f"paused: {now.paused}"
     if now.states.get(Ending.NO_EFFECT):

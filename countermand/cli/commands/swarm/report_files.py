@@ -107,10 +107,11 @@ def _outcomes(report: SwarmReport) -> str:
     waiting = (
         [("unfinished", f"{report.waiting:,}", _share(report.waiting, total), "", "", "")] if report.waiting else []
     )
-    table = _table(
-        ("outcome", "lines", "share", "charged", "refunded", "net"),
-        [*rows, *waiting, ("all", f"{total:,}", "", *_row(report.total, total)[2:])],
-    )
+    # Only tools that declare their amounts are counted.
+    header = ("outcome", "lines", "share")
+    header += ("charged", "refunded", "net") if report.total.taken or report.total.returned else ()
+    totals = ("all", f"{total:,}", "", *_row(report.total, total)[2:])
+    table = _table(header, [row[: len(header)] for row in (*rows, *waiting, totals)])
     return f'<p>{total:,} lines{when}</p><div class="bar">{bars}</div>{table}'
 
 

@@ -137,4 +137,7 @@ async def test_a_missing_namespace_is_a_one_line_error(shared: Commands, running
     environment = {"COUNTERMAND_TEMPORAL_HOST": host, "COUNTERMAND_NAMESPACE": "other"}
     ran = await replace(shared, environment=environment).run("saga", "list")
 
-    assert ran.err == f"error: Temporal at {host} has no namespace 'other': create it, or set COUNTERMAND_NAMESPACE\n"
+    assert ran.err == (
+        f"error: Temporal at {host} has no namespace 'other': create it with `temporal operator namespace create "
+        f"-n other --retention 7d --address {host}`, or set COUNTERMAND_NAMESPACE\n"
+    )

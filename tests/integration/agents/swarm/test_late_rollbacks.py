@@ -1,0 +1,30 @@
+"""A line can be retried once its rollback has finished, even if that was after the line had ended."""
+
+import pytest
+
+from countermand import Ending
+from countermand.agents.swarm.report import read_report
+from countermand.agents.swarm.state import StopAfter
+from countermand.demo.testing import DemoEnv
+from countermand.operations import Choice, Decision, decide
+from countermand.saga.model.workflow_ids import RESIDUALS
+from tests.integration.agents.swarm.test_workflow import batch, captured_by_saga, orders
+
+
+@pytest.mark.parametrize("lines", [1, 2], ids=["ended", "paused"])
+async def test_a_line_is_retried_only_after_its_last_undo(saga_env: DemoEnv, lines: int) -> None:
+    for operation in ("payments.capture", "payments.void"):
+        await saga_env.world.fault(operation, "decline", times=1)
+    swarm = batch(saga_env, orders(lines), concurrency=1, stop_after=StopAfter(lines=1))
+    await swarm.start()
+    assert (await swarm.watch_to_end())[0].states == {Ending.NEEDS_ATTENTION: 1}
+    assert lines > 1 or not await swarm.resume(retry=True)
+
+    saga = (await swarm.result(0)).saga
+    await decide(saga_env.client, saga.id, Decision(step_no=saga.residuals[0].step_no, choice=Choice.RETRY, by="ada"))
+    await saga_env.client.get_workflow_handle(f"{RESIDUALS}{saga.id}").result()
+    assert [*(await read_report(saga_env.client, swarm.id)).states] == [Ending.COMPENSATED]
+    assert await swarm.resume(retry=True)
+
+    assert (await swarm.watch_to_end())[0].states == {Ending.COMMITTED: lines}
+    assert len(+await captured_by_saga(saga_env.world)) == lines
