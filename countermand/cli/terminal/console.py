@@ -39,7 +39,7 @@ BROKEN_PIPE = 141
 
 EXIT_CODES = (
     "Exit codes: 0 committed or done, 1 error, 2 usage, 3 rolled back, 4 needs attention, 5 no effect, 6 still "
-    "rolling back, 7 still open, 128 + N stopped by signal N."
+    "rolling back, 7 still open, 8 partly undone, 128 + N stopped by signal N."
 )
 
 _CODES = {

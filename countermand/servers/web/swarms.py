@@ -12,8 +12,8 @@ from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_store import load_lines
 from countermand.agents.swarm.line import saga_id
 from countermand.agents.swarm.report import read_report
-from countermand.agents.swarm.state import SwarmStatus
-from countermand.agents.swarm.status import NoSuchSwarm, SwarmUnresponsive
+from countermand.agents.swarm.state import SwarmStatus, status_of
+from countermand.agents.swarm.status import SwarmUnresponsive, read_swarm
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.search_attributes import owner_query
 from countermand.saga.model.types import JsonObject, Principal, in_major_units
@@ -38,9 +38,13 @@ async def listed(client: Client, scope: Principal, table: Table) -> None:
 
     async def describe(batch: str) -> JsonObject | None:
         try:
-            return {**_status(await swarms.status(client, batch)), "live": running[batch]}
-        except (NoSuchSwarm, SwarmUnresponsive):
+            # As the swarm recorded it: looking for late rollbacks at every refresh of the list would take too long.
+            known = await read_swarm(client, batch)
+        except SwarmUnresponsive:
             return None
+        if known is None:
+            return None
+        return {**_status(known if isinstance(known, SwarmStatus) else status_of(known)), "live": running[batch]}
 
     described = await bounded_gather(describe, reversed(running))
     table.put("swarms", [row for row in described if row])
