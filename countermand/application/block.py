@@ -40,6 +40,8 @@ class TransactionBlock:
         outer = scope.transaction if isinstance(scope, CallScope) and not scope.transaction.closed else None
         self._transaction, self._nested, self._entered = outer or begin(terms), outer is not None, False
         self._transaction.join(terms)
+        task = scope.task(None) if outer and isinstance(scope, CallScope) else None
+        self._lenient_task = task if task and terms.on_refusal == "continue" and not task.may_continue else None
 
     @property
     def id(self) -> str:
@@ -87,6 +89,8 @@ class TransactionBlock:
         if self._entered:
             raise CountermandError("a transaction can be entered once: call sagas.transaction() for each block")
         self._entered, transaction, task = True, self._transaction, Task()
+        if self._lenient_task:
+            self._lenient_task.may_continue = True
         if self._nested:
             return self
         settings = ensure_config().get("configurable", {})
@@ -102,6 +106,8 @@ class TransactionBlock:
     async def _exit(self, error: BaseException | None, mode: Mode) -> None:
         transaction = self._transaction
         failure = None if interrupts(error) or isinstance(error, ParentCommand) else error
+        if self._lenient_task:
+            self._lenient_task.may_continue = False
         if self._nested:
             transaction.failure = transaction.failure or failure
             return

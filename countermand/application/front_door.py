@@ -110,7 +110,8 @@ class Countermand:
         """Make each run of a ``create_agent`` agent a saga, with its subagents. List it first.
 
         A run that ends normally commits, or raises ``SagaRolledBack``. A run that raises is rolled back, and keeps its
-        own exception. Inside a ``transaction``, the run is part of that. The arguments are those of ``transaction``.
+        own exception. Inside a ``transaction``, the run is part of that; a graph with the agent as a node is one saga.
+        The arguments are those of ``transaction``.
 
         Example::
 

@@ -84,6 +84,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     price = declared.cost.price if isinstance(declared.cost, Cost) else None
     owners = (declared.options.get("trust", Trust()).owns or {}).values()
     callbacks = [callback for callback in (declared.undo, declared.probe, price, *owners) if callback]
+    _check_asks_no_injected(tool, parameters, callbacks)
     catalog.add(step, code_of(tool), callbacks)
     needs_principal = "principal" not in names and any(
         "principal" in inspect.signature(callback).parameters for callback in callbacks
@@ -161,6 +162,17 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
         return schema
     described = JSON_OBJECT.validate_python(schema if isinstance(schema, dict) else schema.schema())
     return args_model(ExternalTool(code_of(tool).__module__, tool.name, tool.description, described, tool.ainvoke))
+
+
+def _check_asks_no_injected(tool: BaseTool, parameters: StepParameters, callbacks: list[Function]) -> None:
+    """An optional parameter would get its default, and not the call's user."""
+    injected = tool._injected_args_keys - parameters.keys - parameters.contexts - {"principal"}  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    for callback in callbacks:
+        for name, parameter in inspect.signature(callback).parameters.items():
+            if name in injected and parameter.default is not parameter.empty:
+                raise ToolDeclarationError(
+                    f"tool {tool.name!r}: {name!r} is injected, so no undo or probe gets it: take 'principal'"
+                )
 
 
 def _filled_by_graph(tool: BaseTool) -> list[str]:

@@ -47,6 +47,7 @@ class Entry(BaseModel):
         after: The refused calls of its tool to which it can be a reaction.
         interrupts: How many answers the tool's own code has used.
         superseded: It does not count at the end: it is a read, or was refused and then tried again.
+        excused: Its refusal is left to the agent or block that made it.
         committed_in: The earlier saga that has committed it, if the run is replayed.
         questions: Its requests for approval, by their place among those of its task.
         answered: Whether the last of these has an answer.
@@ -64,6 +65,7 @@ class Entry(BaseModel):
     done: bool = False
     released: bool = False
     superseded: bool = False
+    excused: bool = False
     committed_in: str = ""
     questions: dict[int, ApprovalRequest] = {}
     answered: bool = True
@@ -184,19 +186,21 @@ class Ledger:
                 return entry
             return self._add(position, tool, args, by_model=by_model)
 
-    def add_blocked(self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str) -> None:
+    def add_blocked(
+        self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str, excused: bool
+    ) -> None:
         """Count a model's call as refused, unless it has reached its tool, or its run has committed before."""
         with self._lock:
             if not any(
                 entry.committed_in or (entry.call_id == call_id and not entry.released) for entry in self.entries
             ):
                 entry = self._add(position, tool, args, by_model=True)
-                entry.call_id, entry.refusal, entry.running = call_id, refusal, False
+                entry.call_id, entry.refusal, entry.running, entry.excused = call_id, refusal, False, excused
 
     def refused(self) -> list[Entry]:
         """The calls that are still refused, and that no alternative has replaced."""
         with self._lock:
-            return _without_alternative(self.entries)
+            return [entry for entry in _without_alternative(self.entries) if not entry.excused]
 
     def refusals(self) -> list[str]:
         """Why calls were refused that never succeeded with the same arguments."""

@@ -40,12 +40,7 @@ class CallScope:
     def note_invalid(self, tool: SagaTool, call_id: str | None) -> None:
         """An effect with invalid arguments counts as refused."""
         if tool.declaration.effect is not Effect.READ:
-            self.transaction.apply_terms()
-            entry = self.transaction.ledger.enter(
-                self.task(None).position, tool.name, None, by_model=call_id is not None
-            )
-            entry.running, entry.refusal = False, f"{tool.name}: its arguments are invalid"
-            entry.call_id = call_id
+            self._refuse_invalid(tool.name, call_id)
 
     def note_blocked(self, tool: SagaTool, call: ToolCall, answer: ToolMessage) -> None:
         """So does one that other middleware has answered with an error, such as a limit or a reviewer's rejection."""
@@ -58,7 +53,15 @@ class CallScope:
                 to_jsonable_python(call["args"], fallback=str),
                 call_id=answer.tool_call_id,
                 refusal=refusal,
+                excused=self.task(None).may_continue,
             )
+
+    def _refuse_invalid(self, tool: str, call_id: str | None) -> None:
+        self.transaction.apply_terms()
+        task = self.task(None)
+        entry = self.transaction.ledger.enter(task.position, tool, None, by_model=call_id is not None)
+        entry.running, entry.refusal = False, f"{tool}: its arguments are invalid"
+        entry.call_id, entry.excused = call_id, task.may_continue
 
     async def _call(self, invocation: Invocation, mode: Mode) -> object:
         tool, task, recorded = invocation.tool.declaration, self.task(invocation.config), None

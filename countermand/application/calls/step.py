@@ -42,6 +42,7 @@ class Task:
         questions: None if it can't be interrupted.
         only_call: The tool for whose single call the task exists.
         handles_errors: Whether the graph shows a tool's errors to the model.
+        may_continue: Whether it is within an agent or a nested block with ``on_refusal="continue"``.
         subgraphs: Numbers the graphs that it runs.
         finished: The identities of its calls that have a result.
         on_failure: For each of its calls and graphs: the LangChain run that made it, and what to do if that fails.
@@ -52,6 +53,7 @@ class Task:
     only_call: str | None = None
     handles_errors: bool = False
     messages: Sequence[object] = ()
+    may_continue: bool = False
     subgraphs: "count[int]" = field(default_factory=count)
     finished: set[str] = field(default_factory=set[str])
     on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
@@ -87,6 +89,7 @@ class StepCall:
             only_call=task.only_call == self._tool.name,
         )
         entry.call_id, entry.may_differ = invocation.call_id, invocation.tool.definition.alternatives
+        entry.excused = task.may_continue
         task.on_failure.append((invocation.run_manager and invocation.run_manager.parent_run_id, entry.abandon))
         try:
             reply = await self._decide(entry)

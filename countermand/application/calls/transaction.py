@@ -3,7 +3,7 @@
 import logging
 import uuid
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal
 
@@ -100,13 +100,18 @@ class Transaction:
         return RemoteSaga(self.engine, saga_id, OpenTransaction(lease=self._lease))
 
     def join(self, inner: Terms) -> None:
-        """Take on the terms of a nested block or middleware. Raises ``CountermandError`` if they can't apply."""
+        """Take on the principal and policy of a nested block or middleware. Raises ``CountermandError``."""
         if inner.policy not in (None, self.terms.policy) and (self.terms.policy or self._tools):
             raise CountermandError("a saga has one policy: pass it to the outermost transaction() or middleware()")
-        self.terms = replace(
-            self.terms,
-            **{field.name: getattr(self.terms, field.name) or getattr(inner, field.name) for field in fields(Terms)},
-        )
+        outer = self.terms
+        if (
+            all(isinstance(terms.principal, Principal) for terms in (outer, inner))
+            and outer.principal != inner.principal
+        ):
+            raise CountermandError(
+                f"a saga has one principal, but got both {outer.principal!r} and {inner.principal!r}"
+            )
+        self.terms = replace(outer, principal=outer.principal or inner.principal, policy=outer.policy or inner.policy)
 
     def check_open(self) -> None:
         """Raise why the saga takes no further steps, if so."""

@@ -9,6 +9,8 @@ from typing import get_type_hints
 from temporalio import activity, workflow
 from temporalio.common import RawValue
 from temporalio.exceptions import ApplicationError
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
+from typing_extensions import override
 
 from countermand.application.engine.handoff import CALLER_LEFT, Handoff
 from countermand.saga.execution.activities import activities_of
@@ -58,17 +60,13 @@ class ToolActivities:
     @activity.defn(dynamic=True)
     async def forward(self, given: Sequence[RawValue]) -> object:
         """A call, on this process's own queue."""
-        step = activity.payload_converter().from_payload(given[0].payload, StepInput)
+        step = _step_in(given)
         handoff = self.handoffs.get(step.call.request or "")
         if handoff is None:
             first = activity.info().attempt == 1 and not step.repeated
             raise ApplicationError(CALLER_LEFT, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
         self._enter_application()
-        tool = handoff.tool
-        output = await activities_of([tool], attempts=self._attempts)[tool.name](step)
-        if tool.undo and not (tool.repeatable or tool.probe or output.pending):
-            handoff.only_evidence = LateResult(tool=tool.name, call=step.call, result=output.result)
-        return output
+        return await activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step)
 
     @activity.defn(dynamic=True)
     async def recorded(self, given: Sequence[RawValue]) -> object:
@@ -95,3 +93,32 @@ class ToolActivities:
 
     def _tools(self, workflow_id: str) -> dict[str, AnyTool]:
         return catalog.tools() | self.used.get(saga_id_of(workflow_id), {})
+
+
+class KeepEvidence(Interceptor):
+    """Keeps what a call's activity sends to Temporal. Listed first, it misses the answers that a test drops."""
+
+    def __init__(self, activities: ToolActivities) -> None:
+        self._activities = activities
+
+    @override
+    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
+        return _KeepingEvidence(next, self._activities.handoffs)
+
+
+class _KeepingEvidence(ActivityInboundInterceptor):
+    def __init__(self, inner: ActivityInboundInterceptor, handoffs: dict[str, Handoff]) -> None:
+        super().__init__(inner)
+        self._handoffs = handoffs
+
+    @override
+    async def execute_activity(self, input: ExecuteActivityInput) -> object:
+        output, call = await super().execute_activity(input), _step_in(input.args[0]).call
+        handoff = self._handoffs.get(call.request or "")
+        if handoff and (tool := handoff.tool).undo and not (tool.repeatable or tool.probe or output.pending):
+            handoff.only_evidence = LateResult(tool=tool.name, call=call, result=output.result)
+        return output
+
+
+def _step_in(given: Sequence[RawValue]) -> StepInput:
+    return activity.payload_converter().from_payload(given[0].payload, StepInput)

@@ -17,7 +17,7 @@ from temporalio.exceptions import TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Interceptor, Worker
 
-from countermand.application.engine.activities import ToolActivities
+from countermand.application.engine.activities import KeepEvidence, ToolActivities
 from countermand.runtime.approver import options_of
 from countermand.runtime.serving import serving
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
@@ -156,7 +156,7 @@ class Engine:
             Client(client.service_client, namespace=client.namespace, data_converter=client.data_converter),
             task_queue=self.own_queue,
             activities=[self.activities.forward],
-            interceptors=self._interceptors,
+            interceptors=[KeepEvidence(self.activities), *self._interceptors],
             max_concurrent_activities=_CONCURRENT_CALLS,
             max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
         )

@@ -1,3 +1,4 @@
+# pyright: reportUnknownArgumentType=false
 """Wraps ``Pregel.stream`` and ``Pregel.astream``, through which every graph runs, as tracing libraries do.
 
 LangGraph has no hook that sees a run's checkpointer and also every way in which the run ends. A graph that is in no
@@ -15,6 +16,7 @@ from langchain_core.runnables import RunnableConfig, ensure_config
 
 from countermand.application.calls.ledger import DETACHED
 from countermand.application.calls.scope import CallScope
+from countermand.application.calls.step import Task
 from countermand.application.calls.thread_pools import follow_thread_pools
 from countermand.application.engine.waiting import Mode, run_sync
 from countermand.application.graphs.middleware import marker_of, marker_within
@@ -61,7 +63,7 @@ def _run_of(graph: Graph, config: RunnableConfig) -> GraphRun | None:
         scope.transaction.join(marker.terms)
     task, settings = scope.task(config), config.get("configurable") or {}
     if not task.position:
-        return RootRun(scope.transaction, graph, owns=False)
+        return RootRun(scope.transaction, graph, task, owns=False)
     detached = "thread_id" in settings and not PregelTask.of(settings)
     name = f"{DETACHED if detached else ''}{next(task.subgraphs)}"
     caller = getattr(ensure_config().get("callbacks"), "parent_run_id", None)
@@ -73,14 +75,14 @@ def _own_saga(graph: Graph, *, in_node: bool) -> RootRun | None:
     """The run of an agent with the middleware, or of a graph that has one among its nodes."""
     if (marker := marker_within(graph)) is None:
         return None
-    # An agent that never runs must not excuse the refusals of others.
+    # An agent excuses only its own refusals.
     transaction = marker.begin(marker.terms if marker_of(graph) else replace(marker.terms, on_refusal=None))
     if in_node:
         transaction.takes_no_effects = (
             "its agent runs within a graph that is not in a transaction, and that could fail or repeat it after its "
             "commit: put 'with sagas.transaction():' around the outer graph"
         )
-    return RootRun(transaction, graph, owns=True)
+    return RootRun(transaction, graph, Task(), owns=True)
 
 
 def _in_node(config: RunnableConfig) -> bool:

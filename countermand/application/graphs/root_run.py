@@ -27,8 +27,8 @@ from countermand.saga.model.errors import CountermandError, SagaRolledBack
 class RootRun(GraphRun):
     """``owns``: the transaction is the middleware's, and ends with this run."""
 
-    def __init__(self, transaction: Transaction, graph: Graph, *, owns: bool) -> None:
-        super().__init__(transaction, graph, Task(), uuid.uuid4().hex[:8])
+    def __init__(self, transaction: Transaction, graph: Graph, block: Task, *, owns: bool) -> None:
+        super().__init__(transaction, graph, Task(may_continue=block.may_continue), uuid.uuid4().hex[:8])
         self._owns, self._paused = owns, False
         self._renumbered: tuple[int, int] | None = None
 

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 from typing import Any, cast
 from uuid import UUID
 
+from langchain_core.messages import AIMessage
+from langchain_core.outputs import LLMResult
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.runnables.config import merge_configs
 from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
@@ -21,12 +23,17 @@ from countermand.application.engine.waiting import Mode
 from countermand.application.graphs.middleware import marker_of
 from countermand.application.graphs.notices import Graph
 from countermand.application.langgraph_internals import handles_tool_errors, is_error_handler
+from countermand.saga.model.types import Effect
+from countermand.tools.langchain import catalog
 from countermand.tools.langchain.invocation import error_in
 from countermand.tools.langchain.saga_tool import SCOPE
 
 _RUN = "__countermand_run"
 _TASK = "langgraph_checkpoint_ns"
 _LIMITS = ("ModelCallLimitMiddleware", "ToolCallLimitMiddleware")
+_MODEL_NODES = {"model", "agent"}
+_REASON_FIELDS = ("finish_reason", "stop_reason", "stopReason", "done_reason", "status")
+_CUT_OFF = {"length", "max_tokens", "incomplete", "content_filter", "malformed_function_call"}
 
 
 class GraphRun(CallScope, GraphCallbackHandler):
@@ -49,6 +56,7 @@ class GraphRun(CallScope, GraphCallbackHandler):
         self.resumable = parent.questions is not None and not name.startswith(DETACHED)
         self.interrupted = self.stopped_at_interrupt = False
         self._cut_short = ""
+        self._calling_answer: str | None = None
         self._id = uuid.uuid4().hex
         self._chains: dict[UUID | None, str | None] = {}
         self._parents: dict[UUID, UUID | None] = {}
@@ -144,6 +152,9 @@ class GraphRun(CallScope, GraphCallbackHandler):
         match outputs:
             case {"jump_to": "end"} if self._node_of(run_id).startswith(_LIMITS):
                 self._cut_short = "the agent reached its limit of calls"
+            case {"messages": [AIMessage(id=str(answer_id), tool_calls=[])]} if answer_id == self._calling_answer:
+                # As ``create_react_agent`` does at its recursion limit.
+                self._cut_short = "the agent dropped its model's last calls"
             case _:
                 pass
 
@@ -154,9 +165,21 @@ class GraphRun(CallScope, GraphCallbackHandler):
             self._cut_short = f"the agent's model failed with {type(error).__name__}"
 
     @override
-    def on_llm_end(self, response: object, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
-        if self._node_of(parent_run_id) == "model":
-            self._cut_short = ""
+    def on_llm_end(self, response: LLMResult, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
+        answer = next(
+            (getattr(choice, "message", None) for choices in response.generations for choice in choices), None
+        )
+        if not (isinstance(answer, AIMessage) and (node := self._node_of(parent_run_id))):
+            return
+        # Arguments that are not JSON never reach their tool, and an agent takes that message for its last.
+        for name in (call["name"] or "" for call in answer.invalid_tool_calls):
+            if name in catalog.names() and all(tool.effect is not Effect.READ for tool in catalog.namesakes(name)):
+                self._refuse_invalid(name, None)
+        if node in _MODEL_NODES:
+            reasons = {str(answer.response_metadata.get(field)).lower() for field in _REASON_FIELDS} & _CUT_OFF
+            cut_off = reasons and not answer.tool_calls
+            self._cut_short = f"the model's last answer was cut off ({min(reasons)})" if cut_off else ""
+            self._calling_answer = answer.id if answer.tool_calls else None
 
     @override
     def on_interrupt(self, event: GraphInterruptEvent) -> None:
@@ -199,9 +222,11 @@ class GraphRun(CallScope, GraphCallbackHandler):
                 self._messages = cast("list[object]", messages) if isinstance(messages, list) else ()
             case _:
                 pass
-        handles_errors = marker_of(self.graph) is not None or handles_tool_errors(self.graph, node)
+        marker = marker_of(self.graph)
+        may_continue = (caller or self._block).may_continue or bool(marker and marker.terms.on_refusal == "continue")
+        handles_errors = marker is not None or handles_tool_errors(self.graph, node)
         questions = Questions(self.transaction.ledger) if self.resumable else None
-        return Task(position, questions, only_call, handles_errors, self._messages)
+        return Task(position, questions, only_call, handles_errors, self._messages, may_continue)
 
 
 def _is_failure(error: BaseException | None) -> bool:

@@ -57,3 +57,16 @@ def test_a_commit_shows_what_was_refused(sagas: Countermand, desk: Desk, caplog:
 def test_alternatives_name_arguments(desk: Desk) -> None:
     with pytest.raises(ToolDeclarationError, match=r"'item'.*what"):
         compensable(undo=desk.cancel, alternatives=["item"])(desk.reserve)
+
+
+@pytest.mark.parametrize(("last", "booked"), [("room", ["room", "seat"]), ("car", [])])
+def test_an_inner_agent_or_block_excuses_only_its_own_refusals(
+    sagas: Countermand, desk: Desk, last: str, booked: list[str]
+) -> None:
+    with suppress(SagaRolledBack), sagas.transaction():
+        desk.agent("book:seat book:car", middleware=[sagas.middleware(on_refusal="continue")]).invoke(GO)
+        with sagas.transaction(on_refusal="continue"):
+            desk.agent("book:car").invoke(GO)
+        desk.agent(f"book:{last}").invoke(GO)
+
+    assert desk.booked == booked

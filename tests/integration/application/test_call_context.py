@@ -4,11 +4,11 @@
 import logging
 from contextvars import ContextVar
 from datetime import timedelta
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 from langchain_core.runnables import RunnableConfig
-from langchain_core.tools import tool
+from langchain_core.tools import InjectedToolArg, tool
 
 from countermand import (
     Countermand,
@@ -17,6 +17,7 @@ from countermand import (
     Principal,
     SagaRolledBack,
     SagaState,
+    ToolDeclarationError,
     compensable,
     irreversible,
 )
@@ -118,3 +119,14 @@ def test_an_undo_tool_with_an_optional_config_gets_that_of_the_call(sagas: Count
         raise LookupError(seat.invoke({"what": "1A"}, {"configurable": {"tenant": "acme"}}))
 
     assert seats == {("public", "1A")}
+
+
+@pytest.mark.parametrize(
+    "undo", [lambda what, tenant="public": (tenant, what), lambda booking_id=None: booking_id, lambda **given: given]
+)
+def test_an_undo_that_would_run_on_its_defaults_is_rejected(undo: Any) -> None:
+    def seat(what: str, tenant: Annotated[str, InjectedToolArg]) -> None:
+        seats.add((tenant, what))
+
+    with pytest.raises(ToolDeclarationError, match="take '"):
+        compensable(undo=undo)(seat)

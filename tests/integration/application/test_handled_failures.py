@@ -7,19 +7,23 @@ import subprocess
 from concurrent.futures import Future
 from contextlib import suppress
 from itertools import count
-from typing import Any
+from typing import Any, Self
 
 import httpx
 import pytest
-from langchain_core.messages import ToolMessage
+from langchain.agents import create_agent
+from langchain_core.language_models import GenericFakeChatModel
+from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableLambda
 from langchain_core.tools import StructuredTool, ToolException
+from langgraph import prebuilt
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.func import entrypoint, task
 from langgraph.types import Command, RetryPolicy, interrupt
+from typing_extensions import override
 
 from countermand import Countermand, SagaRolledBack, SagaState, compensable
-from tests.support.own_graphs import GO, THREAD, Desk, chain
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 
 def _ignore(_state: object) -> None: ...
@@ -184,5 +188,35 @@ def test_work_that_an_undo_returns_is_finished(sagas: Countermand, desk: Desk, s
     }
     with pytest.raises(SagaRolledBack), sagas.transaction():
         raise LookupError(compensable(undo=undos[shape])(desk.reserve)("seat"))
+
+    assert desk.cancelled == [0]
+
+
+class _Answers(GenericFakeChatModel):
+    @override
+    def bind_tools(self, *args: object, **kwargs: object) -> Self:
+        return self
+
+
+_BROKEN_CALL = {"invalid_tool_calls": [{"name": "book", "args": '{"wh', "id": "2", "error": None}]}
+
+
+@pytest.mark.parametrize("broken", [_BROKEN_CALL, {"response_metadata": {"finish_reason": "length"}}])
+async def test_a_broken_answer_is_not_the_end_of_the_work(sagas: Countermand, desk: Desk, broken: Any) -> None:
+    first = AIMessage("", tool_calls=[{"name": "book", "args": {"what": "seat"}, "id": "1"}])
+    model = _Answers(messages=iter([first, AIMessage("Next I", **broken), "Done."]))
+
+    with pytest.raises(SagaRolledBack, match=r"invalid|cut off"):
+        await create_agent(model, [desk.book], middleware=[sagas.middleware()]).ainvoke(GO)
+
+    assert desk.cancelled == [0]
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_a_react_agent_that_runs_out_of_steps_rolls_back(sagas: Countermand, desk: Desk) -> None:
+    agent = vars(prebuilt)["create_react_agent"](Scripted(script=["book:seat", "book:room"]), [desk.book])
+
+    with pytest.raises(SagaRolledBack, match="called book failed"), sagas.transaction():
+        agent.invoke(GO, {"recursion_limit": 4})
 
     assert desk.cancelled == [0]

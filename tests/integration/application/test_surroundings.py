@@ -12,7 +12,7 @@ from fastapi import Depends, FastAPI
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Countermand, CountermandError, NoTransaction, SagaRolledBack, ToolDeclarationError
+from countermand import Countermand, CountermandError, NoTransaction, Principal, SagaRolledBack, ToolDeclarationError
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
@@ -101,3 +101,12 @@ async def test_a_sync_dependency_can_not_hold_a_block(sagas: Countermand, desk: 
 def test_decorators_in_the_wrong_order_say_so(desk: Desk, decorator: Any) -> None:
     with pytest.raises(ToolDeclarationError, match="above @tool"):
         decorator(desk.book)
+
+
+def test_agents_of_two_tenants_share_no_saga(sagas: Countermand, desk: Desk) -> None:
+    agent = desk.agent("book:seat", middleware=[sagas.middleware(principal=Principal(tenant="globex"))])
+
+    with pytest.raises(CountermandError, match="one principal"), sagas.transaction(principal=Principal(tenant="acme")):
+        agent.invoke(GO)
+
+    assert desk.made == []
