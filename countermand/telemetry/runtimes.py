@@ -17,13 +17,27 @@ class MetricsUnavailable(CountermandError):
     """The metrics can't be served at this address."""
 
 
-@cache
+class ForkedAfterConnect(CountermandError):
+    """The SDK's native threads outlive its clients, and a new runtime in a forked copy of their process can crash."""
+
+    def __str__(self) -> str:
+        return (
+            "this process was forked after Countermand had connected: connect only after the fork, as in a lifespan, "
+            "or use multiprocessing's start method 'spawn'"
+        )
+
+
 def silent_runtime() -> Runtime:
-    """The runtime of clients."""
-    return create_runtime()
+    """The runtime of clients. Raises ``ForkedAfterConnect``."""
+    runtime, pid = _first_runtime()
+    if pid != os.getpid():
+        raise ForkedAfterConnect
+    return runtime
 
 
-os.register_at_fork(after_in_child=silent_runtime.cache_clear)
+@cache
+def _first_runtime() -> tuple[Runtime, int]:
+    return create_runtime(), os.getpid()
 
 
 def create_runtime(*, metrics: str | None = None, forward_log: bool = False) -> Runtime:

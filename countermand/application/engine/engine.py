@@ -27,6 +27,7 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions
 from countermand.settings import Settings
+from countermand.telemetry.runtimes import ForkedAfterConnect
 
 T = TypeVar("T")
 
@@ -74,12 +75,9 @@ class Engine:
         return self._pid == os.getpid() and not self._stop.is_set()
 
     def check_not_forked(self) -> None:
-        """Raise ``CountermandError`` in a copy of a connected process, whose locks and database handles are unsafe."""
-        if self._pid != os.getpid() and not self._stop.is_set():
-            raise CountermandError(
-                "this process was forked while Countermand was connected: call sagas.close() before the fork, "
-                "connect only after it (in a lifespan), or use the start method 'spawn'"
-            )
+        """Raise ``ForkedAfterConnect`` in a forked process."""
+        if self._pid != os.getpid():
+            raise ForkedAfterConnect
 
     def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
         """Run a coroutine on the engine's loop, without the caller's context variables."""

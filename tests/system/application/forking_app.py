@@ -41,7 +41,7 @@ def _fork(tenant: str) -> None:
 
 
 if __name__ == "__main__":
-    with sagas:
-        _fork("early")
     _fork("acme")
     _fork("globex")
+    with Countermand(name="other"):
+        _fork("late")

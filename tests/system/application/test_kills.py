@@ -126,7 +126,7 @@ async def test_another_process_undoes_for_the_right_tenant_or_not_at_all(
     bookings.mkdir()
     (bookings / "public").touch()
     async with _module(settings, forking_app.__name__, str(bookings)) as (_, output):
-        early, *saga_ids = (await output.read()).decode().splitlines()
+        *saga_ids, late = (await output.read()).decode().splitlines()
 
     async with _module(settings, "countermand", "worker", f"{forking_app.__name__}:sagas"):
         handles = (temporal_local.get_workflow_handle(saga_id, result_type=Ended) for saga_id in saga_ids)
@@ -136,7 +136,7 @@ async def test_another_process_undoes_for_the_right_tenant_or_not_at_all(
             if unknown.id in running.id:
                 await if_found(temporal_local.get_workflow_handle(running.id).terminate())
 
-    assert "call sagas.close() before the fork" in early
+    assert "connect only after the fork" in late
     assert _things(bookings, "*") == ["globex", "public"]
     assert (known.state, unknown.state) == (SagaState.COMPENSATED, SagaState.COMPENSATING)
     assert "'tenant'" in unknown.residuals[0].message
