@@ -118,6 +118,9 @@ async def transaction(
         principal: On whose behalf it runs; tools, undos and probes receive it.
         session: The conversation that it belongs to, if any.
 
+    Yields:
+        The saga, whose ``run`` makes each call.
+
     Raises:
         SagaRolledBack: The saga did not commit; ``report`` has its ledger. Also raised after a cancel, so that the
             workflow can complete normally and return what was undone.

@@ -41,6 +41,12 @@ def tool_for(sdk: Literal["openai-agents", "pydantic-ai", "langchain"], tool: An
             in your own process, under ``Countermand``.
         tool: The tool.
 
+    Returns:
+        An instance of that SDK's tool class.
+
+    Raises:
+        ToolDeclarationError: The SDK is unknown.
+
     Example::
 
         agent = pydantic_ai.Agent("openai:gpt-5", tools=[tool_for("pydantic-ai", book_seat)])

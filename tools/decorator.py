@@ -105,6 +105,9 @@ def compensable(
             replace it: ``["hotel"]``, or ``[]`` for none. By default any, unless other calls make that ambiguous.
         options: See ``ToolOptions``.
 
+    Returns:
+        A decorator. Put it above ``@tool``.
+
     Raises:
         ToolDeclarationError: The declaration lacks something that the undo needs; the message says what.
 
@@ -162,6 +165,22 @@ def irreversible(
 
     A person must approve each call, unless ``approval="never"``. With ``outbox=True`` it waits for the commit.
 
+    Args:
+        target: The function or LangChain tool.
+        probe: Looks up a call that gave no answer.
+        guarantees: What the provider promises.
+        cost: The price, or ``"free"``.
+        refusals: The errors that mean "no effect".
+        interrupts_first: It has no effect before its last ``interrupt()``.
+        alternatives: The arguments in which a later call may differ from a refused one that it replaces.
+        options: See ``ToolOptions``.
+
+    Returns:
+        The declared tool, or a decorator if only keywords are given.
+
+    Raises:
+        ToolDeclarationError: The declaration is invalid; the message says why.
+
     Example::
 
         @irreversible(approval="never")
@@ -186,6 +205,16 @@ def read_only(target: "BaseTool | Function", /) -> "SagaTool": ...
 def read_only(**options: Unpack[ToolOptions]) -> Decorator: ...
 def read_only(target: "BaseTool | Function | None" = None, /, **options: Unpack[ToolOptions]) -> object:
     """Declare a tool without an effect. In your own graph, a read needs this only for options. See ``compensable``.
+
+    Args:
+        target: The function or LangChain tool.
+        options: See ``ToolOptions``.
+
+    Returns:
+        The declared tool, or a decorator if only keywords are given.
+
+    Raises:
+        ToolDeclarationError: The declaration is invalid; the message says why.
 
     Example::
 

@@ -111,7 +111,15 @@ class Countermand:
 
         A run that ends normally commits, or raises ``SagaRolledBack``. A run that raises is rolled back, and keeps its
         own exception. Inside a ``transaction``, the run is part of that; a graph with the agent as a node is one saga.
-        The arguments are those of ``transaction``.
+
+        Args:
+            principal: The user and tenant, or a function that reads them from LangGraph's ``Runtime``.
+            policy: Limits and approvals; by default those that the tools declare.
+            on_refusal: What to do if the run ends with a refused call: ``rollback`` (default) or ``continue``.
+            keep_open: Keep the saga open this long for the thread's next message; see ``transaction``.
+
+        Returns:
+            The middleware for ``create_agent``.
 
         Example::
 
@@ -166,6 +174,9 @@ class Countermand:
         Returns:
             A team that represents the graph; pass it to ``chat`` or ``run_batch``.
 
+        Raises:
+            CountermandError: The graph can't hold a conversation.
+
         Example::
 
             sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
@@ -193,6 +204,9 @@ class Countermand:
             model: As in ``--model``, for the agents that have none; by default that of the settings.
             session: The conversation's id; by default a new one. Another tenant, team or model can't continue it.
             principal: Who is speaking.
+
+        Returns:
+            The conversation; its ``say`` sends a message.
 
         Example::
 
@@ -277,7 +291,13 @@ class Countermand:
         return await run_to_end(client, checked, state, self.task_queue)
 
     async def alookup(self, saga_id: str) -> SagaReport:
-        """A saga as it is now, after any recovery or revocation. Raises ``CountermandError`` if it is unknown.
+        """Return a saga's current report, including any recovery or revocation.
+
+        Args:
+            saga_id: The ``id`` of an earlier report, or one from ``countermand saga list``.
+
+        Raises:
+            CountermandError: No saga has this id.
 
         Example::
 

@@ -133,7 +133,17 @@ class Talk:
     chat: Chat
 
     async def say(self, text: str, *, confirmed: bool = False, turn_id: str | None = None) -> TurnResult:
-        """Send a message and wait for the turn's result."""
+        """Send a message and wait for the turn's result.
+
+        Args:
+            text: The user's message.
+            confirmed: Confirm the request in advance, as ``chat --yes`` does.
+            turn_id: A message that is sent again with the same id runs only once.
+
+        Example::
+
+            turn = await saga_env.chat().say("Lend me Dune", confirmed=True)
+        """
         return await self.chat.result(await self.begin(text, confirmed=confirmed, turn_id=turn_id))
 
     async def begin(self, text: str, *, confirmed: bool = False, turn_id: str | None = None) -> TurnTicket:

@@ -16,7 +16,18 @@ from countermand.saga.model.types import Frozen
 
 
 class Moment(StrEnum):
-    """The fault injected at a step, and when."""
+    """The fault injected at a step, and when.
+
+    Attributes:
+        BEFORE: The call fails before it takes effect.
+        AFTER: The call takes effect, but its response is lost.
+        CANCEL: The saga is cancelled after the call.
+        KILL: The call's undo is interrupted.
+
+    Example::
+
+        await prove_rollback(sagas, run, snapshot=airline.bookings, moments=[Moment.CANCEL, Moment.KILL])
+    """
 
     BEFORE = "failed before its effect"
     AFTER = "failed after its effect"

@@ -35,6 +35,9 @@ _START_TIMEOUT = timedelta(seconds=START_DEADLINE)
 async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenerator[Client]:
     """A client of Temporal's real dev server, in memory, on a free port.
 
+    Args:
+        plugin: The client's plugin; by default one with the tools that ``COUNTERMAND_TOOLS`` names.
+
     Raises:
         EmbeddedError: The server's program is not installed.
 
@@ -60,6 +63,9 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
 @asynccontextmanager
 async def temporal_skipping(plugin: CountermandPlugin | None = None) -> AsyncGenerator[WorkflowEnvironment]:
     """The time-skipping server: timers fire at once. It has no search attributes and can't list workflows.
+
+    Args:
+        plugin: The client's plugin; by default one with the tools that ``COUNTERMAND_TOOLS`` names.
 
     Raises:
         EmbeddedError: The server's program is not installed.

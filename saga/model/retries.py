@@ -8,7 +8,13 @@ from countermand.saga.model.types import Frozen
 
 
 class CallPolicy(Frozen):
-    """The timeout and retries of an activity."""
+    """The timeout and retries of an activity.
+
+    Attributes:
+        start_to_close: The time limit of one attempt.
+        initial_interval: The pause before the first retry.
+        maximum_interval: The longest pause between attempts.
+    """
 
     start_to_close: timedelta = timedelta(seconds=10)
     initial_interval: timedelta = timedelta(milliseconds=200)

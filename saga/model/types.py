@@ -29,7 +29,14 @@ Text = Annotated[str, AfterValidator(truncated)]
 
 
 class Frozen(BaseModel):
-    """Base of every value that crosses a boundary: immutable, and without unknown fields."""
+    """A pydantic model that is immutable and rejects unknown fields. Use it for a tool's arguments and results.
+
+    Example::
+
+        class OrderItem(Frozen):
+            item_id: int
+            quantity: int
+    """
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
@@ -66,7 +73,16 @@ class Money(Frozen):
 
 
 class Limit(Frozen):
-    """A maximum number of calls and a maximum total price; None means no limit. ``Limits`` has an example."""
+    """A limit on tool calls. A field that is None limits nothing.
+
+    Attributes:
+        count: The maximum number of calls.
+        money: Their maximum total price.
+
+    Example::
+
+        Limit(count=3, money=Money(amount=50_000, currency="eur"))  # three calls, 500.00 EUR in total
+    """
 
     count: int | None = Field(default=None, ge=0)
     money: Money | None = None
@@ -78,7 +94,13 @@ class Limit(Frozen):
 
 
 class Effect(StrEnum):
-    """What a tool does to the world."""
+    """What a tool does to the world.
+
+    Attributes:
+        READ: It changes nothing.
+        COMPENSABLE: Its change can be undone.
+        IRREVERSIBLE: Its change is permanent.
+    """
 
     READ = "read"
     COMPENSABLE = "compensable"
@@ -127,7 +149,24 @@ UNFINISHED = frozenset({SagaState.OPEN, SagaState.COMPENSATING})
 
 
 class CauseKind(StrEnum):
-    """Why a saga was rolled back."""
+    """Why a saga was rolled back.
+
+    Attributes:
+        REFUSED: A tool refused a call.
+        UNAVAILABLE: A call's provider or worker could not be reached.
+        UNKNOWN: A call ended without a known outcome.
+        CANCELLED: The run was cancelled.
+        TERMINATED: Its workflow was terminated or timed out.
+        REVOKED: It was revoked after it had committed.
+        ABORTED: The agent or the calling code gave up.
+        NOT_COMMITTED: The run ended without a commit.
+        EXPIRED: A deadline passed, such as the lease of a process that died.
+        LIMIT: It reached a limit.
+        POLICY: The policy did not allow a call.
+        MODEL: The language model failed.
+        INVALID: Its input was invalid.
+        BUG: Code raised an unexpected exception.
+    """
 
     REFUSED = "refused"
     UNAVAILABLE = "unavailable"
@@ -146,7 +185,13 @@ class CauseKind(StrEnum):
 
 
 class Cause(Frozen):
-    """Why a saga was rolled back, and at which step if one caused it."""
+    """Why a saga was rolled back.
+
+    Attributes:
+        kind: The category, for code to act on.
+        step_no: The step that failed, counted from 1; None if no step did.
+        message: The explanation, for people.
+    """
 
     kind: CauseKind
     step_no: int | None = None
@@ -184,6 +229,18 @@ class StepContext(Frozen):
     ``key`` is the idempotency key to send downstream; ``step_key`` names the step: for a forward call both are
     ``<saga id>:<execution>:<step_no>``, for an undo ``key`` begins with ``<step_key>:undo``. They are the same in
     every attempt, replay and reset, and new if the saga's id is used again.
+
+    Attributes:
+        saga_id: The saga that makes the call.
+        step_no: The step's number in it, from 1.
+        attempt: The number of this attempt, from 1.
+        principal: The user and tenant on whose behalf it runs.
+        session: The conversation, if there is one.
+
+    Example::
+
+        def refund(result: dict, call: StepContext) -> None:
+            payments.refund(result["id"], account=call.principal.tenant, idempotency_key=call.key)
     """
 
     saga_id: str
@@ -264,7 +321,18 @@ class Probed(Generic[ResultT]):
 
 
 class StepReport(Frozen):
-    """One step of a saga's report."""
+    """One step of a saga's report.
+
+    Attributes:
+        no: The step's number, from 1.
+        key: Its idempotency key.
+        agent: The agent that chose the call, if any.
+        tool: The tool's name.
+        outcome: How the call ended; None while it runs.
+        compensation: The state of its undo.
+        undo_no: Its place in the order of undos, from 1.
+        queued: Whether the call waits in the outbox for the commit.
+    """
 
     no: int
     key: str
@@ -296,7 +364,17 @@ class PendingStep(Frozen):
 
 
 class ResidualStatus(StrEnum):
-    """Why an effect is not known to be gone. The first four end without a person."""
+    """Why an effect is not known to be gone. The first four end without a person.
+
+    Attributes:
+        RETRYING: The provider is unavailable, and Countermand keeps trying.
+        PENDING: The provider has not finished the call or its undo.
+        WAITING: A later step must be undone first.
+        SECOND_CHECK: It was undone, but an unanswered request may still arrive.
+        IN_DOUBT: Nothing can tell whether the call took effect.
+        FAILED: The undo was refused, or was unavailable for too long.
+        IN_EFFECT: The step is irreversible, or an irreversible step made it final.
+    """
 
     RETRYING = "retrying"
     PENDING = "pending"
@@ -308,7 +386,15 @@ class ResidualStatus(StrEnum):
 
 
 class Residual(Frozen):
-    """An effect that remains, or may remain, although its saga did not commit."""
+    """An effect that remains, or may remain, although its saga did not commit.
+
+    Attributes:
+        step_no: The step's number, as ``countermand saga resolve`` takes it.
+        key: The call's idempotency key, by which to find it at the provider.
+        tool: The tool's name.
+        message: The explanation, for people.
+        status: Why it remains, and so whether a person has to act.
+    """
 
     step_no: int
     key: str
@@ -318,7 +404,15 @@ class Residual(Frozen):
 
 
 class ApprovalRequest(Frozen):
-    """A call that waits for a person's approval; ``digest`` binds the approval to exactly this call."""
+    """A call that waits for a person's approval; ``digest`` binds the approval to exactly this call.
+
+    Attributes:
+        id: What to pass to ``countermand approvals grant``.
+        tool: The tool's name.
+        args: The call's arguments.
+        cost: Its price, if the tool declares one.
+        expires: When the call stops waiting.
+    """
 
     id: str = Field(description="``<saga id>:<step_no>``")
     tool: str
@@ -357,6 +451,12 @@ class SagaReport(Frozen):
         residuals: The effects that are not known to be gone, although it did not commit.
         lock_waits: The locks that its steps are waiting for.
         pending: The calls and undos that their providers have not finished.
+
+    Example::
+
+        if report.state is SagaState.NEEDS_ATTENTION:
+            for residual in report.residuals:
+                print(residual.tool, residual.message)
     """
 
     id: str

@@ -92,6 +92,9 @@ async def settled(client: Client, report: SagaReport) -> SagaReport:
         client: Connected with ``CountermandPlugin``.
         report: What the saga returned. In any other state, it is returned as it is.
 
+    Returns:
+        The saga's first report in another state.
+
     Example::
 
         async with asyncio.timeout(60):

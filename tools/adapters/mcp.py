@@ -59,6 +59,9 @@ def from_mcp(
         cost: A price from the arguments as a dictionary, or ``"free"``.
         options: See ``ToolOptions``.
 
+    Returns:
+        The declared tool, for a ``Toolset``.
+
     Raises:
         ToolDeclarationError: The server does not respond or has no such tool, the tool could not be undone, or a schema
             is invalid; the message names the missing argument, or the place in the schema.

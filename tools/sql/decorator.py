@@ -45,6 +45,9 @@ def sql_tool(
         harmless: What may remain after an undo, in addition to the database's ``harmless``.
         options: See ``ToolOptions``.
 
+    Returns:
+        A decorator that turns the function into a ``Tool``.
+
     Raises:
         ToolDeclarationError: The function has other parameters, or lacks annotations.
 
