@@ -26,8 +26,10 @@ plugins:
           options:
             docstring_options: {warnings: false}
             docstring_section_style: list
+            extensions: [docs/reference/docstrings.py]
             filters: ["!^_"]
             heading_level: 3
+            members_order: source
             merge_init_into_class: true
             separate_signature: true
             show_root_heading: true

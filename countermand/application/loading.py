@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any, cast
 
-from dotenv import load_dotenv
+from dotenv import dotenv_values, load_dotenv
 from langgraph.graph import StateGraph  # pyright: ignore[reportMissingTypeStubs]
 from pydantic import BaseModel, ValidationError
 
@@ -95,10 +95,12 @@ def _prepare_project(file: Path) -> _Project:
     except ValidationError as error:
         problem = error.errors()[0]
         raise CountermandError(f"{file}: {'.'.join(map(str, problem['loc']))}: {problem['msg']}") from error
-    if isinstance(project.env, str):
-        load_dotenv(file.parent / project.env)
-    else:
-        os.environ.update((project.env or {}) | dict(os.environ))
+    variables = dotenv_values(file.parent / project.env) if isinstance(project.env, str) else project.env or {}
+    # The project's own variables take precedence over those that the command has taken from .env.
+    defaults = dotenv_values(".env")
+    for name, value in variables.items():
+        if value is not None and os.environ.get(name) in {None, defaults.get(name)}:
+            os.environ[name] = value
     sys.path += [str((file.parent / folder).resolve()) for folder in project.dependencies if folder.startswith(".")]
     return project
 

@@ -9,6 +9,7 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
 from typing_extensions import override
 
+from countermand.application.engine.handoff import Handoff
 from countermand.saga.history.unrecorded import STEP, STEP_ID
 from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput, probe_name
 from countermand.saga.model.serving import served_tools
@@ -46,8 +47,8 @@ class FaultPoint(Frozen):
 class FaultInjector(Interceptor):
     """Injects a fault into one step. Unless its worker is ``replaceable``, a kill only loses the undo's result."""
 
-    def __init__(self, *, replaceable: bool) -> None:
-        self.replaceable = replaceable
+    def __init__(self, *, replaceable: bool, handoffs: dict[str, Handoff]) -> None:
+        self.replaceable, self.handoffs = replaceable, handoffs
         self.arm(None)
 
     def arm(self, point: FaultPoint | None) -> None:
@@ -92,6 +93,10 @@ class _FaultInbound(ActivityInboundInterceptor):
         done = None if point.moment is Moment.BEFORE else await super().execute_activity(call)
         self._injector.reached = True
         if point.moment in {Moment.BEFORE, Moment.AFTER}:
+            # An application hands in a result that only Temporal has missed. A lost response never reaches it.
+            for handoff in self._injector.handoffs.values():
+                if handoff.only_evidence and handoff.only_evidence.call.step_no == point.step_no:
+                    handoff.only_evidence = None
             raise _unavailable()
         saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
         await saga.cancel(reason="injected by prove_rollback")

@@ -81,7 +81,8 @@ async def prove_rollback(
         await prove_rollback(sagas, lambda: agent.invoke(request), stage=airline.reset, snapshot=airline.bookings)
     """
     __tracebackhide__ = True  # pytest shows the failure in the caller's test
-    injector = FaultInjector(replaceable=isinstance(env, SagaEnv))
+    handoffs = env.activities.handoffs if isinstance(env, Countermand) else {}
+    injector = FaultInjector(replaceable=isinstance(env, SagaEnv), handoffs=handoffs)
     if isinstance(env, SagaEnv) and isinstance(what, str):
         given = TurnInput(text=what, model=model, team=team or pack_of(env.client).default_team(), confirmed=True)
     elif isinstance(env, Countermand) and isinstance(what, Recording) and graph is not None:

@@ -1,5 +1,6 @@
 """Complete the reference pages in a folder from the code; ``make docs`` runs this on its copy of the pages."""
 
+import re
 import sys
 from importlib import import_module
 from pathlib import Path
@@ -8,12 +9,20 @@ from countermand.cli.main import app
 
 PACKAGES = ("countermand", *(f"countermand.{name}" for name in ("tools.sql", "testing", "operations", "telemetry")))
 
+FIRST = ("Countermand", "compensable", "irreversible", "Guarantees", "SagaRolledBack", "SagaReport", "prove_rollback")
+
+OPAQUE = {"AgentSaga", "AuditLog", "Connection", "ContextCache", "Feed", "SagaMiddleware", "SessionState", "Settings"}
+"""Users only pass these on: their members are not public."""
+
 with Path(sys.argv[1], "cli.md").open("a", encoding="utf-8") as page:
-    print(app.generate_docs(heading_level=2, flatten_commands=True), file=page)
+    commands = app.generate_docs(heading_level=2, flatten_commands=True)
+    print(re.sub(r"^Example: (.*)", r"Example: `\1`", commands, flags=re.MULTILINE), file=page)
 
 with Path(sys.argv[1], "api.md").open("a", encoding="utf-8") as page:
     for package in map(import_module, PACKAGES):
         print(f"\n## {package.__name__}", file=page)
         # One directive for each name: mkdocstrings can't read the `__all__` of a package that imports lazily.
-        for name in package.__all__:
+        for name in sorted(package.__all__, key=lambda name: (*FIRST, name).index(name)):
             print(f"\n::: {package.__name__}.{name}", file=page)
+            if name in OPAQUE:
+                print("    options: {members: false}", file=page)

@@ -158,14 +158,14 @@ class CauseKind(StrEnum):
         CANCELLED: The run was cancelled.
         TERMINATED: Its workflow was terminated or timed out.
         REVOKED: It was revoked after it had committed.
-        ABORTED: The agent or the calling code gave up.
+        ABORTED: The agent or the calling code gave up, or your graph raised.
         NOT_COMMITTED: The run ended without a commit.
         EXPIRED: A deadline passed, such as the lease of a process that died.
         LIMIT: It reached a limit.
         POLICY: The policy did not allow a call.
         MODEL: The language model failed.
         INVALID: Its input was invalid.
-        BUG: Code raised an unexpected exception.
+        BUG: Workflow code raised an unexpected exception.
     """
 
     REFUSED = "refused"

@@ -56,6 +56,7 @@ class Reconciliation(Frozen):
     effects: int
     sagas: int
     expired: int = Field(default=0, description="Effects that were not compared: their saga's record is gone.")
+    unlisted: tuple[str, ...] = Field(default=(), description="Tools that were not compared: they list no effects.")
     findings: tuple[Finding, ...]
 
 
@@ -67,27 +68,41 @@ async def reconcile(client: Client) -> Reconciliation:
     Raises:
         ToolMissing: A saga's history names a tool that this process does not have.
     """
+    return await _compare(client, [*tools_of(client).values()])
+
+
+async def _compare(client: Client, known: Collection[AnyTool]) -> Reconciliation:
     began = datetime.now(UTC)
     tools = tools_of(client)
     async with tools.connected():
-        listing = {tool.name: await tool.list_effects() for tool in tools.values() if tool.list_effects is not None}
+        listing = {tool.name: await tool.list_effects() for tool in known if tool.list_effects is not None}
     effects = {(tool, effect.key): effect for tool, listed in listing.items() for effect in listed}
     named = {saga_id for _, key in effects if (saga_id := _parse_key(key)[0]) is not None}
     sagas = await read_recorded_sagas(client, named | await list_saga_ids(client))
     gone = {saga_id for saga_id in named - sagas.keys() if await why_gone(client, saga_id)}
     expired = [effects.pop((tool, key)) for tool, key in [*effects] if _parse_key(key)[0] in gone]
-    if unknown := {step.tool for saga in sagas.values() for step in saga.steps if tools.find(step.tool) is None}:
+    used = {step.tool for saga in sagas.values() for step in saga.steps}
+    if unknown := {name for name in used if tools.find(name) is None}:
         # Without these tools their effects can't be listed, and the comparison would be incomplete.
         raise ToolMissing(*unknown)
+    unlisted = [tools.named(name) for name in sorted(used - listing.keys())]
+    if more := [tool for tool in unlisted if tool.list_effects]:
+        # An application's tools are in no list: only its sagas name them.
+        return await _compare(client, [*known, *more])
     findings = [
         finding
         for (tool, key), effect in effects.items()
-        if (finding := _check_effect(tools[tool], effect, sagas.get(_parse_key(key)[0] or ""), began)) is not None
+        if (finding := _check_effect(tools.named(tool), effect, sagas.get(_parse_key(key)[0] or ""), began))
     ]
     for saga in sagas.values():
         findings += _missing_effects(saga, listing.keys(), effects.keys(), began)
     return Reconciliation(
-        began=began, effects=len(effects), sagas=len(sagas), expired=len(expired), findings=tuple(findings)
+        began=began,
+        effects=len(effects),
+        sagas=len(sagas),
+        expired=len(expired),
+        unlisted=tuple(tool.name for tool in unlisted if tool.effect is Effect.COMPENSABLE),
+        findings=tuple(findings),
     )
 
 

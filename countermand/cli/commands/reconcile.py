@@ -40,6 +40,8 @@ def _show(reconciliation: Reconciliation, repairs: Repairs | None) -> None:
     console = stdout()
     differences = counted(len(reconciliation.findings), "difference")
     console.print(f"Compared {reconciliation.effects} effects with {reconciliation.sagas} sagas: {differences}.")
+    if reconciliation.unlisted:
+        console.print(f"Not compared: {', '.join(reconciliation.unlisted)}. Declare Monitoring(list_effects=...).")
     if reconciliation.expired:
         console.print(
             f"Not compared: {counted(reconciliation.expired, 'effect')} whose saga's record has expired or was erased."

@@ -107,7 +107,8 @@ async def web(
                 return
             # Browsers don't send what follows "#", so the token is in no request's address.
             link = f"{address}/#token={token}" if token else address
-            stderr().print(f"Open {link}\nCtrl-C stops the page; sagas continue.", soft_wrap=True)
+            sagas = "running turns are rolled back" if agents.graph else "sagas continue"
+            stderr().print(f"Open {link}\nCtrl-C stops the page; {sagas}.", soft_wrap=True)
 
         # Pages stay connected until the server closes their connection.
         config = uvicorn.Config(

@@ -59,6 +59,7 @@ async def _me(call: Call, _given: Unread) -> JsonValue:
         "simulator": runs_the_site and site.simulator is not None,
         "replies": {**site.simulator.replies} if site.simulator else {},
         "tools": [name for name in sorted(site.template.team.tools & pack.keys()) if pack[name].effect != Effect.READ],
+        "plans": site.template.team.graph is None,
         "examples": [*pack.examples],
     }
 

@@ -48,6 +48,8 @@ async def test_a_lost_response_without_a_probe_fails_the_proof(sagas: Counterman
         )
 
     assert Moment.CANCEL not in str(failure.value)
+    assert desk.booked == ["flight", "flight"]
+    assert "give its tool an idempotency_key" in str(failure.value)
 
 
 def test_a_cassette_records_and_replays_an_agent(

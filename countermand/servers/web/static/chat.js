@@ -215,7 +215,8 @@ function composer(id, running) {
       "div",
       { class: "controls" },
       running?.state === "open" && stopButton(running),
-      h("button", { name: "plan", "data-key": "plan", title: "Show the steps without running them" }, "Plan only"),
+      app.me.plans &&
+        h("button", { name: "plan", "data-key": "plan", title: "Show the steps without running them" }, "Plan only"),
       h("button", { name: "send", class: "main", "data-key": "send" }, "Send"),
     ),
   );

@@ -58,6 +58,7 @@ function draw() {
   document.title = `${page.title(argument)} · Countermand`;
   const main = document.getElementById("page");
   main.className = page === chat ? (app.me.simulator ? "chat with-simulator" : "chat") : "";
+  const typing = document.activeElement?.matches(".composer textarea");
   const following = atEnd();
   render(document.getElementById("header"), [navigation(path)]);
   const problem = topics.map((topic) => data.get(topic).problem).find(Boolean);
@@ -68,7 +69,8 @@ function draw() {
       : page.view(argument),
   ]);
   if (page === chat && argument && following && shown === path) scrollTo(0, document.body.scrollHeight);
-  if (shown && shown !== path) main.focus({ preventScroll: true });
+  // The first message changes the address, and the user keeps typing.
+  if (shown && shown !== path) ((typing && main.querySelector(".composer textarea")) || main).focus({ preventScroll: true });
   shown = path;
 }
 

@@ -56,6 +56,7 @@ async def test_an_order_is_placed_step_by_step(page: Page, served: Served) -> No
     await page.get_by_label("Your message").fill(served.order())
     await page.keyboard.press("Enter")
     await expect(page.locator(".answer")).to_contain_text("Say yes to place the order")
+    await expect(page.get_by_label("Your message")).to_be_focused()
     await page.get_by_label("Your message").fill("yes")
     await page.get_by_role("button", name="Send").click()
     await expect(page.locator(".track .end")).to_have_text("Committed")
