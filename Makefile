@@ -100,7 +100,7 @@ shapes: $(DEV) ## check the AWS tools against moto's server (downloads it)
 proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and generate its tables
 	$(BIN)/python -m countermand.testing.proofs --full --write docs/concepts/protocol.md
 
-bundles: $(DEV) ## record the golden bundles of tests/integration/testing/replay again
+bundles: $(DEV) ## record the missing golden bundles of tests/integration/testing/replay
 	$(BIN)/python -m tests.integration.testing.replay.make_bundles
 
 bench: $(DEV) ## run the benchmarks, and write docs/concepts/performance.md (needs an idle machine)

@@ -192,6 +192,8 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     with suppress(AuditError):
         closed = None if report else await read_closed(client, saga_id)
     outcome = report or (closed if closed and closed.state == state else None)
+    if report is None and state not in {None, SagaState.OPEN}:
+        report = await _recorded_report(client, saga_id, SagaState(state))
     # No history shows that an undo is no longer retried.
     failed = {step.key for step in report.steps if step.compensation is Compensation.FAILED} if report else set[str]()
     steps = [
@@ -219,6 +221,14 @@ async def read_state(client: Client, saga_id: str) -> SagaState | None:
     executions = await _workflows_of(client, saga_id)
     state = executions[-1].typed_search_attributes.get(SAGA_STATE) if executions else None
     return SagaState(state) if state else None
+
+
+async def _recorded_report(client: Client, saga_id: str, state: SagaState) -> SagaReport | None:
+    """Without a worker, only a saga's record says why it ended, and what remained then."""
+    with suppress(CountermandError):
+        if (recorded := await _from_record(client, saga_id)).state is state:
+            return recorded.as_report().model_copy(update={"steps": ()})
+    return None
 
 
 async def _from_record(client: Client, saga_id: str) -> SagaDetail:

@@ -49,8 +49,20 @@ class Scripted(BaseChatModel):
         if entry == "!":
             raise LookupError("the model is down")
         words = enumerate(word.split(":") for word in entry.split())
-        calls = [{"name": name, "args": {"what": what}, "id": f"{len(messages)}.{no}"} for no, (name, what) in words]
+        calls = [
+            {"name": name, "args": {"what": what} if what else {}, "id": f"{len(messages)}.{no}"}
+            for no, (name, what) in words
+        ]
         return ChatResult(generations=[ChatGeneration(message=AIMessage("" if calls else "Done.", tool_calls=calls))])
+
+
+class Obedient(Scripted):
+    """Takes the user's last message as its script."""
+
+    @override
+    def _generate(self, messages: list[BaseMessage], *args: object, **kwargs: object) -> ChatResult:
+        said = [message.text for message in messages if isinstance(message, HumanMessage)][-1]
+        return Scripted(script=said.split())._generate(messages)
 
 
 class Desk:

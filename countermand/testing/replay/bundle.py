@@ -110,6 +110,9 @@ def save(bundle: Bundle, path: Path) -> None:
 
 
 def _only_needed(history: JsonObject) -> JsonObject:
+    if history.get("kind") == "TASK_QUEUE_KIND_STICKY":
+        # Its own name contains the worker's host.
+        return {"name": history.get("normalName", "")}
     return {name: _plain(value) for name, value in history.items() if name not in _LEFT_OUT}
 
 

@@ -1,6 +1,7 @@
 """The commands of a workflow with their arguments: as recorded in a history, and as the current code issues them."""
 
 from collections.abc import Sequence
+from itertools import count
 from typing import Any, Literal, NoReturn
 
 from pydantic import JsonValue
@@ -16,6 +17,7 @@ from temporalio.worker import (
     Replayer,
     StartActivityInput,
     StartChildWorkflowInput,
+    StartLocalActivityInput,
     WorkflowInboundInterceptor,
     WorkflowInterceptorClassInput,
     WorkflowOutboundInterceptor,
@@ -103,15 +105,20 @@ class _Capture(Interceptor):
 
     @override
     def workflow_interceptor_class(self, input: WorkflowInterceptorClassInput) -> type[WorkflowInboundInterceptor]:
-        commands = self.commands
+        # The SDK numbers activities that have no id, and counts local ones too.
+        commands, numbers = self.commands, count(1)
 
         class Outbound(WorkflowOutboundInterceptor):
             @override
             def start_activity(self, input: StartActivityInput) -> workflow.ActivityHandle[Any]:
-                # The SDK numbers activities that have no id.
-                number = 1 + sum(command.kind == "activity" for command in commands)
+                number = next(numbers)
                 _record(commands, "activity", input.args, input.activity_id or str(number), input.activity)
                 return self.next.start_activity(input)
+
+            @override
+            def start_local_activity(self, input: StartLocalActivityInput) -> workflow.ActivityHandle[Any]:
+                next(numbers)
+                return self.next.start_local_activity(input)
 
             @override
             async def start_child_workflow(

@@ -55,6 +55,10 @@ async def test_a_team_and_a_plan_run_and_are_revoked_inside_a_running_loop(sagas
 
         assert (library.lookup(turn.saga.id).state, LENT) == ("compensated", ["Emma"])
 
+    # Now no worker answers for it.
+    cause = sagas.lookup(turn.saga.id).cause
+    assert (cause and cause.message) == "lent twice"
+
 
 async def test_a_thread_learns_that_an_operator_has_revoked_a_run(sagas: Countermand, temporal_local: Client) -> None:
     graph = chain(lend_once, checkpointer=InMemorySaver())

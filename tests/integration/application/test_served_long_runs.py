@@ -8,26 +8,14 @@ from typing import Any, NotRequired
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import AgentState, before_agent
-from langchain_core.messages import BaseMessage, HumanMessage
-from langchain_core.outputs import ChatResult
-from typing_extensions import override
 
 from countermand import Countermand, Principal, Team
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.servers.web.sagas import read_view
 from countermand.testing import until
 from tests.integration.application.test_long_runs import Bank
-from tests.support.own_graphs import Desk, Scripted
+from tests.support.own_graphs import Desk, Obedient
 from tests.support.providers.slow_bank import awaited
-
-
-class Obedient(Scripted):
-    """Takes the user's last message as its script."""
-
-    @override
-    def _generate(self, messages: list[BaseMessage], *args: object, **kwargs: object) -> ChatResult:
-        said = [message.text for message in messages if isinstance(message, HumanMessage)][-1]
-        return Scripted(script=said.split())._generate(messages)
 
 
 class Counted(AgentState[Any]):

@@ -32,6 +32,12 @@ async def _challenge(commands: Commands, session: str) -> PendingStep:
     return PendingStep.model_validate(json.loads(line)["pending"])
 
 
+def _kill(*pids: int) -> None:
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+
+
 async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp_path: Path) -> None:
     tools = {
         "COUNTERMAND_TOOLS": f"{REAL},tests.system.cli.trip_files:PACK",
@@ -39,27 +45,32 @@ async def test_challenges_and_an_open_trip_survive_the_loss_of_all_processes(tmp
     }
     commands = Commands(tmp_path / "state", {**tools, "TRIP_FOLDER": str(tmp_path)})
     trip = ("chat", "--team", "trip", "--session", "trip", "-m")
+    impatient = Commands(tmp_path / "state", {**tools, "TRIP_FOLDER": str(tmp_path), "STRIPE_CHALLENGE_MINUTES": "0.1"})
+    async with impatient.up() as running:
+        abandoned = await _challenge(impatient, "abandon")
+        _kill(running.answer.pid, *running.servers())
     async with commands.up() as running:
         challenges = {answer: await _challenge(commands, answer) for answer in ("approve", "decline")}
         assert (await commands.run(*trip, "book:flight", "-m", "book:hotel")).code == 7
-        for pid in (running.answer.pid, *running.servers()):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        _kill(running.answer.pid, *running.servers())
     assert booked(tmp_path) == ["flight", "hotel"]
 
     async with commands.up() as running, httpx2.AsyncClient() as browser:
+        # The simulator has another port now, which a saga shows after its next check.
+        port = httpx2.URL(running.endpoints.world_url).port
         for answer, challenge in challenges.items():
-            # The simulator has another port now, which the saga shows after its next check.
-            page = httpx2.URL(challenge.url or "").copy_with(port=httpx2.URL(running.endpoints.world_url).port)
+            page = httpx2.URL(challenge.url or "").copy_with(port=port)
             (await browser.post(page, data={"answer": answer})).raise_for_status()
         assert (await commands.run("saga", "complete", challenges["decline"].key, "changed")).code == 0
         no_car = await commands.run(*trip, "book:car")
         assert (no_car.code, booked(tmp_path)) == (3, []), no_car
 
-        for answer, state in (("approve", "committed"), ("decline", "compensated")):
+        for answer, state in (("approve", "committed"), ("decline", "compensated"), ("abandon", "compensated")):
             # The next message is answered when the order's turn has ended.
             await commands.run("chat", "--session", answer, "-m", "hello")
             assert json.loads((await commands.run("saga", "show", f"{answer}/t1", "--json")).out)["state"] == state
+        # Too late: it must not place a hold.
+        await browser.post(httpx2.URL(abandoned.url or "").copy_with(port=port), data={"answer": "approve"})
         for check in (("audit", "verify"), ("reconcile",)):
             assert (checked := await commands.run(*check)).code == 0, checked
         effects = await WorldUnderTest(running.endpoints.world_url).active_effects()

@@ -1,14 +1,15 @@
-"""Record the golden bundles, one for each kind of ending: ``make bundles``."""
+"""Record the golden bundles that are missing: ``make bundles``. The others are a contract with running sagas."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from temporalio.client import Client
 
-from countermand import Plan, PlannedSaga, PlannedStep
+from countermand import Countermand, Plan, PlannedSaga, PlannedStep
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.client import providers_at
@@ -20,8 +21,10 @@ from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing import servers
-from countermand.testing.replay.bundle import record, save
+from countermand.testing.replay.bundle import Bundle, record, save
 from countermand.testing.waiting import until
+from tests.integration.testing.replay.long_sagas import LONG_SAGAS, TOOLS
+from tests.support.own_graphs import settings_for
 
 FOLDER = Path(__file__).parent / "bundles"
 QUEUE = "golden"
@@ -148,15 +151,23 @@ async def recorder_on_new_servers() -> AsyncGenerator[Recorder]:
         yield Recorder(client, WorldUnderTest(served.url))
 
 
+async def _save(client: Client, name: str, workflow_ids: list[str]) -> None:
+    runs = [run for workflow_id in workflow_ids for run in (await record(client, workflow_id)).runs]
+    save(Bundle(saga_id=workflow_ids[0], runs=tuple(runs)), FOLDER / f"{name}.json")
+    print(f"{name}: {', '.join(run.workflow_type for run in runs)}")  # noqa: T201 - progress
+
+
 async def main() -> None:
-    FOLDER.mkdir(exist_ok=True)
+    recorded = {path.stem for path in FOLDER.glob("*.json")}
     async with recorder_on_new_servers() as recorder:
-        for name, make in ENDINGS.items():
+        for name in sorted(ENDINGS.keys() - recorded):
             await recorder.world.reset()
-            await make(recorder, f"golden-{name}")
-            bundle = await record(recorder.client, f"golden-{name}")
-            save(bundle, FOLDER / f"{name}.json")
-            print(f"{name}: {len(bundle.runs)} runs")  # noqa: T201 - progress
+            await ENDINGS[name](recorder, f"golden-{name}")
+            await _save(recorder.client, name, [f"golden-{name}"])
+        with TemporaryDirectory() as state:
+            async with Countermand(TOOLS, name=QUEUE, settings=settings_for(recorder.client, Path(state))) as sagas:
+                for name in sorted(LONG_SAGAS.keys() - recorded):
+                    await _save(await sagas.client(), name, await LONG_SAGAS[name](sagas, f"golden-{name}"))
 
 
 if __name__ == "__main__":

@@ -14,10 +14,10 @@ from countermand.testing.proofs.history import Checked, check_history
 from countermand.testing.proofs.state import Call, Run, Step
 from countermand.testing.proofs.trace import Trace
 from countermand.testing.replay.bundle import load
-from tests.integration.testing.replay.make_bundles import FOLDER
+from tests.integration.testing.replay.make_bundles import ENDINGS, FOLDER
 from tests.support.toolset import SHARED
 
-BUNDLES = sorted(FOLDER.glob("*.json"))
+BUNDLES = [FOLDER / f"{name}.json" for name in ENDINGS]
 
 Event = dict[str, dict[str, object]]
 Events = dict[int, Event]

@@ -1,0 +1,106 @@
+"""The golden sagas of an application, with an audit log. Each function returns the ids of the workflows to record."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langgraph.checkpoint.memory import InMemorySaver
+
+from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, Toolset, compensable, tool_for
+from countermand.operations import Completion, complete
+from countermand.saga.recovery.sagas import read_report
+from countermand.testing import until
+from tests.support.own_graphs import THREAD, Obedient
+from tests.support.providers.slow_bank import BOOKS, SLOW_BANK, awaited
+
+HOUR = timedelta(hours=1)
+
+
+@compensable(undo=lambda: None, locks=["seat:{what}"])
+def take_seat(what: str) -> str:
+    """Take a seat."""
+    return what
+
+
+TOOLS = Toolset(SLOW_BANK, take_seat)
+
+
+def _agent(sagas: Countermand) -> Any:  # noqa: ANN401 - LangGraph's types are partly unknown
+    tools = [tool_for("langchain", tool) for tool in SLOW_BANK.values()]
+    return create_agent(
+        Obedient(script=()), tools, middleware=[sagas.middleware(keep_open=HOUR)], checkpointer=InMemorySaver()
+    )
+
+
+def _plan(*calls: str) -> Plan:
+    return Plan(
+        steps=tuple(PlannedStep(tool=tool, args={"what": what}) for tool, what in (c.split(":") for c in calls))
+    )
+
+
+async def own_graph(sagas: Countermand, _name: str) -> list[str]:
+    """Two messages; a refusal in the second undoes the first."""
+    agent = _agent(sagas)
+    await agent.ainvoke({"messages": ["book_item:flight"]}, THREAD)
+    with pytest.raises(SagaRolledBack) as rolled_back:
+        await agent.ainvoke({"messages": ["book_item:car"]}, THREAD)
+    return [rolled_back.value.report.id]
+
+
+async def outbox_revoked(sagas: Countermand, name: str) -> list[str]:
+    await sagas.arun_plan(_plan("mail_later:receipt", "book_item:room"), saga_id=name)
+    assert (await sagas.arevoke(name, by="golden", reason="sent back")).state == "partly_compensated"
+    return [name]
+
+
+async def pending(sagas: Countermand, name: str) -> list[str]:
+    """A call that its probe ends after a hint, and an undo that a completion ends."""
+    client, transfer = await sagas.client(), PlannedStep(tool="slow_transfer", args={"refund_within": "P1D"})
+    running = asyncio.create_task(sagas.arun_plan(Plan(steps=(transfer, *_plan("book_item:car").steps)), saga_id=name))
+    call = await awaited(client, name)
+    BOOKS[name].transfer = "paid"
+    await complete(client, Completion(key=call.key, status="changed"))
+    await complete(client, Completion(key=(await running).pending[0].key, status="done"))
+    await client.get_workflow_handle(f"residuals/{name}").result()
+    return [name]
+
+
+async def locks(sagas: Countermand, name: str) -> list[str]:
+    """A plan waits until a block has committed."""
+    client = await sagas.client()
+
+    async def waits() -> object:
+        return (report := await read_report(client, name)) and report.lock_waits
+
+    async with sagas.transaction() as holder:
+        await take_seat.ainvoke({"what": "1A"})
+        waiter = asyncio.create_task(sagas.arun_plan(_plan("take_seat:1A"), saga_id=name))
+        await until(waits)
+    assert (await waiter).state == "committed"
+    return [name, holder.id, "countermand/locks"]
+
+
+async def _two_messages(sagas: Countermand, team: Team, session: str, commit: str) -> list[str]:
+    chat = sagas.chat(team, session=session)
+    assert [(await chat.asay(text)).ending for text in ("book_item:flight", commit)] == ["open", "committed"]
+    await (handle := (await sagas.client()).get_workflow_handle(session)).signal("countermand.close")
+    await handle.result()
+    return [f"{session}/s1", f"{session}/t1", f"{session}/t2", session]
+
+
+async def graph_messages(sagas: Countermand, name: str) -> list[str]:
+    return await _two_messages(sagas, sagas.serve(_agent(sagas), name="travel"), name, "commit_transaction:")
+
+
+async def team_messages(sagas: Countermand, name: str) -> list[str]:
+    desk = Agent(name="desk", instructions="Book.", tools=("book_item",), model=Obedient(script=()))
+    return await _two_messages(sagas, Team(agents=(desk,), keep_open=HOUR), name, "commit:")
+
+
+LONG_SAGAS: dict[str, Callable[[Countermand, str], Awaitable[list[str]]]] = {
+    make.__name__.replace("_", "-"): make
+    for make in (own_graph, outbox_revoked, pending, locks, graph_messages, team_messages)
+}
