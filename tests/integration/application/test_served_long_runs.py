@@ -1,3 +1,4 @@
+# pyright: reportUnknownVariableType=false
 """A served graph whose saga waits: for the next message, or for a provider."""
 
 import asyncio

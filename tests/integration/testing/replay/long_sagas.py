@@ -1,3 +1,4 @@
+# pyright: reportUnknownVariableType=false
 """The golden sagas of an application, with an audit log. Each function returns the ids of the workflows to record."""
 
 import asyncio
