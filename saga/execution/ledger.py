@@ -117,6 +117,10 @@ class Ledger:
 
     def _failed_tool(self, cause: Cause) -> str | None:
         # An agent that gives up after a refusal names no step.
-        gave_up = cause.kind in {CauseKind.ABORTED, CauseKind.NOT_COMMITTED}
-        failed = [step for step in self.steps if step.no == cause.step_no or (gave_up and step.failure)]
+        gave_up = not cause.step_no and cause.kind in {CauseKind.ABORTED, CauseKind.NOT_COMMITTED, CauseKind.REFUSED}
+        failed = [
+            step
+            for step in self.steps
+            if step.no == cause.step_no or (gave_up and step.failure and step.failure.kind is not CauseKind.CANCELLED)
+        ]
         return failed[-1].tool.name if failed else None
