@@ -138,7 +138,9 @@ class Terminal:
                 )
             elif residual.status in {ResidualStatus.IN_DOUBT, ResidualStatus.IN_EFFECT}:
                 self._console.print(
-                    f"Check step {residual.step_no} at its provider, then: {resolve} --done-by-hand", soft_wrap=True
+                    f"Check step {residual.step_no} at its provider. If its effect is gone: {resolve} --done-by-hand; "
+                    "to keep it: --give-up",
+                    soft_wrap=True,
                 )
 
     def _show_settlements(self) -> None:
