@@ -31,7 +31,8 @@ from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, re
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog
 from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.verify import verify
-from countermand.saga.model.types import Effect, Frozen, Outcome, SagaState
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import Effect, Frozen, Outcome
 
 SIZES = (100, 1_000, 10_000, 100_000)
 QUICK_SIZES = SIZES[:2]

@@ -32,7 +32,8 @@ from countermand.runtime.embedded.process import Server, run_servers
 from countermand.runtime.embedded.servers import Ports
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.model.types import JsonObject, SagaReport, SagaState
+from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.types import JsonObject
 from countermand.settings import Settings
 from countermand.testing.waiting import until
 

@@ -20,9 +20,10 @@ from countermand.saga.model.plan import (
     invalid_plan,
     validate_plan,
 )
+from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Effect, SagaReport
+from countermand.saga.model.types import Effect
 from countermand.saga.policy.calls import Caller, Consent
 from countermand.saga.policy.guard import Guard
 from countermand.saga.transaction import current_guard, transaction

@@ -10,9 +10,10 @@ from pydantic import BaseModel, RootModel
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import KEY, ORIGINAL_KEY
+from countermand.saga.model.money import Money
 from countermand.saga.model.pending import Failed, Pending, StillPending
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import HEAL_FOR, Effect, JsonObject, Money, ProbeAnswer, Probed, StepContext, Undone
+from countermand.saga.model.types import HEAL_FOR, Effect, JsonObject, ProbeAnswer, Probed, StepContext, Undone
 from countermand.tools.declaration import with_options
 from countermand.tools.functions import Callback, Function
 from countermand.tools.options import Cost, Guarantees, ToolOptions

@@ -7,10 +7,10 @@ from typing import TypedDict
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.listed_effects import ListedEffect
+from countermand.saga.model.money import Money
 from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT
 from countermand.saga.model.sizes import MAX_BYTES
 from countermand.saga.model.tool import Approval, Canary, MoneyMove, OnFailure
-from countermand.saga.model.types import Money
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,8 @@ from collections import deque
 from temporalio.client import Client
 
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.types import Compensation, Outcome
+from countermand.saga.model.reports import Compensation
+from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 
 TRANSACTIONS = "countermand.transactions"

@@ -36,7 +36,8 @@ from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import Principal, SagaOptions, SagaReport
+from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.types import Principal, SagaOptions
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.model.workflow_ids import RESERVED
 from countermand.saga.recovery.sagas import read_report

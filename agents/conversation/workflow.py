@@ -29,10 +29,11 @@ from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.ijson import violation
+from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.sizes import json_bytes
-from countermand.saga.model.types import Principal, SagaReport
+from countermand.saga.model.types import Principal
 
 MAX_FACTS = 100
 MAX_FACT_BYTES = 8_000

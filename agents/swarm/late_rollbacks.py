@@ -12,7 +12,7 @@ from countermand.agents.swarm.state import LateRollback, SwarmState, SwarmStatus
 from countermand.agents.swarm.status import read_ended_attempts
 from countermand.agents.turn.ending import Ending
 from countermand.saga.history.requests import bounded_gather, if_found
-from countermand.saga.model.types import SagaState
+from countermand.saga.model.reports import SagaState
 from countermand.saga.recovery.sagas import read_state
 
 _UNSETTLED = {Ending.COMPENSATING, Ending.NEEDS_ATTENTION}

@@ -14,10 +14,12 @@ from temporalio.exceptions import ApplicationError
 
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.saga.model.money import Money
+from countermand.saga.model.reports import Compensation
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Compensation, Frozen, Money, Outcome
+from countermand.saga.model.types import Frozen, Outcome
 
 Amounts = dict[str, int]
 """Minor units by currency."""

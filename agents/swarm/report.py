@@ -16,9 +16,10 @@ from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.requests import bounded_gather
+from countermand.saga.model.reports import Cause, CauseKind, Residual, SagaReport, SagaState
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Cause, CauseKind, Frozen, Outcome, Residual, SagaReport, SagaState
+from countermand.saga.model.types import Frozen, Outcome
 from countermand.saga.recovery.sagas import read_saga, read_state
 
 

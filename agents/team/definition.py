@@ -13,8 +13,9 @@ from pydantic import (
     model_validator,
 )
 
+from countermand.saga.model.money import Limit
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import ID_PATTERN, Frozen, Limit
+from countermand.saga.model.types import ID_PATTERN, Frozen
 from countermand.saga.policy.model_budgets import Budget
 
 CONFIRMED = "The user has confirmed in advance."

@@ -6,7 +6,8 @@ from pydantic import JsonValue
 
 from countermand.saga.execution.activity_calls import call_price
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import Effect, Frozen, JsonObject, Money
+from countermand.saga.model.money import Money
+from countermand.saga.model.types import Effect, Frozen, JsonObject
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.policy.calls import Call
 from countermand.saga.policy.guard import Guard

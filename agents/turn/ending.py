@@ -2,7 +2,7 @@
 
 from enum import StrEnum
 
-from countermand.saga.model.types import SagaState
+from countermand.saga.model.reports import SagaState
 
 
 class Ending(StrEnum):

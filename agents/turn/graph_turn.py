@@ -22,7 +22,8 @@ from countermand.saga.driven.described import DescribedTool
 from countermand.saga.driven.messages import OpenTransaction
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import initial_state
-from countermand.saga.model.types import Frozen, JsonObject, SagaState
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Call
 from countermand.saga.policy.session import SessionState

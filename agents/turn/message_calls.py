@@ -25,8 +25,9 @@ from countermand.agents.team.definition import Agent
 from countermand.agents.turn.dry_run import DryRun
 from countermand.agents.turn.script import ScriptRunner
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolError
+from countermand.saga.model.reports import Cause, CauseKind, SagaState
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import Cause, CauseKind, Effect, SagaState
+from countermand.saga.model.types import Effect
 from countermand.saga.policy.arguments import parse_arguments
 from countermand.saga.policy.calls import Admitted, Call
 from countermand.saga.policy.guard import Guard

@@ -9,7 +9,8 @@ from temporalio.exceptions import ActivityError
 from countermand.agents.models.usage import Usage
 from countermand.agents.team.definition import Agent, ModelBudgets
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
-from countermand.saga.model.types import Cause, CauseKind, SagaState, in_minor_units
+from countermand.saga.model.money import in_minor_units
+from countermand.saga.model.reports import Cause, CauseKind, SagaState
 from countermand.saga.policy.calls import Call, Caller
 from countermand.saga.policy.daily_limits import LimitsInput
 from countermand.saga.policy.guard import Guard

@@ -13,7 +13,7 @@ from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.model.errors import SagaFailed
-from countermand.saga.model.types import Cause, CauseKind
+from countermand.saga.model.reports import Cause, CauseKind
 from countermand.saga.model.wording import as_time
 
 NEXT_MESSAGE = "countermand.next_message"

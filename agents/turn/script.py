@@ -12,7 +12,8 @@ from temporalio.exceptions import ActivityError
 from countermand.agents.team.builtin_tools import BUILTINS
 from countermand.agents.turn.dry_run import DryRun, PlanLine
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused, ToolUnavailable
-from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen
+from countermand.saga.model.reports import Cause, CauseKind
+from countermand.saga.model.types import Effect, Frozen
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
 from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.session import SessionState

@@ -19,8 +19,8 @@ from countermand.agents.turn.model_budgets import BudgetKeeper
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import TOOL_MISSING, ThinkRequest, think
 from countermand.saga.model.errors import SagaFailed, ToolRefused
+from countermand.saga.model.reports import Cause, CauseKind, SagaState
 from countermand.saga.model.sizes import HISTORY_BYTES
-from countermand.saga.model.types import Cause, CauseKind, SagaState
 from countermand.saga.policy.guard import Guard
 
 MAX_REFUSALS = 6

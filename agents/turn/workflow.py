@@ -19,8 +19,9 @@ from countermand.agents.turn.turn import COMMITTED_BEFORE, Turn
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.errors import SagaRolledBack
+from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import Frozen, SagaReport, SagaState
+from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import as_one_line, as_time
 from countermand.saga.policy.calls import Verdict
 from countermand.saga.policy.guard import Guard

@@ -19,7 +19,7 @@ from countermand.application.engine.waiting import Mode, run_sync
 from countermand.application.graphs.threads import join_task
 from countermand.application.langgraph_internals import checkpointer_in
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
-from countermand.saga.model.types import SagaReport
+from countermand.saga.model.reports import SagaReport
 from countermand.tools.langchain.saga_tool import block_scope, current_scope
 
 _IN_NODE = "block"

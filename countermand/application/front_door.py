@@ -1,9 +1,7 @@
 """``Countermand``: an application's sagas."""
 
 import asyncio
-import hashlib
 import inspect
-import re
 import threading
 import uuid
 from collections.abc import Iterable
@@ -37,16 +35,18 @@ from countermand.application.engine.waiting import Mode, blocking
 from countermand.application.graphs.instrumentation import instrument
 from countermand.application.graphs.middleware import SagaMiddleware, marker_within
 from countermand.application.graphs.open_sagas import OpenSagaMiddleware
+from countermand.application.names import checked_id, default_name
 from countermand.application.turns.entrypoints import as_chat_graph
 from countermand.application.turns.host import GraphHost
 from countermand.runtime.approver import options_of
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.tool import AnyTool, Declared
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import ANONYMOUS, ID_PATTERN, JsonObject, Principal, SagaReport
+from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.revoke import revoke as revoke_saga
 from countermand.saga.recovery.sagas import read_saga
@@ -86,7 +86,7 @@ class Countermand:
         resume_within: timedelta = timedelta(days=1),
         settings: Settings | None = None,
     ) -> None:
-        name = _default_name() if name is None else _checked_id("name", name)
+        name = default_name(inspect.currentframe()) if name is None else checked_id("name", name)
         if not all(type(time) is timedelta and time > timedelta() for time in (lease, resume_within)):
             raise ValueError(f"lease is {lease!r} and resume_within is {resume_within!r}: pass positive timedeltas")
         if settings is None:
@@ -213,7 +213,7 @@ class Countermand:
             turn = Countermand(LIBRARY).chat(model="openai:gpt-5").say("Lend me Dune")  # or: await ….asay(…)
         """
         agents, chosen = self._team_and_model(team, model)
-        name = _checked_id("session", session or f"chat-{uuid.uuid4().hex}")
+        name = checked_id("session", session or f"chat-{uuid.uuid4().hex}")
 
         async def connect() -> Chat:
             chat = Chat(
@@ -278,7 +278,7 @@ class Countermand:
         """
         agents, chosen = self._team_and_model(team, model)
         checked = read_lines(lines, self.tools)
-        check_batch_id(_checked_id("batch_id", batch_id))
+        check_batch_id(checked_id("batch_id", batch_id))
         client = await self._client_for(agents)
         state = SwarmState(
             batch=split_into_pages(batch_id, checked)[0],
@@ -321,7 +321,7 @@ class Countermand:
 
             report = sagas.revoke("loan-7", by="grace", reason="lent twice")
         """
-        actor = f"operator:{_checked_id('by', by)}"
+        actor = f"operator:{checked_id('by', by)}"
         client = await self.client()
         for step in await all_steps(client, saga_id):
             # A worker without the tool would never respond.
@@ -387,18 +387,3 @@ class Countermand:
                 # It connects while the model thinks, and takes up the rollbacks that an earlier process has left.
                 self._engine.submit(self._engine.client())
             return self._engine
-
-
-def _checked_id(argument: str, value: str) -> str:
-    if not re.fullmatch(ID_PATTERN, value):
-        raise ValueError(f"{argument} is {value!r}: use up to 64 letters, digits, '.', '_' and '-'")
-    return value
-
-
-def _default_name() -> str:
-    """The same whether the calling file is run or imported; for a notebook, its folder counts."""
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_globals is globals():
-        frame = frame.f_back
-    path = Path((frame.f_globals if frame else {}).get("__file__", ".")).resolve()
-    return f"{path.stem}-{hashlib.sha256(bytes(path)).hexdigest()[:8]}"

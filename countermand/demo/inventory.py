@@ -9,7 +9,8 @@ from countermand.demo.fields import HostName, Identifier
 from countermand.demo.world.models import inventory as wire
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.listed_effects import ListedEffect
-from countermand.saga.model.types import Frozen, Money, Probed, StepContext, Undone
+from countermand.saga.model.money import Money
+from countermand.saga.model.types import Frozen, Probed, StepContext, Undone
 from countermand.tools.decorator import compensable, read_only
 from countermand.tools.options import Execution, Guarantees, Monitoring
 

@@ -8,7 +8,8 @@ from countermand.demo.inventory import find_quote, quote_order, quote_total
 from countermand.demo.world.models import payments as wire
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.listed_effects import EffectStatus, ListedEffect
-from countermand.saga.model.types import Frozen, Money, Probed, StepContext, Undone
+from countermand.saga.model.money import Money
+from countermand.saga.model.types import Frozen, Probed, StepContext, Undone
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 

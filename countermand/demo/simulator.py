@@ -12,7 +12,8 @@ from pydantic import BaseModel, TypeAdapter
 from countermand.agents.team.definition import Team
 from countermand.agents.team.simulator import FaultSwitch, SimulatorState
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import JsonObject, in_major_units
+from countermand.saga.model.money import in_major_units
+from countermand.saga.model.types import JsonObject
 
 
 class _Fault(NamedTuple):

@@ -1,8 +1,8 @@
 """The demo's teams: one agent with all tools, and four agents that hand over to each other."""
 
 from countermand.agents.team.definition import SAGA_RULES, Agent, Team
+from countermand.saga.model.money import Limit
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import Limit
 
 _ORDER_DESK = f"""\
 You are the order desk of a company that sells hosted environments. Take the customer's order, ask for missing

@@ -21,7 +21,8 @@ from countermand.saga.history.requests import bounded_gather, if_found
 from countermand.saga.history.search_attributes import SAGA_STATE, owner_in, owner_query
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import UNFINISHED, Frozen, Principal
+from countermand.saga.model.reports import UNFINISHED
+from countermand.saga.model.types import Frozen, Principal
 from countermand.saga.model.workflow_ids import AUDIT, COMPLETION, LATE, saga_id_of, workflow_ids_of
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.sagas import read_recorded_saga

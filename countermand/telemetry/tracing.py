@@ -32,7 +32,8 @@ from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import ThinkRequest
 from countermand.agents.turn.workflow import TurnResult
 from countermand.saga.model.activity_inputs import StepInput, UndoInput
-from countermand.saga.model.types import SagaReport, SagaState, StepContext
+from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.types import StepContext
 from countermand.saga.model.workflow_ids import saga_id_of
 
 _TRACER = "countermand"

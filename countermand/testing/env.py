@@ -20,8 +20,9 @@ from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.plan import Plan, PlannedStep
 from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.types import Principal, SagaOptions, SagaReport
+from countermand.saga.model.types import Principal, SagaOptions
 from countermand.saga.planned import PlannedSaga
 from countermand.servers.gateway.transaction import GatewaySaga
 from countermand.testing.proofs.history import check_history

@@ -21,8 +21,9 @@ from countermand.agents.turn.workflow import AgentSaga
 from countermand.application.front_door import Countermand
 from countermand.saga.model.errors import SagaRolledBack
 from countermand.saga.model.plan import Plan
+from countermand.saga.model.reports import ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, Outcome, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.types import Effect, Outcome
 from countermand.saga.planned import PlannedSaga
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.residuals import settled

@@ -16,16 +16,8 @@ from pydantic import (
 )
 
 from countermand.saga.model.ijson import canonical
-from countermand.saga.model.types import (
-    ANONYMOUS,
-    CauseKind,
-    Compensation,
-    Effect,
-    Frozen,
-    OnBehalfOf,
-    Outcome,
-    SagaState,
-)
+from countermand.saga.model.reports import CauseKind, Compensation, SagaState
+from countermand.saga.model.types import ANONYMOUS, Effect, Frozen, OnBehalfOf, Outcome
 
 
 def digest(value: BaseModel | JsonValue) -> str:

@@ -19,7 +19,8 @@ from countermand.saga.audit.entries import (
 )
 from countermand.saga.audit.leaf_checks import read_leaf
 from countermand.saga.audit.reader import LogReader
-from countermand.saga.model.types import Compensation, Effect, JsonObject, Outcome, SagaState
+from countermand.saga.model.reports import Compensation, SagaState
+from countermand.saga.model.types import Effect, JsonObject, Outcome
 
 VERSION = "1.3.0"
 

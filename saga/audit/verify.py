@@ -11,7 +11,7 @@ from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.leaf_checks import check_leaf, signature_fault
 from countermand.saga.audit.merkle import EMPTY_ROOT, Tree, leaf_hash
 from countermand.saga.audit.reader import Leaf, LogReader
-from countermand.saga.model.types import SagaState
+from countermand.saga.model.reports import SagaState
 
 
 def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = ()) -> Verification:

@@ -10,7 +10,8 @@ from countermand.saga.execution.activity_calls import call_probe
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack
 from countermand.saga.model.plan import Plan
-from countermand.saga.model.types import Cause, CauseKind, Compensation, Frozen, ProbeAnswer, SagaReport, Text
+from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport
+from countermand.saga.model.types import Frozen, ProbeAnswer, Text
 from countermand.saga.model.workflow_ids import DRILL
 from countermand.saga.planned import run_plan
 from countermand.saga.transaction import current_guard, transaction

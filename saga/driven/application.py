@@ -13,17 +13,8 @@ from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction
 from countermand.saga.driven.workflow import DrivenSaga, result_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, ToolRefused
-from countermand.saga.model.types import (
-    Cause,
-    CauseKind,
-    ContextNames,
-    Frozen,
-    JsonObject,
-    Outcome,
-    PendingStep,
-    Principal,
-    StepContext,
-)
+from countermand.saga.model.reports import Cause, CauseKind, PendingStep
+from countermand.saga.model.types import ContextNames, Frozen, JsonObject, Outcome, Principal, StepContext
 from countermand.saga.model.wording import as_time
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Admitted, Call, Consent

@@ -19,7 +19,7 @@ from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, Ope
 from countermand.saga.driven.workflow import HAS_ENDED, DrivenSaga
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import initial_state
-from countermand.saga.model.types import CauseKind, SagaReport
+from countermand.saga.model.reports import CauseKind, SagaReport
 from countermand.saga.transaction import STATUS
 
 _IN_FLIGHT = 8

@@ -5,17 +5,8 @@ from datetime import timedelta
 from pydantic import Field
 
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import (
-    ID_PATTERN,
-    ApprovalRequest,
-    CauseKind,
-    Frozen,
-    JsonObject,
-    PendingStep,
-    Principal,
-    SagaOptions,
-    SagaReport,
-)
+from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, SagaReport
+from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, SagaOptions
 from countermand.saga.policy.session import SessionState
 
 

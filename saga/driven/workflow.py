@@ -15,9 +15,10 @@ from countermand.saga.execution.step import Step
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused
 from countermand.saga.model.pending import Queued
+from countermand.saga.model.reports import Cause, CauseKind, SagaState
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool, Tool
-from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen, JsonObject, Outcome, SagaState, StepContext
+from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, StepContext
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
 from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.session import SessionState

@@ -32,19 +32,11 @@ from countermand.saga.model.activity_inputs import (
 )
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.ijson import well_formed, well_formed_texts
+from countermand.saga.model.money import Money
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, over_limit, truncated
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import (
-    JSON_OBJECT,
-    Effect,
-    JsonObject,
-    Money,
-    ProbeAnswer,
-    Probed,
-    StepContext,
-    Undone,
-)
+from countermand.saga.model.types import JSON_OBJECT, Effect, JsonObject, ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.model.values import check_result, load
 from countermand.saga.model.wording import as_one_line
 

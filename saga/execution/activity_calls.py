@@ -21,10 +21,11 @@ from countermand.saga.model.activity_inputs import (
     probe_name,
 )
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.money import Money
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, PROBE_POLICY, CallPolicy
 from countermand.saga.model.sizes import INLINE_BYTES
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import JsonObject, Money, ProbeAnswer
+from countermand.saga.model.types import JsonObject, ProbeAnswer
 
 _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 """The workflow waits for a cancelled call, which may still have its effect."""

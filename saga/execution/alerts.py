@@ -6,7 +6,7 @@ from datetime import timedelta
 from temporalio import workflow
 
 from countermand.saga.execution.step import Step
-from countermand.saga.model.types import ResidualStatus
+from countermand.saga.model.reports import ResidualStatus
 from countermand.saga.notifications.workflow import Notification, notify, this_hour
 
 SLOW_AFTER = timedelta(minutes=5)

@@ -9,7 +9,7 @@ from countermand.saga.audit.signatures import NOT_SIGNED, is_signed
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.wait import Wait
 from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of
-from countermand.saga.model.types import Compensation
+from countermand.saga.model.reports import Compensation
 
 NOT_YET, NOT_AWAITED, INVALID = "NotYet", "NotAwaited", "InvalidCompletion"
 """Why a completion is rejected: its step is busy, does not wait for it, or will never take it."""

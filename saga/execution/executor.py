@@ -20,22 +20,10 @@ from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailab
 from countermand.saga.model.idempotency_keys import StepKey, execution_of
 from countermand.saga.model.lock_names import lock_names
 from countermand.saga.model.pending import Queued
+from countermand.saga.model.reports import Cause, CauseKind, Compensation, PendingStep, SagaReport, SagaState
 from countermand.saga.model.serving import why_not_served
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import (
-    ANONYMOUS,
-    Cause,
-    CauseKind,
-    Compensation,
-    JsonObject,
-    Outcome,
-    PendingStep,
-    Principal,
-    SagaOptions,
-    SagaReport,
-    SagaState,
-    StepContext,
-)
+from countermand.saga.model.types import ANONYMOUS, JsonObject, Outcome, Principal, SagaOptions, StepContext
 
 
 class Executor:

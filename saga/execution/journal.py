@@ -32,7 +32,8 @@ from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.recorded_answers import recorded_answer
-from countermand.saga.model.types import ANONYMOUS, Outcome, Principal, SagaReport, SagaState
+from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.types import ANONYMOUS, Outcome, Principal
 from countermand.saga.model.workflow_ids import AUDIT
 from countermand.saga.records.append_workflow import APPEND, HAS_LOG, AuditSaga
 

@@ -15,19 +15,16 @@ from countermand.saga.execution.step_locks import StepLocks
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.model.errors import SagaFailed
-from countermand.saga.model.types import (
+from countermand.saga.model.reports import (
     UNFINISHED,
     Cause,
     CauseKind,
     Compensation,
-    Effect,
-    Outcome,
     PendingStep,
-    Principal,
-    SagaOptions,
     SagaReport,
     SagaState,
 )
+from countermand.saga.model.types import Effect, Outcome, Principal, SagaOptions
 from countermand.saga.model.workflow_ids import DRILL
 
 _RECORD_BYTES = 128_000

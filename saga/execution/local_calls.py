@@ -25,8 +25,9 @@ from countermand.saga.model.activity_inputs import (
 )
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.recorded_answers import recorded_answer
+from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.sizes import IN_FLIGHT_BYTES, json_bytes
-from countermand.saga.model.types import CauseKind, Effect, Outcome, SagaOptions
+from countermand.saga.model.types import Effect, Outcome, SagaOptions
 
 LOCAL_TIMEOUT = timedelta(seconds=1)
 """The time limit of a local call, which the call enforces itself, at half its start-to-close.

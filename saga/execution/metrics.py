@@ -5,7 +5,7 @@ from datetime import datetime
 from temporalio import workflow
 
 from countermand.saga.execution.step import Step
-from countermand.saga.model.types import SagaState
+from countermand.saga.model.reports import SagaState
 
 
 def measure_ending(state: SagaState, rollback_began: datetime | None) -> None:

@@ -17,7 +17,8 @@ from countermand.saga.model.activity_inputs import (
     UNAVAILABLE,
 )
 from countermand.saga.model.pending import Delivery
-from countermand.saga.model.types import CauseKind, Effect, Outcome, ProbeAnswer
+from countermand.saga.model.reports import CauseKind
+from countermand.saga.model.types import Effect, Outcome, ProbeAnswer
 from countermand.saga.model.wording import as_time
 
 

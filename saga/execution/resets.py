@@ -12,9 +12,10 @@ from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import all_steps, describe_workflow
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.recorded_answers import recorded_answer
+from countermand.saga.model.reports import Cause, CauseKind, Compensation
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, PROBE_POLICY
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import Cause, CauseKind, Compensation, Outcome
+from countermand.saga.model.types import Outcome
 from countermand.saga.model.workflow_ids import RECOVER
 
 

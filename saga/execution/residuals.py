@@ -26,18 +26,9 @@ from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ijson import canonical
+from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import (
-    ID_PATTERN,
-    Cause,
-    CauseKind,
-    Compensation,
-    Frozen,
-    SagaOptions,
-    SagaReport,
-    SagaState,
-    Text,
-)
+from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Text
 
 SETTLED = "countermand.settled"
 """The signal that tells a saga's conversation how its rollback has ended."""

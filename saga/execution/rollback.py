@@ -14,8 +14,9 @@ from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkfl
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.undo import await_undo, check_again, rollback_state, undo_step, waiting_undos
+from countermand.saga.model.reports import CauseKind, Compensation, SagaState
 from countermand.saga.model.sizes import INLINE_BYTES, json_bytes
-from countermand.saga.model.types import CauseKind, Compensation, Outcome, SagaState
+from countermand.saga.model.types import Outcome
 from countermand.saga.model.workflow_ids import RESIDUALS
 
 

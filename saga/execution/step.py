@@ -12,22 +12,10 @@ from countermand.saga.execution.healing import Healing
 from countermand.saga.execution.wait import Wait
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.pending import Pending
+from countermand.saga.model.reports import Cause, CauseKind, Compensation, Residual, ResidualStatus, StepReport
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import (
-    Cause,
-    CauseKind,
-    Compensation,
-    Effect,
-    JsonObject,
-    LeftOut,
-    Outcome,
-    Residual,
-    ResidualStatus,
-    StepContext,
-    StepReport,
-    Undone,
-)
+from countermand.saga.model.types import Effect, JsonObject, LeftOut, Outcome, StepContext, Undone
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 

@@ -16,7 +16,7 @@ from countermand.saga.locks.service import REQUEST_LOCKS
 from countermand.saga.locks.table import Answer, Request
 from countermand.saga.locks.workflow import ANSWER, LOCKS, LocksWorkflow
 from countermand.saga.model.errors import ToolBusy
-from countermand.saga.model.types import LockWait
+from countermand.saga.model.reports import LockWait
 from countermand.saga.model.workflow_ids import saga_id_of
 
 LOCK = "lock:"

@@ -14,7 +14,8 @@ from countermand.saga.execution.step import Step
 from countermand.saga.execution.undo import await_undo, check_again, undo_step
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.lock_names import MAX_LOCKS
-from countermand.saga.model.types import Cause, CauseKind, Outcome
+from countermand.saga.model.reports import Cause, CauseKind
+from countermand.saga.model.types import Outcome
 
 PARALLEL_FAILED = "not run, because a parallel step was not done"
 

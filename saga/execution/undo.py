@@ -17,8 +17,9 @@ from countermand.saga.execution.step import Step
 from countermand.saga.model.activity_inputs import UndoOutput
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.pending import Completion
+from countermand.saga.model.reports import Compensation, Residual, SagaState
 from countermand.saga.model.sizes import truncated
-from countermand.saga.model.types import Compensation, Outcome, ProbeAnswer, Residual, SagaState, Undone
+from countermand.saga.model.types import Outcome, ProbeAnswer, Undone
 from countermand.saga.model.wording import as_time
 
 

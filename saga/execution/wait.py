@@ -8,7 +8,7 @@ from datetime import timedelta
 from temporalio import workflow
 
 from countermand.saga.model.pending import Delivery
-from countermand.saga.model.types import PendingStep
+from countermand.saga.model.reports import PendingStep
 
 _CHECKS = 60
 """The longest pause is this part of the wait. A check adds 11 events, so no wait adds 1,000 to its history."""

@@ -7,7 +7,8 @@ from pydantic import Field
 from temporalio.client import Client, Interceptor
 
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.types import Cause, Frozen, Principal, Residual, SagaOptions, SagaState
+from countermand.saga.model.reports import Cause, Residual, SagaState
+from countermand.saga.model.types import Frozen, Principal, SagaOptions
 
 
 class ClosedSaga(Frozen):

@@ -4,7 +4,7 @@ from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExec
 
 from countermand.saga.history.ledgers import all_steps, describe_workflow
 from countermand.saga.history.search_attributes import SAGA_STATE
-from countermand.saga.model.types import UNFINISHED, SagaState
+from countermand.saga.model.reports import UNFINISHED, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, saga_id_of
 
 _SETTLED = {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}

@@ -3,7 +3,8 @@
 from temporalio import workflow
 from temporalio.common import SearchAttributeKey, SearchAttributePair, TypedSearchAttributes
 
-from countermand.saga.model.types import Principal, SagaOptions, SagaState
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import Principal, SagaOptions
 
 SAGA_STATE = SearchAttributeKey.for_keyword("SagaState")
 SAGA_TENANT = SearchAttributeKey.for_keyword("SagaTenant")

@@ -25,19 +25,10 @@ from countermand.saga.model.activity_inputs import (
     UndoOutput,
 )
 from countermand.saga.model.pending import COMPLETE, Delivery, Pending, step_of
+from countermand.saga.model.reports import Compensation, PendingStep
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import (
-    Compensation,
-    Frozen,
-    JsonObject,
-    Outcome,
-    PendingStep,
-    ProbeAnswer,
-    Reference,
-    StepContext,
-    Text,
-)
+from countermand.saga.model.types import Frozen, JsonObject, Outcome, ProbeAnswer, Reference, StepContext, Text
 
 T = TypeVar("T")
 

@@ -20,7 +20,7 @@ from datetime import timedelta
 
 from temporalio.exceptions import ApplicationError, TemporalError
 
-from countermand.saga.model.types import Cause, SagaReport, SagaState
+from countermand.saga.model.reports import Cause, SagaReport, SagaState
 
 
 class CountermandError(Exception):

@@ -9,8 +9,9 @@ from countermand.saga.model.errors import ToolError
 from countermand.saga.model.idempotency_keys import StepKey, parse_key
 from countermand.saga.model.ijson import canonical, violation
 from countermand.saga.model.masking import Masked
+from countermand.saga.model.reports import PendingStep
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes
-from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, PendingStep, StepContext, Text
+from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, StepContext, Text
 from countermand.saga.model.values import EXACT_VALUE
 
 COMPLETE = "countermand.complete"

@@ -6,9 +6,10 @@ from pydantic import BaseModel, Field, JsonValue, ValidationError
 
 from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import Cause, CauseKind
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Cause, CauseKind, Effect, Frozen, JsonObject, Principal, SagaOptions
+from countermand.saga.model.types import Effect, Frozen, JsonObject, Principal, SagaOptions
 from countermand.saga.model.values import dump_args
 
 PLANNED_SAGA = "PlannedSaga"

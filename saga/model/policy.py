@@ -5,7 +5,8 @@ from typing import Annotated, Literal
 
 from pydantic import Field, StringConstraints
 
-from countermand.saga.model.types import Frozen, Limit
+from countermand.saga.model.money import Limit
+from countermand.saga.model.types import Frozen
 
 ApprovalRule = Annotated[str, StringConstraints(pattern=r"^(never|always|irreversible|above \d{1,12})$")]
 """When a call needs an approval. ``above 50000``: if its price is above 50,000 minor units."""

@@ -11,9 +11,10 @@ from pydantic import BaseModel, JsonValue
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.listed_effects import ListedEffect
 from countermand.saga.model.masking import secret_field
+from countermand.saga.model.money import Money
 from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT, UNDO_POLICY, CallPolicy
 from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
-from countermand.saga.model.types import Effect, Money, Principal, Probed, StepContext, Undone
+from countermand.saga.model.types import Effect, Principal, Probed, StepContext, Undone
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)

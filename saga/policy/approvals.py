@@ -18,9 +18,11 @@ from countermand.saga.history.requests import bounded_gather, if_found
 from countermand.saga.history.search_attributes import owner_query
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.ijson import canonical
+from countermand.saga.model.money import Money
 from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import ID_PATTERN, ApprovalRequest, Effect, Frozen, Money, Principal
+from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, Principal
 from countermand.saga.notifications.workflow import Notification, notify
 from countermand.saga.policy.calls import Consent
 

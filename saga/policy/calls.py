@@ -6,8 +6,9 @@ from typing import Literal, Self
 
 from countermand.saga.audit.entries import Ruling
 from countermand.saga.execution.step import Step
+from countermand.saga.model.money import Limit, Money
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Frozen, JsonObject, Limit, Money
+from countermand.saga.model.types import Frozen, JsonObject
 
 
 @dataclass(frozen=True)

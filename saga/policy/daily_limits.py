@@ -8,7 +8,8 @@ from temporalio import workflow
 from temporalio.client import Client, WorkflowHandle
 
 from countermand.saga.history.requests import if_found
-from countermand.saga.model.types import ID_PATTERN, Frozen, Limit, Money
+from countermand.saga.model.money import Limit, Money
+from countermand.saga.model.types import ID_PATTERN, Frozen
 from countermand.saga.model.workflow_ids import LIMITS
 from countermand.saga.policy.model_budgets import Used
 

@@ -25,8 +25,9 @@ from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused
 from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Cause, CauseKind, Compensation, Effect, JsonObject, Outcome, SagaReport
+from countermand.saga.model.types import Effect, JsonObject, Outcome
 from countermand.saga.policy.approvals import Approvals, approval_rule
 from countermand.saga.policy.arguments import parse_arguments, stored_arguments
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent, Verdict

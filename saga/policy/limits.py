@@ -4,9 +4,11 @@ from collections.abc import Iterable, Sequence
 
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.money import Limit, Money
 from countermand.saga.model.policy import Limits
+from countermand.saga.model.reports import Compensation
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Compensation, Effect, JsonObject, Limit, Money, Outcome
+from countermand.saga.model.types import Effect, JsonObject, Outcome
 from countermand.saga.policy.calls import Call
 
 

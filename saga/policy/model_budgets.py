@@ -5,7 +5,8 @@ from typing import Self
 
 from pydantic import Field
 
-from countermand.saga.model.types import Frozen, Money, in_major_units
+from countermand.saga.model.money import Money, in_major_units
+from countermand.saga.model.types import Frozen
 
 
 class Used(Frozen):

@@ -10,19 +10,10 @@ from temporalio import activity, workflow
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import PolicyRefused, ToolRefused
+from countermand.saga.model.money import Limit, Money
+from countermand.saga.model.reports import Compensation
 from countermand.saga.model.tool import Tool
-from countermand.saga.model.types import (
-    Compensation,
-    Effect,
-    Frozen,
-    Limit,
-    Money,
-    Outcome,
-    ProbeAnswer,
-    Probed,
-    StepContext,
-    Undone,
-)
+from countermand.saga.model.types import Effect, Frozen, Outcome, ProbeAnswer, Probed, StepContext, Undone
 from countermand.saga.policy.calls import Call
 from countermand.saga.policy.daily_limits import (
     LimitsInput,

@@ -8,7 +8,8 @@ from sqlalchemy import ColumnElement, Connection, Select, delete, exists, func, 
 from sqlalchemy.orm import aliased
 
 from countermand.saga.history.closed import ClosedSaga
-from countermand.saga.model.types import Principal, SagaState
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import Principal
 from countermand.saga.records.lines import Search
 from countermand.saga.records.tables import ClosingRow, CountRow, RecordRow, TermRow
 

@@ -28,10 +28,11 @@ from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of
+from countermand.saga.model.reports import UNFINISHED, Compensation, SagaState
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import UNFINISHED, Compensation, Effect, JsonObject, Outcome, SagaOptions, SagaState
+from countermand.saga.model.types import Effect, JsonObject, Outcome, SagaOptions
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.model.workflow_ids import COMPLETION, workflow_ids_of
 from countermand.saga.recovery.late_results import landed, reopen_step

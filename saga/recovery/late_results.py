@@ -11,19 +11,10 @@ from countermand.saga.execution.late_attempts import LATE_ATTEMPT, LateResult
 from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.history.ledgers import all_steps, inherited_options
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, Compensation, SagaState
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import (
-    UNFINISHED,
-    Cause,
-    CauseKind,
-    Compensation,
-    JsonObject,
-    Outcome,
-    ProbeAnswer,
-    SagaOptions,
-    SagaState,
-)
+from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, SagaOptions
 from countermand.saga.recovery.residuals import hold
 from countermand.saga.recovery.sagas import RecordedSaga, read_recorded_saga
 

@@ -13,9 +13,10 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.listed_effects import EffectStatus, ListedEffect
+from countermand.saga.model.reports import UNFINISHED, Compensation, SagaState
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import UNFINISHED, Compensation, Effect, Frozen, JsonObject, Outcome, SagaState
+from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.saga.recovery.sagas import RecordedSaga, list_saga_ids, read_recorded_saga
 

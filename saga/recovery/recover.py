@@ -19,7 +19,8 @@ from countermand.saga.history.ledgers import (
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
-from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, SagaOptions, SagaState
+from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, SagaState
+from countermand.saga.model.types import SagaOptions
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals

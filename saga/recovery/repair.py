@@ -8,17 +8,8 @@ from temporalio.client import Client
 from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.idempotency_keys import StepKey, parse_key
-from countermand.saga.model.types import (
-    UNFINISHED,
-    Cause,
-    CauseKind,
-    Compensation,
-    Frozen,
-    Outcome,
-    SagaOptions,
-    SagaState,
-    StepContext,
-)
+from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, Compensation, SagaState
+from countermand.saga.model.types import Frozen, Outcome, SagaOptions, StepContext
 from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconciliation, read_recorded_sagas
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import hold

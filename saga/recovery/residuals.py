@@ -16,7 +16,7 @@ from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import SagaReport, SagaState
+from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RESIDUALS
 from countermand.saga.recovery.sagas import read_residuals
 

@@ -13,7 +13,8 @@ from countermand.saga.history.closed import ClosedSaga, read_closed, why_gone
 from countermand.saga.history.ledgers import all_steps, describe_workflow, inherited_options, predates_saga, quoted
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import Effect, Frozen, SagaOptions, SagaReport, SagaState
+from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.types import Effect, Frozen, SagaOptions
 from countermand.saga.model.workflow_ids import RECOVER, REVOKE
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.sagas import final_state

@@ -24,12 +24,11 @@ from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.types import (
+from countermand.saga.model.reports import (
     ApprovalRequest,
     Cause,
     CauseKind,
     Compensation,
-    Frozen,
     LockWait,
     PendingStep,
     Residual,
@@ -37,6 +36,7 @@ from countermand.saga.model.types import (
     SagaState,
     StepReport,
 )
+from countermand.saga.model.types import Frozen
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, saga_id_of, workflow_ids_of
 
 QUERY_TIMEOUT = timedelta(seconds=5)

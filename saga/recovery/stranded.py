@@ -5,9 +5,10 @@ from temporalio.client import Client
 
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.reports import Compensation
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Compensation, Effect, Frozen, Outcome, Text
+from countermand.saga.model.types import Effect, Frozen, Outcome, Text
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import list_saga_ids, read_recorded_saga

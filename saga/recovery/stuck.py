@@ -14,7 +14,8 @@ from countermand.saga.history.ledgers import describe_workflow, quoted
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.steps import failure_message
 from countermand.saga.model.errors import ToolMissing
-from countermand.saga.model.types import UNFINISHED, Frozen, Text
+from countermand.saga.model.reports import UNFINISHED
+from countermand.saga.model.types import Frozen, Text
 from countermand.saga.model.wording import as_one_line
 
 STUCK_AT_ATTEMPT = 3

@@ -8,8 +8,9 @@ from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import all_steps, inherited_options, quoted, read_execution
 from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.model.reports import UNFINISHED, SagaState
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.types import UNFINISHED, SagaOptions, SagaState
+from countermand.saga.model.types import SagaOptions
 from countermand.saga.model.workflow_ids import RECOVER, saga_id_of
 from countermand.saga.recovery.residuals import CUT_OFF
 from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga

@@ -12,7 +12,8 @@ from countermand.saga.history.closed import closed_sagas_of
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.types import UNFINISHED, Frozen, SagaOptions, SagaState
+from countermand.saga.model.reports import UNFINISHED, SagaState
+from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.model.workflow_ids import saga_id_of, workflow_ids_of
 from countermand.saga.recovery.backlog import read_backlog
 from countermand.saga.recovery.recover import recover

@@ -18,8 +18,9 @@ from typing_extensions import Unpack, override
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolError, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import KEY, ORIGINAL_KEY, is_key, is_original_key
+from countermand.saga.model.money import Money
 from countermand.saga.model.tool import Tool
-from countermand.saga.model.types import Effect, JsonObject, Money, Probed, StepContext, Undone
+from countermand.saga.model.types import Effect, JsonObject, Probed, StepContext, Undone
 from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.declaration import with_options
 from countermand.tools.functions import Function, call_function

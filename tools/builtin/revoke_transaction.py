@@ -7,7 +7,8 @@ from pydantic import Field
 from temporalio import activity
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Residual, SagaReport, SagaState, StepContext
+from countermand.saga.model.reports import Residual, SagaReport, SagaState
+from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext
 from countermand.saga.recovery.revoke import NotRevocable, revocable, revocation, revoke
 from countermand.tools.decorator import irreversible
 from countermand.tools.options import Execution, Guarantees, Monitoring, Trust

@@ -9,7 +9,8 @@ from langgraph.types import interrupt
 from pydantic import BaseModel, Field
 
 from countermand.application.calls.ledger import Entry, Ledger
-from countermand.saga.model.types import ApprovalRequest, JsonObject
+from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.types import JsonObject
 
 
 class Action(BaseModel):

@@ -16,7 +16,8 @@ from pydantic import BaseModel, Field
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.application import Progress
-from countermand.saga.model.types import ApprovalRequest, JsonObject, Text
+from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.types import JsonObject, Text
 
 DETACHED = "~"
 """Begins the name of a nested graph with a thread of its own, which starts over whenever its parent task does."""

@@ -9,7 +9,7 @@ from langgraph.types import Interrupt
 
 from countermand.application.calls.transaction import Transaction, logger
 from countermand.application.engine.waiting import Mode
-from countermand.saga.model.types import PendingStep
+from countermand.saga.model.reports import PendingStep
 
 _LONGEST_BLOCK = timedelta(hours=1)
 _FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0

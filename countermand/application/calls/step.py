@@ -24,8 +24,9 @@ from countermand.saga.driven.described import AnyObject, describe
 from countermand.saga.driven.messages import CallRequest, Reply
 from countermand.saga.model.errors import CountermandError, PolicyRefused, ToolRefused
 from countermand.saga.model.pending import Pending, Queued
+from countermand.saga.model.reports import ApprovalRequest, SagaState
 from countermand.saga.model.sizes import json_bytes, over_limit
-from countermand.saga.model.types import ApprovalRequest, Effect, JsonObject, SagaState
+from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.arguments import parse_arguments, stored_arguments

@@ -19,8 +19,9 @@ from countermand.saga.driven.messages import Ended, OpenTransaction
 from countermand.saga.model.errors import CountermandError, NoTransaction, SagaRolledBack, ToolDeclarationError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import ANONYMOUS, Cause, CauseKind, Effect, Principal, SagaReport, SagaState
+from countermand.saga.model.types import ANONYMOUS, Effect, Principal
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.session import SessionState
 from countermand.tools.langchain import catalog

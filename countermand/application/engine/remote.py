@@ -19,7 +19,7 @@ from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
 from countermand.saga.execution.late_attempts import LateResult, report_late
 from countermand.saga.history.requests import if_found
-from countermand.saga.model.types import Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.reports import Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, REVOKE
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.recover import recover

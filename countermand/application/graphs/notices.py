@@ -11,7 +11,7 @@ from langgraph.pregel import NodeBuilder, Pregel
 
 from countermand.agents.context.messages import Notice, as_notice
 from countermand.application.engine.waiting import Mode
-from countermand.saga.model.types import CauseKind, Compensation, SagaReport, SagaState
+from countermand.saga.model.reports import CauseKind, Compensation, SagaReport, SagaState
 
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 

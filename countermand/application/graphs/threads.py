@@ -17,7 +17,8 @@ from countermand.application.langgraph_internals import PregelTask
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.application import Progress
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import UNFINISHED, Cause, CauseKind, Frozen, SagaReport, SagaState
+from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, SagaReport, SagaState
+from countermand.saga.model.types import Frozen
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.namespace import retention
 from countermand.saga.recovery.revoke import revoked_among

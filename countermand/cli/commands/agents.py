@@ -10,8 +10,9 @@ from countermand.agents.turn.graph import draw_handoffs
 from countermand.cli.options.models import TeamChoice, resolve_team
 from countermand.cli.terminal.console import COMMITTED, Json, print_json, stderr, stdout
 from countermand.saga.model.guarantee import guarantee_of
+from countermand.saga.model.money import Limit
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import JsonObject, Limit
+from countermand.saga.model.types import JsonObject
 from countermand.saga.model.wording import counted
 from countermand.saga.policy.model_budgets import Budget
 from countermand.saga.policy.ownership import unchecked_ids

@@ -29,7 +29,8 @@ from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.salts import Salts
 from countermand.saga.audit.verify import reconcile
 from countermand.saga.audit.verify import verify as verify_log
-from countermand.saga.model.types import Compensation, Effect, JsonObject, Outcome, SagaState
+from countermand.saga.model.reports import Compensation, SagaState
+from countermand.saga.model.types import Effect, JsonObject, Outcome
 from countermand.saga.recovery.sagas import final_states
 from countermand.settings import Settings
 

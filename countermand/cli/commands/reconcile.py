@@ -8,7 +8,8 @@ from rich.table import Table
 from countermand.cli.options.sagas import temporal_client
 from countermand.cli.terminal.console import COMMITTED, NEEDS_ATTENTION, Json, print_json, stdout
 from countermand.runtime.approver import options_of
-from countermand.saga.model.types import JsonObject, in_major_units
+from countermand.saga.model.money import in_major_units
+from countermand.saga.model.types import JsonObject
 from countermand.saga.model.wording import counted
 from countermand.saga.recovery.reconcile import Reconciliation
 from countermand.saga.recovery.reconcile import reconcile as compare

@@ -29,16 +29,10 @@ from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.pending import Completion
+from countermand.saga.model.reports import Compensation, SagaState
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import (
-    JSON_OBJECT,
-    Compensation,
-    JsonObject,
-    Outcome,
-    ProbeAnswer,
-    SagaState,
-)
+from countermand.saga.model.types import JSON_OBJECT, JsonObject, Outcome, ProbeAnswer
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.records.lines import amount_of
 from countermand.saga.recovery.completions import complete as complete_step

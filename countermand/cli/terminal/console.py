@@ -22,7 +22,7 @@ if TYPE_CHECKING:  # keeps --help fast
     from rich.text import Text
 
     from countermand.agents.turn.ending import Ending
-    from countermand.saga.model.types import SagaState
+    from countermand.saga.model.reports import SagaState
 
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON.")]
 

@@ -23,7 +23,7 @@ from countermand.cli.terminal.escaping import one_line
 from countermand.demo.rerun import WorldRerun, run_in_world
 from countermand.demo.world.control import list_operations
 from countermand.demo.world.faults import FaultRequest
-from countermand.saga.model.types import Money
+from countermand.saga.model.money import Money
 from countermand.settings import Settings
 from countermand.testing.replay.bundle import load
 

@@ -22,7 +22,7 @@ from countermand.demo.world.faults import Fault, FaultRequest
 from countermand.demo.world.operations import OperationInfo
 from countermand.demo.world.server import serve_world
 from countermand.runtime.http_server import url_of
-from countermand.saga.model.types import in_major_units
+from countermand.saga.model.money import in_major_units
 from countermand.settings import WORLD_TOKEN, Settings, server_url, without_password
 
 Url = Annotated[str | None, Parameter("--url", help="The world's base URL. Default: the configured or embedded one.")]

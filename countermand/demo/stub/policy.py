@@ -29,7 +29,7 @@ from countermand.demo.stub.words import (
 )
 from countermand.demo.world.catalogue import CURRENCY, LOAD_BALANCER_PRICE, PRICES
 from countermand.saga.model.masking import CARD_NUMBER
-from countermand.saga.model.types import in_major_units
+from countermand.saga.model.money import in_major_units
 
 _INTRODUCTION = (
     "I'm Countermand's stub model. I'm not a language model, but I can take your order for a hosted environment. Tell "

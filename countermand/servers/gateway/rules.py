@@ -9,8 +9,9 @@ from pydantic import Field, JsonValue, ValidationError, field_validator, model_v
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.money import Limit, Money
 from countermand.saga.model.tool import Approval
-from countermand.saga.model.types import Effect, Frozen, JsonObject, Limit, Money
+from countermand.saga.model.types import Effect, Frozen, JsonObject
 from countermand.saga.model.wording import as_one_line
 from countermand.servers.gateway.expressions import Unresolved, fill, references
 

@@ -11,6 +11,7 @@ from pydantic import Field
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import ToolError, ToolRefused, ToolUnavailable
 from countermand.saga.model.ijson import map_texts
+from countermand.saga.model.money import Money
 from countermand.saga.model.retries import UNDO_POLICY, CallPolicy
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, truncated
 from countermand.saga.model.tool import Tool
@@ -19,7 +20,6 @@ from countermand.saga.model.types import (
     Effect,
     Frozen,
     JsonObject,
-    Money,
     Principal,
     ProbeAnswer,
     Probed,

@@ -8,7 +8,8 @@ from temporalio.client import Client
 from countermand.saga.history.requests import bounded_gather, if_found
 from countermand.saga.history.search_attributes import owner_query
 from countermand.saga.history.start_input import read_start_input
-from countermand.saga.model.types import ApprovalRequest, Principal
+from countermand.saga.model.reports import ApprovalRequest
+from countermand.saga.model.types import Principal
 from countermand.saga.model.workflow_ids import saga_id_of
 from countermand.saga.policy.approvals import pending_approvals
 from countermand.saga.records.store import records_of

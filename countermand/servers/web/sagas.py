@@ -19,8 +19,9 @@ from countermand.saga.history.requests import if_found
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.history.steps import decode, recorded_steps
 from countermand.saga.history.unrecorded import STEP
+from countermand.saga.model.reports import SagaState
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.types import Effect, Principal, SagaState
+from countermand.saga.model.types import Effect, Principal
 from countermand.saga.records.lines import contents_of
 from countermand.saga.recovery.sagas import SagaNotFound, read_report, read_saga
 from countermand.servers.web.live import Table, repeated

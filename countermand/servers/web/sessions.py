@@ -17,7 +17,7 @@ from countermand.cache.values import FeedEvent
 from countermand.saga.audit.errors import AuditError
 from countermand.saga.history.closed import read_closed
 from countermand.saga.history.ledgers import describe_workflow
-from countermand.saga.model.types import SagaState
+from countermand.saga.model.reports import SagaState
 from countermand.saga.model.workflow_ids import REVOKE
 from countermand.saga.recovery.sagas import SagaNotFound
 from countermand.servers.web.live import Table

@@ -16,7 +16,8 @@ from countermand.agents.swarm.state import SwarmStatus, status_of
 from countermand.agents.swarm.status import SwarmUnresponsive, read_swarm
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.search_attributes import owner_query
-from countermand.saga.model.types import JsonObject, Principal, in_major_units
+from countermand.saga.model.money import in_major_units
+from countermand.saga.model.types import JsonObject, Principal
 from countermand.saga.model.workflow_ids import SWARM
 from countermand.servers.web.live import Table
 from countermand.servers.web.views import as_json

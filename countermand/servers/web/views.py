@@ -11,25 +11,21 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.ijson import map_texts
 from countermand.saga.model.masking import masked
-from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import (
+from countermand.saga.model.reports import (
     UNFINISHED,
     ApprovalRequest,
     Cause,
     Compensation,
-    Effect,
-    Frozen,
-    JsonObject,
     LockWait,
-    Outcome,
     PendingStep,
-    ProbeAnswer,
     Residual,
     SagaReport,
     SagaState,
     StepReport,
 )
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, ProbeAnswer
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.records.lines import amount_of
 

@@ -19,9 +19,10 @@ from countermand.saga.history.unrecorded import STEP_ID
 from countermand.saga.locks.table import Answer
 from countermand.saga.model.activity_inputs import REFUSED, ProbeOutput, StepInput, StepOutput, UndoInput, UndoOutput
 from countermand.saga.model.pending import step_of
+from countermand.saga.model.reports import Compensation, SagaState
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Compensation, Effect, Frozen, Outcome, ProbeAnswer, SagaState
+from countermand.saga.model.types import Effect, Frozen, Outcome, ProbeAnswer
 from countermand.saga.policy.reservation import reserve_limit
 from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
 from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSaga

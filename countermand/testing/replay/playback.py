@@ -24,8 +24,9 @@ from countermand.saga.history.local_markers import LocalMarker, local_marker
 from countermand.saga.history.steps import decode, failure_message, recorded_steps, scheduled_event_id
 from countermand.saga.model.activity_inputs import REFUSED, StepInput, UndoInput
 from countermand.saga.model.idempotency_keys import without_execution
+from countermand.saga.model.reports import Compensation
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Compensation, Frozen
+from countermand.saga.model.types import Frozen
 from countermand.testing.replay.differences import differences
 
 _LANDED = b'"answer":"landed"'

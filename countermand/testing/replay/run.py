@@ -11,8 +11,9 @@ from temporalio.worker import Worker
 
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, Frozen, JsonObject, SagaReport
+from countermand.saga.model.types import Effect, Frozen, JsonObject
 from countermand.testing.replay.bundle import Bundle, BundleInvalid
 from countermand.testing.replay.differences import differences
 from countermand.testing.replay.playback import Playback, read_recording

@@ -8,8 +8,9 @@ from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.resets import reset_since
 from countermand.saga.execution.step import Step
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.reports import Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import Cause, CauseKind, Frozen, SagaOptions, SagaReport, SagaState
+from countermand.saga.model.types import Frozen, SagaOptions
 
 
 class RecoveryInput(Frozen):

@@ -11,8 +11,9 @@ from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.residuals import SETTLED
 from countermand.saga.execution.step import Step
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.reports import Cause, CauseKind, SagaReport
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import Cause, CauseKind, Frozen, SagaOptions, SagaReport
+from countermand.saga.model.types import Frozen, SagaOptions
 
 
 class RevokeInput(Frozen):

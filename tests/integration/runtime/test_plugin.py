@@ -19,7 +19,7 @@ from countermand.demo.inventory import QuoteOrder, ReserveStock, quote_order, re
 from countermand.demo.payments import AuthorizePayment, authorize_payment
 from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.model.types import Compensation
+from countermand.saga.model.reports import Compensation
 from countermand.saga.recovery.namespace import register_search_attributes
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED

@@ -16,9 +16,10 @@ from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.provider_queues import queue_of_provider
 from countermand.runtime.worker import run_workers
+from countermand.saga.model.reports import SagaState
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import SagaState, StepContext
+from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.revoke import revoke
 from countermand.testing.env import replay_all
 

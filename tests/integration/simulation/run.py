@@ -24,7 +24,7 @@ from countermand.saga.execution.residuals import ResidualsReport
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.types import Compensation, ResidualStatus, SagaState
+from countermand.saga.model.reports import Compensation, ResidualStatus, SagaState
 from countermand.testing.proofs.history import check_history
 from tests.integration.simulation.activities import RegularActivity
 from tests.integration.simulation.attempts import CONVERTER, Attempt, by_name

@@ -27,7 +27,8 @@ from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, re
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, AuditLog
 from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.verify import verify
-from countermand.saga.model.types import Effect, Outcome, SagaState
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import Effect, Outcome
 
 NOON = datetime(2026, 11, 2, 12, tzinfo=UTC)
 

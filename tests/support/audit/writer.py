@@ -9,7 +9,7 @@ from countermand.saga.audit.entries import CloseEntry
 from countermand.saga.audit.keys import load_signer
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.audit.salts import Salts
-from countermand.saga.model.types import SagaState
+from countermand.saga.model.reports import SagaState
 
 folder, where, salts, prefix, count = sys.argv[1:]
 log = AuditLog(where, salts=Salts(salts), signer=load_signer(Path(folder)), heads=Path(folder) / "audit-heads.jsonl")

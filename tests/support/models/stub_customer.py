@@ -18,7 +18,9 @@ from countermand.demo.mail import SendConfirmation, SentMail
 from countermand.demo.payments import AuthorizePayment, CapturePayment, Payment
 from countermand.demo.stub.model import StubModel
 from countermand.demo.teams import ORDER_TEAM
-from countermand.saga.model.types import JsonObject, Money, SagaReport, SagaState
+from countermand.saga.model.money import Money
+from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.arguments import describe_invalid_arguments
 from countermand.tools.builtin.revoke_transaction import Revoked, RevokeTransaction
 

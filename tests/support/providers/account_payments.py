@@ -7,8 +7,9 @@ from pydantic import Field
 
 from countermand import Policy, ProbeAnswer, Probed, StepContext, Undone
 from countermand.agents.team.definition import Agent, Team
+from countermand.saga.model.money import Money
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, JsonObject, Money
+from countermand.saga.model.types import Frozen, JsonObject
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Cost, Guarantees
 

@@ -7,7 +7,7 @@ from temporalio.client import WorkflowHandle, WorkflowQueryFailedError
 from temporalio.service import RPCError
 
 from countermand import SagaReport
-from countermand.saga.model.types import ApprovalRequest
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.testing.waiting import until
 
 

@@ -5,7 +5,7 @@ from temporalio.client import WorkflowExecutionStatus
 from countermand.demo.world.control import State
 from countermand.demo.world.ledger import LedgerEntry
 from countermand.saga.history.search_attributes import SAGA_STATE
-from countermand.saga.model.types import SagaState
+from countermand.saga.model.reports import SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.sagas import read_saga
 from tests.support.sagas.planned_orders import EFFECTS

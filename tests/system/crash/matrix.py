@@ -8,7 +8,8 @@ from datetime import timedelta
 from itertools import groupby
 from random import Random
 
-from countermand.saga.model.types import Frozen, SagaState
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import Frozen
 from countermand.testing.waiting import until
 from tests.system.crash.cases import SINGLE_ORDER, Case
 from tests.system.crash.disruptions import disrupt_all, disrupt_one

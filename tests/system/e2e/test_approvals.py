@@ -9,7 +9,7 @@ from countermand import Policy
 from countermand.cli import main
 from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
 from countermand.demo.testing import WorldUnderTest
-from countermand.saga.model.types import ApprovalRequest
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.testing.waiting import until
 from tests.support.commands import Commands
 from tests.support.sagas.planned_orders import EFFECTS

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from rich.console import Console
 
 from countermand.cli.commands.chat.approval_prompt import describe
-from countermand.saga.model.types import ApprovalRequest
+from countermand.saga.model.reports import ApprovalRequest
 
 
 def test_a_script_is_shown_with_its_lines() -> None:

@@ -22,7 +22,7 @@ from countermand.cli.commands.swarm.report_files import as_csv, as_html
 from countermand.cli.terminal.console import print_json, stderr, stdout
 from countermand.cli.terminal.escaping import MAX_LINE, in_json, one_line, visible
 from countermand.cli.terminal.logs import log_to_stderr
-from countermand.saga.model.types import Cause, CauseKind, Residual
+from countermand.saga.model.reports import Cause, CauseKind, Residual
 
 HOSTILE = "\x1b]0;owned\x07\x9b31m\u202eevil\u2066\ud800 [red]x[/red] :smile: \u2028\x7f"
 SHOWN = r"\x1b]0;owned\x07\x9b31m\u202eevil\u2066\ud800 [red]x[/red] :smile: \u2028\x7f"

@@ -6,7 +6,7 @@ Source: https://docs.stripe.com/currencies#minor-units.
 from fractions import Fraction
 
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import Money
+from countermand.saga.model.money import Money
 
 _FACTORS = {
     # Without decimals, but sent with two.

@@ -11,8 +11,9 @@ from stripe import PaymentIntent
 from stripe.params import PaymentIntentCaptureParams, PaymentIntentCreateParams
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.money import Money
 from countermand.saga.model.pending import Failed, Pending
-from countermand.saga.model.types import Frozen, Money, StepContext, Undone
+from countermand.saga.model.types import Frozen, StepContext, Undone
 from countermand.tools.providers.stripe.amounts import from_stripe, to_stripe
 from countermand.tools.providers.stripe.connection import Refused, answered, client, current_account
 from countermand.tools.providers.stripe.keys import close, send_once

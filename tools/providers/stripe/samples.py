@@ -2,7 +2,8 @@
 
 import uuid
 
-from countermand.saga.model.types import Money, StepContext
+from countermand.saga.model.money import Money
+from countermand.saga.model.types import StepContext
 from countermand.tools.providers.stripe.tools import CaptureCardPayment, HoldCardPayment, hold_card_payment
 
 

@@ -6,9 +6,10 @@ from typing import Annotated
 
 from pydantic import Field, StringConstraints
 
+from countermand.saga.model.money import Money
 from countermand.saga.model.pending import Failed, Pending
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen, Money, StepContext, Undone
+from countermand.saga.model.types import Frozen, StepContext, Undone
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 from countermand.tools.providers.stripe import payments

@@ -9,7 +9,7 @@ from countermand.agents.turn.graph_turn import INTERRUPT
 from countermand.cli.commands.chat.dry_run import plan_table
 from countermand.cli.terminal.escaping import one_line
 from countermand.cli.terminal.interruption import exit_requested
-from countermand.saga.model.types import ApprovalRequest
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.tools.builtin.plan_script import PlanScript, run_plan_script
 
 

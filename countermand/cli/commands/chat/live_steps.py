@@ -9,7 +9,8 @@ from rich.table import Table
 from rich.text import Text
 
 from countermand.cli.terminal.escaping import visible
-from countermand.saga.model.types import Compensation, Outcome, SagaReport
+from countermand.saga.model.reports import Compensation, SagaReport
+from countermand.saga.model.types import Outcome
 
 _OUTCOMES = {
     None: ("running …", "yellow"),

@@ -49,7 +49,7 @@ from countermand.cli.terminal.streams import OutputBroken
 from countermand.cli.terminal.utf8_input import check_text
 from countermand.runtime.approver import load_approver
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import ApprovalRequest, PendingStep, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.reports import ApprovalRequest, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.saga.policy.calls import Verdict
 from countermand.saga.recovery.residuals import latest_report

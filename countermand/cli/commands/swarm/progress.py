@@ -13,7 +13,7 @@ from countermand.agents.swarm.line_results import Amounts
 from countermand.agents.swarm.state import SwarmStatus
 from countermand.agents.turn.ending import Ending
 from countermand.cli.terminal.escaping import one_line
-from countermand.saga.model.types import in_major_units
+from countermand.saga.model.money import in_major_units
 
 BAR_WIDTH = 24
 """The width of the progress bar in characters."""

@@ -9,7 +9,8 @@ from temporalio.service import RPCError
 
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import UNFINISHED, SagaOptions
+from countermand.saga.model.reports import UNFINISHED
+from countermand.saga.model.types import SagaOptions
 from countermand.saga.model.workflow_ids import saga_id_of
 from countermand.saga.recovery.recover import recover
 from countermand.servers.gateway.link import Hub

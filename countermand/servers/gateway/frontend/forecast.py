@@ -3,8 +3,9 @@
 from pydantic import Field
 
 from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.money import Money
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import Frozen, JsonObject, Money
+from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.policy.approvals import approval_rule
 from countermand.saga.policy.session import SessionState
 from countermand.servers.gateway.steps import as_step

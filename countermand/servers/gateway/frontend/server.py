@@ -18,7 +18,8 @@ from temporalio.client import Client
 from countermand.saga.driven.messages import OpenTransaction, Reply
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.pending import Queued
-from countermand.saga.model.types import JsonObject, SagaState
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import JsonObject
 from countermand.saga.recovery.revoke import NotRevocable
 from countermand.servers.access.mcp import McpRules, ReadableErrors, caller
 from countermand.servers.access.users import Permission

@@ -12,7 +12,8 @@ from temporalio.service import RPCError
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.types import Effect, SagaReport, SagaState
+from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.types import Effect
 from countermand.saga.model.wording import counted
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.revoke import revoke

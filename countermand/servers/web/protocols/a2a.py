@@ -49,7 +49,7 @@ from temporalio.service import RPCError
 from typing_extensions import override
 
 from countermand.agents.conversation.state import TurnTicket
-from countermand.saga.model.types import SagaState
+from countermand.saga.model.reports import SagaState
 from countermand.saga.recovery.sagas import SagaNotFound
 from countermand.servers.access.failures import EXPECTED, describe
 from countermand.servers.access.users import NotFound

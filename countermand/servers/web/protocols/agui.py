@@ -35,7 +35,7 @@ from starlette.responses import Response
 
 from countermand.agents.conversation.state import TurnTicket
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.types import ApprovalRequest
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.servers.access.failures import EXPECTED, describe
 from countermand.servers.access.users import Permission
 from countermand.servers.web import conversations

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 
 from countermand.agents.conversation.state import TurnState, TurnTicket
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.saga.model.types import ApprovalRequest
+from countermand.saga.model.reports import ApprovalRequest
 from countermand.servers.access.users import NotFound, Permission
 from countermand.servers.web import conversations
 from countermand.servers.web.events import open_topic

@@ -22,7 +22,8 @@ from countermand.cli.commands.swarm.report_files import as_csv, as_html
 from countermand.demo.payments import authorize_payment, capture_payment
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
-from countermand.saga.model.types import Compensation, Outcome, Residual, StepReport
+from countermand.saga.model.reports import Compensation, Residual, StepReport
+from countermand.saga.model.types import Outcome
 from tests.support.toolset import SHARED
 
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev"

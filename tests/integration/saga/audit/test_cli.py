@@ -15,7 +15,7 @@ from countermand.cli.commands.audit import check
 from countermand.cli.main import run
 from countermand.saga.audit.keys import KEY_VARIABLE, KEYRING_FILE, create_development_key, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, AuditLog
-from countermand.saga.model.types import SagaState
+from countermand.saga.model.reports import SagaState
 from tests.support.audit.trails import Trail, order
 
 ReadOutput = Callable[[], tuple[str, str]]

@@ -9,8 +9,9 @@ from countermand import CountermandPlugin, Plan, PlannedSaga, SagaOptions, SagaS
 from countermand.demo.testing import DemoEnv
 from countermand.saga.execution.activity_calls import STEP
 from countermand.saga.history.ledgers import all_steps
+from countermand.saga.model.reports import Compensation
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.types import Compensation, Outcome
+from countermand.saga.model.types import Outcome
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga

@@ -3,7 +3,8 @@
 import pytest
 
 from countermand import CauseKind, SagaState
-from countermand.saga.model.types import Compensation, Outcome
+from countermand.saga.model.reports import Compensation
+from countermand.saga.model.types import Outcome
 from tests.support.providers.faulty_tools import CallFault
 from tests.support.sagas.runner import SagaRunner, call
 

@@ -24,7 +24,8 @@ from countermand.operations import Choice, Decision, decide, revoke, settled
 from countermand.runtime.worker import build_worker
 from countermand.saga.locks.table import LockTable
 from countermand.saga.locks.workflow import LOCKS, LocksWorkflow
-from countermand.saga.model.types import Effect, LockWait, Principal
+from countermand.saga.model.reports import LockWait
+from countermand.saga.model.types import Effect, Principal
 from countermand.saga.planned import PlannedSaga
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga

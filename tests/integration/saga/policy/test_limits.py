@@ -11,7 +11,8 @@ from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.ending import Ending
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
-from countermand.saga.model.types import JsonObject, Limit, Money, Outcome
+from countermand.saga.model.money import Limit, Money
+from countermand.saga.model.types import JsonObject, Outcome
 from countermand.saga.model.workflow_ids import LIMITS, RECOVER
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.daily_limits import LimitsInput, LimitsWorkflow, Reservation, ReservationState, reserve

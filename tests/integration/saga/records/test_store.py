@@ -17,7 +17,8 @@ from countermand.saga.audit.database import LogTables, open_database, writing
 from countermand.saga.audit.migrations import VERSION_TABLE
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.types import Outcome, Principal, SagaState, StepContext
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import Outcome, Principal, StepContext
 from countermand.saga.records.lines import Search
 from countermand.saga.records.statements import write
 from countermand.saga.records.store import Records, prepare

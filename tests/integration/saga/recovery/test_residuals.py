@@ -12,7 +12,7 @@ from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.execution.residuals import Choice, Decision, ResidualsWorkflow
-from countermand.saga.model.types import Compensation
+from countermand.saga.model.reports import Compensation
 from countermand.saga.model.workflow_ids import RESIDUALS
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import NoSuchResidual, ResidualsUnresponsive, decide

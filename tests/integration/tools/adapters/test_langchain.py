@@ -19,7 +19,8 @@ from countermand import (
     read_only,
 )
 from countermand.demo.testing import DemoEnv, WorldUnderTest
-from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepContext
+from countermand.saga.model.reports import Compensation
+from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, Probed, StepContext
 from tests.support.mcp.shop import Shop
 from tests.support.served_tools import served
 

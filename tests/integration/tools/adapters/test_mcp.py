@@ -9,7 +9,8 @@ from temporalio.client import Client
 
 from countermand import ExternalResult, PlannedStep, SagaState, ToolDeclarationError, from_mcp
 from countermand.demo.testing import DemoEnv, WorldUnderTest
-from countermand.saga.model.types import Compensation, JsonObject, Outcome, ProbeAnswer, Probed, StepContext, StepReport
+from countermand.saga.model.reports import Compensation, StepReport
+from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, Probed, StepContext
 from countermand.testing.contract import check_tool
 from countermand.tools.adapters.external_tools import Args
 from countermand.tools.options import Guarantees

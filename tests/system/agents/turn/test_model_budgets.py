@@ -14,7 +14,7 @@ from countermand import CauseKind, Policy, SagaState
 from countermand.agents.team.definition import ModelBudgets, Team
 from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
-from countermand.saga.model.types import Money
+from countermand.saga.model.money import Money
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.model_budgets import Budget, Used
 from countermand.testing.env import Talk

@@ -11,7 +11,8 @@ from temporalio.client import Client
 from countermand import SagaReport, SagaState
 from countermand.demo.client import providers_at
 from countermand.demo.testing import WorldUnderTest
-from countermand.saga.model.types import Compensation, Outcome
+from countermand.saga.model.reports import Compensation
+from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.sagas import read_saga
 from tests.support.providers.faulty_tools import CallFault
 from tests.support.sagas.runner import Call, SagaRunner, call

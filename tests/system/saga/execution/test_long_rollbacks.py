@@ -10,7 +10,7 @@ from temporalio.worker import Worker
 from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport, SagaState
 from countermand.saga.execution import activities
 from countermand.saga.model.activity_inputs import UndoInput
-from countermand.saga.model.types import Compensation
+from countermand.saga.model.reports import Compensation
 from tests.support.providers.row_tools import DROPPED, Keep
 
 LARGE = 430

@@ -8,7 +8,7 @@ from countermand.agents.turn.workflow import AgentSaga
 from countermand.demo.order_real import ORDER_REAL
 from countermand.demo.testing import DemoEnv
 from countermand.operations import Choice, Decision, decide
-from countermand.saga.model.types import Limit, Money
+from countermand.saga.model.money import Limit, Money
 from countermand.testing import prove_rollback, until
 from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name

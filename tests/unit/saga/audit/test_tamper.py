@@ -16,7 +16,7 @@ from countermand.saga.audit.keys import KEYRING_FILE, LocalSigner, create_develo
 from countermand.saga.audit.log import HEADS_FILE
 from countermand.saga.audit.merkle import Tree, leaf_hash
 from countermand.saga.audit.verify import reconcile
-from countermand.saga.model.types import SagaState
+from countermand.saga.model.reports import SagaState
 from tests.support.audit.trails import Trail, order
 
 SWAP_SECOND_AND_THIRD = (

@@ -13,9 +13,10 @@ from countermand import StepContext, ToolUnavailable
 from countermand.agents.models.failures import as_failure
 from countermand.saga.execution.activities import StepInput, activities_of
 from countermand.saga.execution.step import Step
+from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.tool import Tool
-from countermand.saga.model.types import CauseKind, Effect, Frozen, Outcome
+from countermand.saga.model.types import Effect, Frozen, Outcome
 from countermand.saga.model.wording import MAX_CHARACTERS, as_one_line
 
 LONG = "HTTP 500 at the provider\n" + "<html>\n" * 1_000 + "the end of it; read https://provider.example/errors/500"

@@ -4,7 +4,8 @@ import pytest
 
 from countermand import SagaState
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.types import Compensation, Outcome, StepContext
+from countermand.saga.model.reports import Compensation
+from countermand.saga.model.types import Outcome, StepContext
 from countermand.saga.recovery.reconcile import Finding, FindingKind
 from countermand.saga.recovery.repair import RepairAction, decide_repair, residuals_of
 from countermand.saga.recovery.sagas import RecordedSaga

@@ -7,7 +7,7 @@ from countermand.demo.world.simulation import Simulation
 from countermand.demo.world.wires.store import Store
 from countermand.demo.world.wires.stripe.objects import PaymentIntent
 from countermand.demo.world.wires.stripe.payment_intents import answer_challenge
-from countermand.saga.model.types import in_major_units
+from countermand.saga.model.money import in_major_units
 
 _PAGE = """<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">
 <title>Simulated bank</title>

@@ -6,7 +6,8 @@ import pytest
 
 from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.types import Money, ProbeAnswer
+from countermand.saga.model.money import Money
+from countermand.saga.model.types import ProbeAnswer
 from countermand.testing.contract import check_tool
 from countermand.testing.waiting import until
 from countermand.tools.providers.stripe.tools import (

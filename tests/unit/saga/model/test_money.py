@@ -1,8 +1,8 @@
-"""The types that all packages share."""
+"""Amounts of money."""
 
 import pytest
 
-from countermand.saga.model.types import Money
+from countermand.saga.model.money import Money
 
 
 @pytest.mark.parametrize(
