@@ -9,7 +9,12 @@ _PLAIN, _ZSTD = b"j", b"s"
 
 
 class Cipher(Protocol):
-    """Authenticated encryption, for instance by the payload codec."""
+    """Authenticated encryption of stored data. Implement it to use your own keys or a KMS.
+
+    Example::
+
+        CountermandPlugin(tools, cipher=Fernet(key))  # from cryptography.fernet
+    """
 
     def encrypt(self, data: bytes, /) -> bytes:
         """Encrypt and authenticate."""

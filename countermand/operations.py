@@ -1,4 +1,4 @@
-"""Public API for operators' programs: the commands ``saga revoke`` and ``saga resolve`` from Python."""
+"""Public API for operators' programs: ``saga revoke``, ``saga resolve`` and ``saga complete`` from Python."""
 
 from countermand.saga.audit.chain import Signer
 from countermand.saga.execution.residuals import Choice, Decided, Decision

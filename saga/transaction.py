@@ -32,7 +32,18 @@ _current: ContextVar[Guard] = ContextVar("guard")
 
 
 class Saga:
-    """The saga of a ``transaction()``. Its id is that of its workflow, and each of its calls passes its policy."""
+    """The saga of a ``transaction()`` in your own workflow. Each of its calls is checked against its policy.
+
+    Attributes:
+        id: The id of its workflow.
+        principal: On whose behalf it runs.
+
+    Example::
+
+        async with transaction() as saga:
+            await saga.run(charge, Charge(amount=500))
+        return saga.report()
+    """
 
     def __init__(self, guard: Guard) -> None:
         self.id, self.principal = guard.saga.id, guard.saga.principal

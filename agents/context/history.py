@@ -18,11 +18,17 @@ _CUT_RESULT = 500
 
 
 class Compaction(Frozen):
-    """How a turn shortens its prompt.
+    """How a turn shortened its prompt to fit the model's context.
 
     Attributes:
         replaced: How many of the earlier turns' messages the summary replaces. The session adopts this.
-        cut: Among how many of the turn's own messages long results are cut.
+        summary: The text that replaces them.
+        cut: Long tool results are truncated in the turn's first ``cut`` messages.
+
+    Example::
+
+        if turn.compaction.replaced:
+            print(turn.compaction.summary)
     """
 
     replaced: int = 0

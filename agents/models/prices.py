@@ -16,7 +16,14 @@ from countermand.saga.model.types import Frozen
 
 
 class ModelPrice(Frozen):
-    """The price of a million tokens in major units. Cached tokens cost as much as ``input`` unless they are listed.
+    """A model's prices per million tokens, in major units such as dollars.
+
+    Attributes:
+        input: The price of input tokens.
+        output: The price of output tokens.
+        cache_read: The price of tokens read from the provider's cache; by default ``input``.
+        cache_write: The price of tokens written to that cache; by default ``input``.
+        currency: The ISO 4217 code, in lower case.
 
     Example::
 

@@ -27,7 +27,11 @@ _COMMIT = ScriptStep(calls=(ScriptCall(tool="commit"),), if_offered=True)
 
 
 class Recording(Frozen):
-    """A conversation to play again: what the user ``said``, and the model's answers as the ``steps`` of a script.
+    """A recorded conversation that can be played again.
+
+    Attributes:
+        said: The user's messages.
+        steps: The model's answers, as a script.
 
     Example::
 
@@ -48,6 +52,10 @@ class Recording(Frozen):
 
         Raises:
             ValueError: A message is invalid, or none is an answer to a user.
+
+        Example::
+
+            recording = Recording.from_messages(agent.get_state(thread).values["messages"])
         """
         said: list[str] = []
         steps: list[ScriptStep] = []
@@ -65,7 +73,12 @@ class Recording(Frozen):
         return ScriptedModel(steps=self.steps, source="the recording")
 
     async def play(self, graph: Runnable[Any, Any]) -> list[BaseMessage]:
-        """Send the user's messages to a graph that has ``model``, on a new thread; returns the conversation."""
+        """Send the user's messages to a graph that uses ``model``, on a new thread, and return the conversation.
+
+        Example::
+
+            messages = await recording.play(create_agent(recording.model, tools, middleware=[sagas.middleware()]))
+        """
         thread: RunnableConfig = {"configurable": {"thread_id": uuid.uuid4().hex}}
         messages: list[BaseMessage] = []
         for text in self.said:

@@ -14,7 +14,16 @@ Currency = Annotated[str, Field(pattern=r"^[a-z]{3}$")]
 
 
 class ModelCost(Frozen):
-    """The cost of model calls in major units, since one call may cost a fraction of a cent."""
+    """The cost of model calls.
+
+    Attributes:
+        amount: In major units, such as dollars, since a call may cost a fraction of a cent.
+        currency: The ISO 4217 code, in lower case.
+
+    Example::
+
+        str(ModelCost(amount=Decimal("0.0125"), currency="usd"))  # "0.0125 USD"
+    """
 
     amount: Decimal
     currency: Currency
@@ -24,12 +33,24 @@ class ModelCost(Frozen):
 
 
 class Usage(Frozen):
-    """The usage of one model. Tokens are 0 if its provider reports none; ``cost`` is None without a price."""
+    """The usage of one model. Token counts are 0 if its provider reports none.
+
+    Attributes:
+        requests: The number of model calls.
+        input_tokens: The tokens sent, including cached ones.
+        output_tokens: The tokens generated.
+        cached_tokens: The input tokens that were read from the provider's cache.
+        cost: None if the model's price is unknown.
+
+    Example::
+
+        generated = sum(usage.output_tokens for usage in turn.usage.values())
+    """
 
     requests: int = 0
     input_tokens: int = 0
     output_tokens: int = 0
-    cached_tokens: int = Field(default=0, exclude_if=lambda tokens: not tokens, description="Of the input tokens.")
+    cached_tokens: int = Field(default=0, exclude_if=lambda tokens: not tokens)
     cost: ModelCost | None = None
 
     def __str__(self) -> str:

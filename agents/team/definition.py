@@ -32,7 +32,12 @@ AgentName = Annotated[str, StringConstraints(pattern=r"^[A-Za-z0-9_-]{1,48}$")]
 
 
 class ChatModel(Protocol):
-    """A LangChain chat model, optionally with fallbacks. This protocol avoids the slow import of its base class."""
+    """A LangChain chat model, optionally with fallbacks. This protocol avoids the slow import of its base class.
+
+    Example::
+
+        model: ChatModel = init_chat_model("openai:gpt-5", timeout=30)
+    """
 
     def get_name(self) -> str:
         """The name of its class."""
@@ -81,9 +86,9 @@ class Agent(Frozen):
     instructions: str = Field(min_length=1, max_length=20_000)
     tools: tuple[str, ...] = ()
     handoffs: tuple[AgentName, ...] = ()
-    model: _ModelChoice = Field(default=None, description="The turn's model if None.")
-    limits: dict[str, Limit] = Field(default={}, description="By tool; for this agent's calls in one saga.")
-    keep_open: OpenFor = Field(default=None, description="Gives it the tool keep_open, which waits this long.")
+    model: _ModelChoice = None
+    limits: dict[str, Limit] = Field(default={})
+    keep_open: OpenFor = None
 
     @property
     def model_name(self) -> str | None:
@@ -111,11 +116,21 @@ class ModelBudgets(Frozen):
     """
 
     session: Budget = Budget()
-    day: Budget = Field(default=Budget(), description="For all sessions and batches of the tenant in a UTC day.")
+    day: Budget = Budget()
 
 
 class ServedGraph(Frozen):
-    """A graph by its name, and the task queue and lease of its application; see ``Countermand.serve``."""
+    """Identifies a graph that an application serves; see ``Countermand.serve``.
+
+    Attributes:
+        name: The graph's name.
+        task_queue: The application's task queue.
+        lease: How long after its process has died a turn is rolled back.
+
+    Example::
+
+        served = sagas.serve(agent, name="travel").graph
+    """
 
     name: str = Field(pattern=ID_PATTERN)
     task_queue: str
@@ -144,13 +159,11 @@ class Team(Frozen):
     """
 
     agents: tuple[Agent, ...] = Field(max_length=20)
-    graph: ServedGraph | None = Field(
-        default=None, exclude_if=lambda graph: not graph, description="In place of agents."
-    )
+    graph: ServedGraph | None = Field(default=None, exclude_if=lambda graph: not graph)
     policy: Policy = Field(default_factory=Policy)
-    keep_open: OpenFor = Field(default=None, description="How long uncommitted effects wait for the next message.")
+    keep_open: OpenFor = None
     model_budgets: ModelBudgets = Field(default=ModelBudgets(), exclude_if=lambda budgets: budgets == ModelBudgets())
-    max_model_calls: int = Field(default=40, ge=1, le=1_000, description="A turn that needs more is rolled back.")
+    max_model_calls: int = Field(default=40, ge=1, le=1_000)
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Self:

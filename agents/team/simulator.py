@@ -7,7 +7,18 @@ from countermand.saga.model.types import Frozen
 
 
 class FaultSwitch(Frozen):
-    """A fault: its ``name`` in commands, what fails, what follows from that, and whether it is on."""
+    """A fault of a simulated provider that a user can switch on.
+
+    Attributes:
+        name: Its name in commands and in ``Simulator.switch``.
+        label: What fails.
+        consequence: What the user will see as a result.
+        on: Whether it is switched on.
+
+    Example::
+
+        FaultSwitch(name="card", label="The card is declined", consequence="The seat is released.", on=False)
+    """
 
     name: str
     label: str
@@ -16,14 +27,29 @@ class FaultSwitch(Frozen):
 
 
 class SimulatorState(Frozen):
-    """The faults on offer, and what the providers hold now, in words by kind; an empty text is nothing."""
+    """The current state of simulated providers.
+
+    Attributes:
+        faults: The available faults.
+        held: What the providers hold, in words by kind; an empty text means nothing.
+
+    Example::
+
+        SimulatorState(faults=(), held={"Money": "25.00 USD", "Seats": ""})
+    """
 
     faults: tuple[FaultSwitch, ...]
     held: dict[str, str]
 
 
 class Simulator(Protocol):
-    """The controls of simulated providers. Its methods raise ``CountermandError`` if they can't be reached."""
+    """The controls of simulated providers. Its methods raise ``CountermandError`` if they can't be reached.
+
+    Example::
+
+        for fault in (await simulator.read()).faults:
+            await simulator.switch(fault.name, on=False)
+    """
 
     @property
     def replies(self) -> Mapping[str, str]:

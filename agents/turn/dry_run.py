@@ -14,9 +14,21 @@ from countermand.saga.policy.guard import Guard
 
 
 class PlanLine(Frozen):
-    """A step that would run. After the point of no return, a saga can't be rolled back.
+    """A step that a dry run would have made.
 
-    ``asks`` is the guard's rule that would require an approval first.
+    Attributes:
+        no: Its position in the plan, from 1.
+        agent: The agent that chose the call.
+        tool: The tool's name.
+        args: The call's arguments.
+        price: Its price, if known.
+        undo: How it would be undone, in words.
+        asks: The policy's rule that would require an approval first, if any.
+        point_of_no_return: Whether it is the pivot, after which the saga can't be rolled back.
+
+    Example::
+
+        need_approval = [line.tool for line in turn.plan if line.asks]
     """
 
     no: int

@@ -6,9 +6,19 @@ from countermand.saga.model.reports import SagaState
 
 
 class Ending(StrEnum):
-    """How a turn, or a line of a batch, ended. ``NO_EFFECT``: it committed, but no effect remains.
+    """How a turn, or a line of a batch, ended.
 
-    ``OPEN``: its saga waits for the next message.
+    Attributes:
+        COMMITTED: It committed, and its effects remain.
+        NO_EFFECT: It committed without a lasting effect, as when it only answers a question.
+        COMPENSATING: Its rollback is still under way.
+        COMPENSATED: It was rolled back, and every effect is known to be gone.
+        NEEDS_ATTENTION: Effects may remain, and a person has to decide.
+        OPEN: Its saga waits for the next message.
+
+    Example::
+
+        booked = chat.say("A flight to Oslo").ending is Ending.COMMITTED
     """
 
     COMMITTED = "committed"

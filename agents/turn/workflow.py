@@ -39,31 +39,33 @@ class TurnResult(Frozen):
         saga: The report of its saga.
         verdicts: The policy's decision about each call, in order.
         usage: Requests, tokens and cost, by model.
+        session_state: What the policy remembers for the next turn.
+        budget_used: How much of its model budget the session has used.
+        graph_state: The state of your own graph, apart from its messages.
+        compaction: How the prompt was shortened, if it was.
         plan: What a dry run would do.
+        no_effect: Whether it committed without a lasting effect.
         open_until: Until when the saga waits for the next message, if it is still open.
         messages: The messages that followed the user's, in a form that the next model call accepts.
+
+    Example::
+
+        turn = sagas.chat(team).say("Lend me Dune")
+        print(turn.ending, turn.text)
     """
 
     session: str | None
     turn: int
     saga: SagaReport
     verdicts: tuple[Verdict, ...] = ()
-    usage: dict[str, Usage] = Field(default={}, description="By model.")
+    usage: dict[str, Usage] = Field(default={})
     session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
     graph_state: GraphState = Field(default={})
     compaction: Compacted = Compaction()
-    plan: tuple[PlanLine, ...] = Field(default=(), description="What a dry run would do.")
-    no_effect: bool = Field(
-        default=False,
-        exclude_if=lambda no_effect: not no_effect,
-        description="Committed, without any effect that remains.",
-    )
-    open_until: datetime | None = Field(
-        default=None,
-        exclude_if=lambda time: time is None,
-        description="Until when the saga waits for the next message.",
-    )
+    plan: tuple[PlanLine, ...] = ()
+    no_effect: bool = Field(default=False, exclude_if=lambda no_effect: not no_effect)
+    open_until: datetime | None = Field(default=None, exclude_if=lambda time: time is None)
     messages: list[Message] = Field(min_length=1)
 
     @property

@@ -334,7 +334,15 @@ class Countermand:
     revoke = blocking(arevoke)
 
     async def client(self) -> Client:
-        """Its Temporal client, for ``countermand.operations``. Raises ``TemporalUnreachable``."""
+        """Return its Temporal client, for use with ``countermand.operations``. Connects if necessary.
+
+        Raises:
+            TemporalUnreachable: The connection failed.
+
+        Example::
+
+            report = await settled(await sagas.client(), report)
+        """
         engine = self._running_engine()
         return await Mode.ASYNC.wait(engine.submit(engine.client()))
 

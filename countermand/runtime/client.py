@@ -27,7 +27,15 @@ _RETRY_AFTER = 0.1
 
 
 class TemporalUnreachable(CountermandError):
-    """Temporal does not respond or rejects the connection; the message names the address."""
+    """Temporal does not respond or rejects the connection; the message names the address.
+
+    Example::
+
+        try:
+            client = await sagas.client()
+        except TemporalUnreachable as error:
+            raise HTTPException(503) from error
+    """
 
 
 async def connect(

@@ -74,7 +74,7 @@ class CountermandPlugin(SimplePlugin):
         feed: Publishes a session's steps and text while they are produced.
         notify: Apprise URLs that learn what needs a person. Give all workers of a task queue the same ones.
         prices: Prices of models that replace the list prices.
-        cipher: Encrypts everything that Temporal stores; see ``load_cipher``.
+        cipher: Encrypts everything that Temporal stores; see ``Cipher``.
 
     Example::
 

@@ -21,7 +21,11 @@ ResultT = TypeVar("ResultT", bound=BaseModel)
 
 
 class Happened(NamedTuple):
-    """One effect in a downstream's ledger: the idempotency key it was sent with, and its direction.
+    """One effect in a downstream's ledger.
+
+    Attributes:
+        key: The idempotency key that it was sent with, if any.
+        direction: ``do`` for a call, ``undo`` for its undo.
 
     Example::
 
@@ -33,7 +37,13 @@ class Happened(NamedTuple):
 
 
 class Downstream(Protocol):
-    """The system that a tool acts on, read from its own records and not through the tool."""
+    """The system that a tool acts on, read from its own records and not through the tool.
+
+    Example::
+
+        downstream: Downstream = DatabaseUnderTest(LIBRARY)
+        assert await check_tool(lend_book, new_loan, downstream) == []
+    """
 
     async def effects(self) -> Sequence[Happened]:
         """All effects since the system was created, oldest first."""
@@ -49,7 +59,12 @@ class Downstream(Protocol):
 
 
 class Rule(StrEnum):
-    """The rules of the tool contract."""
+    """The rules of the tool contract. Each member's value states its rule.
+
+    Example::
+
+        assert Rule.DUPLICATE_UNDO not in {finding.rule for finding in findings}
+    """
 
     ANSWERS = "a call succeeds while the downstream is available"
     READ_ONLY = "a read has no effect"
@@ -70,7 +85,18 @@ class Rule(StrEnum):
 
 
 class Finding(Frozen):
-    """A rule that a tool breaks, and what was observed."""
+    """A violation of the tool contract, found by ``check_tool``.
+
+    Attributes:
+        tool: The tool's name.
+        rule: The rule that it breaks.
+        seen: What was observed.
+
+    Example::
+
+        for finding in await check_tool(lend_book, new_loan, downstream):
+            print(finding.rule.name, finding.seen)
+    """
 
     tool: str
     rule: Rule

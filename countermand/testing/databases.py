@@ -18,6 +18,9 @@ from countermand.tools.sql.rows import Rows
 class DatabaseUnderTest:
     """Lets ``check_tool`` and ``prove_rollback`` inspect the database of SQL tools.
 
+    Attributes:
+        database: The database that the tools write to.
+
     Example::
 
         await prove_rollback(saga_env, plan, snapshot=DatabaseUnderTest(SHOP).snapshot)

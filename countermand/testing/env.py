@@ -39,6 +39,7 @@ class SagaEnv:
         task_queue: Used by this test only.
         visibility: Whether the server knows the search attribute ``SagaState``.
         fast_path: Whether sagas run with ``SagaOptions.fast_path``.
+        started: The ids of the workflows that ``replay`` checks.
 
     Example::
 
@@ -59,7 +60,12 @@ class SagaEnv:
         return SagaOptions(visibility=self.visibility, fast_path=self.fast_path)
 
     def new_id(self, kind: str = "saga") -> str:
-        """A new workflow id; ``replay`` replays its history."""
+        """Return a new workflow id that begins with ``kind``. ``replay`` checks that workflow's history.
+
+        Example::
+
+            workflow_id = saga_env.new_id("order")
+        """
         name = f"{kind}-{uuid.uuid4().hex[:12]}"
         self.started.append(name)
         return name
@@ -67,14 +73,29 @@ class SagaEnv:
     async def start_plan(
         self, *steps: Steps, run_timeout: timedelta | None = None
     ) -> WorkflowHandle[PlannedSaga, SagaReport]:
-        """Start a fixed plan. It may use any id, since the test chose them; all other rules apply."""
+        """Start a fixed plan, and return its workflow's handle. All rules of the policy apply except ownership.
+
+        Args:
+            steps: The calls in order; those in a tuple run in parallel.
+            run_timeout: When Temporal times the workflow out, to test recovery.
+
+        Example::
+
+            handle = await saga_env.start_plan(PlannedStep(tool="lend_book", args={"book_id": 1}))
+            await handle.cancel()
+        """
         plan = Plan(steps=steps, policy=Policy(check_ownership=False), options=self.options)
         return await self.client.start_workflow(
             PlannedSaga.run, plan, id=self.new_id(), task_queue=self.task_queue, run_timeout=run_timeout
         )
 
     async def run_plan(self, *steps: Steps) -> SagaReport:
-        """Run a fixed plan to completion."""
+        """Run the steps as ``start_plan`` does, and return the saga's report, even after a rollback.
+
+        Example::
+
+            report = await saga_env.run_plan(PlannedStep(tool="lend_book", args={"book_id": 1}))
+        """
         return await (await self.start_plan(*steps)).result()
 
     async def start_turn(
@@ -129,7 +150,16 @@ class SagaEnv:
 
 @dataclass(frozen=True)
 class Talk:
-    """A conversation in a test."""
+    """A conversation in a test; see ``SagaEnv.chat``.
+
+    Attributes:
+        chat: The client of its session.
+
+    Example::
+
+        talk = saga_env.chat(model="script:loan.yaml")
+        turn = await talk.say("Lend me Dune")
+    """
 
     chat: Chat
 
@@ -148,7 +178,13 @@ class Talk:
         return await self.chat.result(await self.begin(text, confirmed=confirmed, turn_id=turn_id))
 
     async def begin(self, text: str, *, confirmed: bool = False, turn_id: str | None = None) -> TurnTicket:
-        """Send a message without waiting for the result."""
+        """Send a message as ``say`` does, but return a ticket instead of waiting for the result.
+
+        Example::
+
+            ticket = await talk.begin("Lend me Dune")
+            turn = await talk.chat.result(ticket)
+        """
         return await self.chat.say(Say(turn_id=turn_id or uuid.uuid4().hex, text=text, confirmed=confirmed))
 
 

@@ -37,7 +37,18 @@ class Moment(StrEnum):
 
 
 class FaultPoint(Frozen):
-    """A step and the fault injected there."""
+    """A step and the fault injected there.
+
+    Attributes:
+        step_no: The step's number, from 1.
+        tool: The tool's name.
+        moment: The fault.
+
+    Example::
+
+        points = await prove_rollback(sagas, run, snapshot=airline.bookings)
+        assert {point.tool for point in points} == {"book_flight", "book_hotel"}
+    """
 
     step_no: int
     tool: str

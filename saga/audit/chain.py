@@ -16,7 +16,13 @@ SignatureText = str
 
 
 class Signer(Protocol):
-    """Signs with Ed25519 (RFC 8032). Implement it to sign with a KMS."""
+    """Signs with Ed25519 (RFC 8032). Implement it to sign with a KMS.
+
+    Example::
+
+        signer: Signer = MyKmsSigner("alias/approver")
+        await decide(client, "trip-7", decision, signer)
+    """
 
     @property
     def key_id(self) -> str:

@@ -37,7 +37,17 @@ _OPERATOR_WAITS = timedelta(seconds=10)
 
 
 class Choice(StrEnum):
-    """What an operator does about a residual. ``give_up`` leaves it in effect, and requires a reason."""
+    """What an operator does about a residual.
+
+    Attributes:
+        RETRY: Run the undo again.
+        DONE_BY_HAND: Record that the effect is gone.
+        GIVE_UP: Leave the effect in place; this requires a reason.
+
+    Example::
+
+        Decision(step_no=2, choice=Choice.DONE_BY_HAND, by="grace")
+    """
 
     RETRY = "retry"
     DONE_BY_HAND = "done_by_hand"
@@ -52,6 +62,7 @@ class Decision(Frozen):
         choice: Retry the undo, record that it was done by hand, or give up.
         by: The operator's account.
         reason: Required to give up.
+        signature: Set by ``decide`` if it is given a signer.
 
     Example::
 
@@ -60,7 +71,7 @@ class Decision(Frozen):
 
     step_no: int = Field(ge=1)
     choice: Choice
-    by: str = Field(pattern=ID_PATTERN, description="The operator's account.")
+    by: str = Field(pattern=ID_PATTERN)
     reason: str = Field(default="", max_length=1000)
     signature: Signature = ""
 
@@ -70,7 +81,19 @@ class Decision(Frozen):
 
 
 class Decided(Frozen):
-    """The result of a decision; ``settled`` if the step needs no further one."""
+    """The result of an operator's decision.
+
+    Attributes:
+        decision: The decision.
+        settled: False if the step needs another decision, as after a retry that failed.
+        detail: What happened, for people.
+
+    Example::
+
+        decided = await decide(client, "trip-7", decision)
+        if not decided.settled:
+            print(decided.detail)
+    """
 
     decision: Decision
     settled: bool

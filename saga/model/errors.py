@@ -24,7 +24,15 @@ from countermand.saga.model.reports import Cause, SagaReport, SagaState
 
 
 class CountermandError(Exception):
-    """Base of all errors that Countermand raises on purpose."""
+    """The base class of Countermand's errors, except for ``SagaRolledBack``, which you catch separately.
+
+    Example::
+
+        try:
+            report = sagas.lookup(saga_id)
+        except CountermandError as error:
+            sys.exit(str(error))
+    """
 
 
 class ToolError(CountermandError):
@@ -59,7 +67,19 @@ class ToolBusy(ToolRefused):
 
 
 class PolicyRefused(ToolRefused):
-    """The call was not made, because of the policy's ``rule``, such as ``ownership`` or ``limit.saga``."""
+    """The policy did not allow a call, so it was not made.
+
+    Attributes:
+        rule: The rule that refused it, such as ``ownership`` or ``limit.saga``.
+
+    Example::
+
+        try:
+            await saga.run(charge, Charge(amount=500))
+        except PolicyRefused as refusal:
+            workflow.logger.info("refused by %s", refusal.rule)
+            raise
+    """
 
     def __init__(self, rule: str, reason: str) -> None:
         super().__init__(f"not run: {reason}")
@@ -84,11 +104,23 @@ class ToolUnavailable(ToolError):
 
 
 class ToolDeclarationError(CountermandError):
-    """A tool's declaration is wrong or incomplete; the message names the tool and how to fix it."""
+    """A tool's declaration is wrong or incomplete; the message names the tool and how to fix it.
+
+    Example::
+
+        Toolset(print)  # raises ToolDeclarationError: it is not a declared tool
+    """
 
 
 class NoTransaction(CountermandError):
-    """A tool with an effect was called outside a transaction, where nothing could undo it. It did not run."""
+    """A tool with an effect was called outside a transaction, where nothing could undo it. It did not run.
+
+    Example::
+
+        book_flight("Oslo")  # raises NoTransaction
+        with sagas.transaction():
+            book_flight("Oslo")  # runs
+    """
 
     def __init__(self, tool: str) -> None:
         super().__init__(
@@ -98,7 +130,15 @@ class NoTransaction(CountermandError):
 
 
 class ToolMissing(CountermandError):
-    """A team or a history names tools that this process has not loaded; ``names`` lists them."""
+    """A team or a history refers to tools that this process has not loaded.
+
+    Attributes:
+        names: The missing tools.
+
+    Example::
+
+        Toolset(book_flight).named("book_hotel")  # raises ToolMissing
+    """
 
     def __init__(self, *names: str) -> None:
         named = ", ".join(map(repr, sorted(names)))
@@ -110,7 +150,19 @@ class ToolMissing(CountermandError):
 
 
 class SagaFailed(CountermandError):
-    """The saga takes no further steps and can only be rolled back; ``cause`` says why."""
+    """The saga can take no further steps. Let this error leave the ``transaction()`` block, which then rolls back.
+
+    Attributes:
+        cause: Why it failed.
+
+    Example::
+
+        try:
+            await saga.run(charge, Charge(amount=500))
+        except SagaFailed as failure:
+            workflow.logger.warning(failure.cause.message)
+            raise
+    """
 
     def __init__(self, cause: Cause) -> None:
         super().__init__(cause.message)

@@ -58,7 +58,10 @@ class Pending(Frozen):
 
 
 class Failed(Frozen):
-    """What a probe returns if a pending call has failed for good, without an effect.
+    """What a probe or an undo returns if a pending request has failed permanently, without an effect.
+
+    Attributes:
+        reason: The explanation for the report; it must not be empty.
 
     Example::
 
@@ -79,6 +82,10 @@ class StillPending(ToolError):
 class Queued(Frozen):
     """What the caller of a tool with ``outbox=True`` gets in place of a result.
 
+    Attributes:
+        status: Always ``queued``.
+        note: Tells the model that the call runs at the commit.
+
     Example::
 
         assert isinstance(await saga.run(send_receipt, receipt), Queued)
@@ -98,6 +105,7 @@ class Completion(Frozen):
         reason: Why it failed.
         reference: If given, it must be that of the ``Pending``.
         by: Who reports it, for the audit log.
+        signature: Set by ``complete`` if it is given a signer.
 
     Example::
 

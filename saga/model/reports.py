@@ -13,7 +13,16 @@ from countermand.saga.model.wording import as_time
 class Compensation(StrEnum):
     """The state of a step's undo.
 
-    ``PENDING``: it is due, or is being retried. ``NOOP``: there was nothing to undo. ``FAILED``: a person decides.
+    Attributes:
+        NONE: No undo is due.
+        PENDING: It is due, or is being retried.
+        DONE: The effect was undone.
+        NOOP: There was nothing to undo.
+        FAILED: It did not succeed, and a person has to decide.
+
+    Example::
+
+        undone = [step.tool for step in report.steps if step.compensation is Compensation.DONE]
     """
 
     NONE = "none"
@@ -26,9 +35,17 @@ class Compensation(StrEnum):
 class SagaState(StrEnum):
     """The state of a saga.
 
-    ``COMMITTED``: every step ran. ``COMPENSATED``: every effect is known to be gone. Until then a rollback is
-    ``COMPENSATING``, also after its caller got a report, or ``NEEDS_ATTENTION`` if it can't finish without a person.
-    ``PARTLY_COMPENSATED``: it was revoked, and only its irreversible effects remain, such as an e-mail.
+    Attributes:
+        OPEN: It is running or waiting, and can take further steps.
+        COMPENSATING: Its rollback is under way, and continues after the caller has received this report.
+        COMMITTED: It reached its end, and its effects remain.
+        COMPENSATED: Every effect is known to be gone.
+        PARTLY_COMPENSATED: It was revoked, and only its irreversible effects remain, such as an email.
+        NEEDS_ATTENTION: Its rollback can't finish without a person, or it stopped after an irreversible step.
+
+    Example::
+
+        nothing_remains = report.state is SagaState.COMPENSATED
     """
 
     OPEN = "open"
@@ -61,6 +78,10 @@ class CauseKind(StrEnum):
         MODEL: The language model failed.
         INVALID: Its input was invalid.
         BUG: Workflow code raised an unexpected exception.
+
+    Example::
+
+        provider_is_down = report.cause is not None and report.cause.kind is CauseKind.UNAVAILABLE
     """
 
     REFUSED = "refused"
@@ -86,6 +107,11 @@ class Cause(Frozen):
         kind: The category, for code to act on.
         step_no: The step that failed, counted from 1; None if no step did.
         message: The explanation, for people.
+
+    Example::
+
+        if report.cause:
+            print(f"Rolled back: {report.cause.message}")
     """
 
     kind: CauseKind
@@ -105,20 +131,41 @@ class StepReport(Frozen):
         compensation: The state of its undo.
         undo_no: Its place in the order of undos, from 1.
         queued: Whether the call waits in the outbox for the commit.
+
+    Example::
+
+        for step in report.steps:
+            print(step.no, step.tool, step.outcome, step.compensation)
     """
 
     no: int
     key: str
     agent: str | None
     tool: str
-    outcome: Outcome | None = Field(description="None while the call runs.")
+    outcome: Outcome | None
     compensation: Compensation
-    undo_no: int | None = Field(description="The undo's place in the order of undos, from 1.")
-    queued: bool = Field(default=False, exclude_if=lambda queued: not queued, description="It waits for the commit.")
+    undo_no: int | None
+    queued: bool = Field(default=False, exclude_if=lambda queued: not queued)
 
 
 class PendingStep(Frozen):
-    """A call, or its ``undo``, that the saga waits for; a completion names it by its ``key``. See ``Pending``."""
+    """A call or an undo that its provider has not finished yet; see ``Pending``.
+
+    Attributes:
+        step_no: The step's number, from 1.
+        tool: The tool's name.
+        key: The idempotency key by which a ``Completion`` identifies it.
+        undo: True if it is the step's undo that is pending.
+        reference: The provider's id for the request.
+        deadline: When the saga stops waiting.
+        message: What it is waiting for, in words for the user.
+        url: Where the user has to act, if anywhere.
+        poll_after: The pause before the first check.
+
+    Example::
+
+        links = [step.url for step in report.pending if step.url]
+    """
 
     step_no: int
     tool: str
@@ -147,6 +194,10 @@ class ResidualStatus(StrEnum):
         IN_DOUBT: Nothing can tell whether the call took effect.
         FAILED: The undo was refused, or was unavailable for too long.
         IN_EFFECT: The step is irreversible, or an irreversible step made it final.
+
+    Example::
+
+        keys = [residual.key for residual in report.residuals if residual.status is ResidualStatus.IN_DOUBT]
     """
 
     RETRYING = "retrying"
@@ -167,6 +218,11 @@ class Residual(Frozen):
         tool: The tool's name.
         message: The explanation, for people.
         status: Why it remains, and so whether a person has to act.
+
+    Example::
+
+        for residual in report.residuals:
+            print(f"step {residual.step_no} is {residual.status}: {residual.message}")
     """
 
     step_no: int
@@ -182,26 +238,49 @@ class ApprovalRequest(Frozen):
     Attributes:
         id: What to pass to ``countermand approvals grant``.
         tool: The tool's name.
+        agent: The agent that chose the call, if any.
         args: The call's arguments.
+        digest: The SHA-256 digest of the tool's name and the arguments, as RFC 8785 JSON.
+        rule: The policy's rule that requires the approval.
+        origins: Where its untrusted values come from, in words.
         cost: Its price, if the tool declares one.
+        undo: What undoing the call would do, in words.
         expires: When the call stops waiting.
+        requester: Who asked for the call, if ``Policy.four_eyes`` bars them from approving it.
+
+    Example::
+
+        for request in sagas.lookup("trip-7").approvals:
+            print(request.id, request.tool, request.args)
     """
 
-    id: str = Field(description="``<saga id>:<step_no>``")
+    id: str
     tool: str
     agent: str | None
     args: JsonObject
-    digest: str = Field(description="sha256: of the tool's name and the arguments, as RFC 8785 JSON.")
-    rule: str = Field(description="The guard's rule that requires it.")
-    origins: tuple[str, ...] = Field(default=(), description="Where its untrusted values come from, in words.")
+    digest: str
+    rule: str
+    origins: tuple[str, ...] = ()
     cost: Money | None
-    undo: str = Field(description="What undoing the call would do, in words.")
+    undo: str
     expires: datetime
-    requester: Sender = Field(default=None, description="The person who can't approve it, by the policy's four_eyes.")
+    requester: Sender = None
 
 
 class LockWait(Frozen):
-    """A lock that a step waits for, and the saga that holds it or gets it first."""
+    """A lock that a step is waiting for.
+
+    Attributes:
+        step_no: The waiting step.
+        lock: The lock's name.
+        holder: The id of the saga that holds it, or is ahead in its queue.
+        same_user: Whether that saga belongs to the same user and tenant.
+
+    Example::
+
+        for wait in report.lock_waits:
+            print(wait.redacted())
+    """
 
     step_no: int
     lock: str
@@ -220,8 +299,13 @@ class SagaReport(Frozen):
     """A saga's state, steps and residuals; the ``saga`` object of ``countermand chat --json``.
 
     Attributes:
+        id: The saga's id, as ``lookup``, ``revoke`` and the commands take it.
+        state: Its state when the report was made.
         cause: Why it was rolled back or stopped, if it was.
-        residuals: The effects that are not known to be gone, although it did not commit.
+        cancelled: Whether the cause is a cancellation.
+        steps: Its calls, in order.
+        residuals: The effects that are not known to be gone after it was rolled back, stopped or revoked.
+        approvals: The calls that wait for a person's approval now.
         lock_waits: The locks that its steps are waiting for.
         pending: The calls and undos that their providers have not finished.
 
@@ -238,8 +322,6 @@ class SagaReport(Frozen):
     cancelled: bool = False
     steps: tuple[StepReport, ...] = ()
     residuals: tuple[Residual, ...] = ()
-    approvals: tuple[ApprovalRequest, ...] = Field(
-        default=(), description="The calls that wait for a person's approval now."
-    )
+    approvals: tuple[ApprovalRequest, ...] = ()
     lock_waits: tuple[LockWait, ...] = Field(default=(), exclude_if=lambda waits: not waits)
     pending: tuple[PendingStep, ...] = Field(default=(), exclude_if=lambda pending: not pending)

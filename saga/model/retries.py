@@ -2,26 +2,27 @@
 
 from datetime import timedelta
 
-from pydantic import Field
-
 from countermand.saga.model.types import Frozen
 
 
 class CallPolicy(Frozen):
-    """The timeout and retries of an activity.
+    """The timeout and retries of a tool's call or undo. Set them with ``Execution``.
 
     Attributes:
         start_to_close: The time limit of one attempt.
         initial_interval: The pause before the first retry.
         maximum_interval: The longest pause between attempts.
+        max_attempts: None means ``SagaOptions.max_attempts`` for a forward call, and no limit otherwise.
+
+    Example::
+
+        timeout = book_flight.declaration.policy.start_to_close
     """
 
     start_to_close: timedelta = timedelta(seconds=10)
     initial_interval: timedelta = timedelta(milliseconds=200)
     maximum_interval: timedelta = timedelta(seconds=5)
-    max_attempts: int | None = Field(
-        default=None, description="None: ``SagaOptions.max_attempts`` for forward calls, unlimited for others."
-    )
+    max_attempts: int | None = None
 
 
 FORWARD_POLICY = CallPolicy()

@@ -59,6 +59,11 @@ class Tool(Generic[ArgsT, ResultT]):
         dynamic: Whether workflow and worker each build it from the same description, as the gateway does. Any other
             tool in a workflow must be the very object that the worker serves.
         module: The module whose top-level code created it. Temporal's sandbox must not run that code again.
+
+    Example::
+
+        tool = Toolset(book_flight)["book_flight"]
+        print(tool.effect, tool.undo_name)
     """
 
     name: str
@@ -172,7 +177,13 @@ AnyTool: TypeAlias = Tool[Any, Any]
 
 
 class Declared(Protocol):
-    """A tool of another library that was declared with ``@compensable`` or one of its counterparts."""
+    """A tool of another library that was declared with ``@compensable`` or one of its counterparts.
+
+    Example::
+
+        tools: list[Declared] = [book_flight, book_hotel]
+        sagas = Countermand(*tools)
+    """
 
     @property
     def declaration(self) -> AnyTool:

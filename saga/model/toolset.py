@@ -66,7 +66,11 @@ class Toolset(Mapping[str, AnyTool]):
             raise ToolDeclarationError(f"two different tools are named {member.name!r}: rename one, or leave it out")
 
     def named(self, name: str) -> AnyTool:
-        """The tool that a history or a team names. Raises ``ToolMissing``, which says how to load it."""
+        """Return the tool with this name, which may be one that only ``recorded`` finds.
+
+        Raises:
+            ToolMissing: There is none; the message says how to load it.
+        """
         if (tool := self.find(name)) is None:
             raise ToolMissing(name)
         return tool
@@ -77,7 +81,13 @@ class Toolset(Mapping[str, AnyTool]):
 
     @asynccontextmanager
     async def connected(self) -> AsyncGenerator[None]:
-        """Run the body inside the lifespans. Workers that the body starts share them, and don't enter them again."""
+        """Run the body inside the lifespans. Workers that the body starts share them, and don't enter them again.
+
+        Example::
+
+            async with TOOLS.connected():
+                findings = await check_tool(lend_book, new_loan, downstream)
+        """
         async with AsyncExitStack() as stack:
             for lifespan in self._lifespans:
                 if lifespan not in _entered.get():

@@ -45,6 +45,10 @@ class Effect(StrEnum):
         READ: It changes nothing.
         COMPENSABLE: Its change can be undone.
         IRREVERSIBLE: Its change is permanent.
+
+    Example::
+
+        reads = [name for name, tool in toolset.items() if tool.effect is Effect.READ]
     """
 
     READ = "read"
@@ -53,7 +57,17 @@ class Effect(StrEnum):
 
 
 class Outcome(StrEnum):
-    """The outcome of a forward call. ``REFUSED``: certainly no effect. ``UNKNOWN``: it may have had its effect."""
+    """The outcome of a forward call.
+
+    Attributes:
+        DONE: It succeeded.
+        REFUSED: It certainly had no effect.
+        UNKNOWN: It may have taken effect.
+
+    Example::
+
+        refused = [step.tool for step in report.steps if step.outcome is Outcome.REFUSED]
+    """
 
     DONE = "done"
     REFUSED = "refused"
@@ -95,9 +109,18 @@ class StepContext(Frozen):
     Attributes:
         saga_id: The saga that makes the call.
         step_no: The step's number in it, from 1.
+        key: The idempotency key to send to the provider.
+        execution: Distinguishes sagas that reuse an id.
         attempt: The number of this attempt, from 1.
         principal: The user and tenant on whose behalf it runs.
         session: The conversation, if there is one.
+        request: The id that a client gave to the call.
+        agent: The agent that chose the call, if any.
+        rule: The policy's rule that allowed the call.
+        locks: The step's locks.
+        reference: The provider's id for the call, if it was ``Pending``.
+        undo_reference: The provider's id for the undo, while that is ``Pending``.
+        context_names: The names of the context variables that were set at the call; for internal use.
 
     Example::
 
@@ -108,24 +131,16 @@ class StepContext(Frozen):
     saga_id: str
     step_no: int = Field(ge=1)
     key: str
-    execution: str = Field(
-        default="", exclude_if=lambda execution: not execution, description="Tells apart the sagas of a reused id."
-    )
+    execution: str = Field(default="", exclude_if=lambda execution: not execution)
     attempt: int = Field(default=1, ge=1)
     principal: OnBehalfOf = ANONYMOUS
     session: str | None = None
-    request: str | None = Field(
-        default=None, exclude_if=lambda request: request is None, description="The id that a client gave to the call."
-    )
+    request: str | None = Field(default=None, exclude_if=lambda request: request is None)
     agent: str | None = Field(default=None, pattern=ID_PATTERN)
-    rule: str = Field(default="allowlist", description="The guard's rule that allowed the call.")
-    locks: tuple[str, ...] = Field(default=(), exclude_if=lambda locks: not locks, description="The step's locks.")
-    reference: str | None = Field(
-        default=None, exclude_if=lambda reference: reference is None, description="Of the call, if it was pending."
-    )
-    undo_reference: str | None = Field(
-        default=None, exclude_if=lambda reference: reference is None, description="Of the undo, while it is pending."
-    )
+    rule: str = "allowlist"
+    locks: tuple[str, ...] = Field(default=(), exclude_if=lambda locks: not locks)
+    reference: str | None = Field(default=None, exclude_if=lambda reference: reference is None)
+    undo_reference: str | None = Field(default=None, exclude_if=lambda reference: reference is None)
     context_names: ContextNames = Field(default=(), exclude_if=lambda names: not names)
 
     @property
@@ -149,7 +164,11 @@ Sender = Annotated[str | None, Field(default=None, pattern=ID_PATTERN, exclude_i
 
 
 class Undone(Frozen):
-    """The result of a compensation; ``effective`` is false if there was nothing to undo.
+    """The result of an undo.
+
+    Attributes:
+        effective: False if there was nothing to undo.
+        detail: An explanation, for people.
 
     Example::
 
@@ -161,7 +180,17 @@ class Undone(Frozen):
 
 
 class ProbeAnswer(StrEnum):
-    """Whether the call with this key had its effect."""
+    """Whether a call took effect, according to its probe.
+
+    Attributes:
+        LANDED: The provider has the call's effect.
+        NOT_LANDED: The provider does not have it.
+        UNKNOWN: The probe can't tell.
+
+    Example::
+
+        return Probed(ProbeAnswer.LANDED, booking)
+    """
 
     LANDED = "landed"
     NOT_LANDED = "not_landed"
@@ -170,7 +199,12 @@ class ProbeAnswer(StrEnum):
 
 @dataclass(frozen=True)
 class Probed(Generic[ResultT]):
-    """A probe's answer, with the forward call's result if it landed, or the reason if it is a ``failure`` for good.
+    """The result of a probe.
+
+    Attributes:
+        answer: Whether the call took effect.
+        result: The call's result, if it did.
+        failure: The reason, if the call has failed permanently.
 
     Example::
 

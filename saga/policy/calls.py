@@ -31,7 +31,20 @@ class Call:
 
 
 class Verdict(Frozen):
-    """The guard's decision about one call, and the rule that it follows; ``args`` is their digest."""
+    """The policy's decision about one call.
+
+    Attributes:
+        agent: The agent that chose the call, if any.
+        tool: The tool's name.
+        args: The digest of the call's arguments.
+        verdict: ``allowed``, ``refused`` or ``needs_approval``.
+        rule: The rule that decided.
+        reason: An explanation, for people.
+
+    Example::
+
+        broken_rules = [decision.rule for decision in turn.verdicts if decision.verdict == "refused"]
+    """
 
     agent: str | None
     tool: str

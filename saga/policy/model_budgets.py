@@ -10,12 +10,19 @@ from countermand.saga.model.types import Frozen
 
 
 class Used(Frozen):
-    """What model calls have used."""
+    """How much of a ``Budget`` model calls have used.
+
+    Attributes:
+        tokens: Input and output tokens together.
+        money: In minor units, by currency; a call may cost a fraction of one.
+
+    Example::
+
+        assert Budget(tokens=1000).is_used_up(Used(tokens=1200))
+    """
 
     tokens: int = 0
-    money: dict[str, Decimal] = Field(
-        default={}, description="In minor units, by currency; a call may cost a fraction of one."
-    )
+    money: dict[str, Decimal] = Field(default={})
 
     def __str__(self) -> str:
         amounts = [in_major_units(int(amount), currency) for currency, amount in self.money.items()]
@@ -43,7 +50,7 @@ class Budget(Frozen):
         Budget(tokens=500_000, money=Money(amount=5_00, currency="usd"))
     """
 
-    tokens: int | None = Field(default=None, ge=1, description="Input and output tokens.")
+    tokens: int | None = Field(default=None, ge=1)
     money: Money | None = None
 
     def __str__(self) -> str:

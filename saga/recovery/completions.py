@@ -46,7 +46,15 @@ _PATIENTLY = RetryPolicy(initial_interval=timedelta(milliseconds=500), maximum_i
 
 
 class InvalidCompletion(CountermandError):
-    """The completion does not fit any step, or is not signed; nothing was changed."""
+    """The completion does not fit any step, or is not signed; nothing was changed.
+
+    Example::
+
+        try:
+            await complete(client, completion)
+        except InvalidCompletion as error:
+            raise HTTPException(409, str(error)) from error
+    """
 
 
 async def complete(client: Client, completion: Completion, signer: Signer | None = None) -> Receipt:

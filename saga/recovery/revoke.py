@@ -26,7 +26,15 @@ _LOOK_EVERY = 2.0
 
 
 class NotRevocable(CountermandError):
-    """The saga does not exist, did not commit, or has nothing to undo; nothing was done."""
+    """The saga does not exist, did not commit, or has nothing to undo; nothing was done.
+
+    Example::
+
+        try:
+            sagas.revoke("loan-7", by="grace", reason="lent twice")
+        except NotRevocable as error:
+            print(error)
+    """
 
 
 class Revocation(Frozen):

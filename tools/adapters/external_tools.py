@@ -32,7 +32,12 @@ EffectName = Literal["read", "compensable", "irreversible"]
 
 
 class ExternalResult(BaseModel):
-    """The result of an external tool: the fields of an object; any other value is in the field ``result``."""
+    """The result of a tool without a result model: the fields of an object, or any other value as ``result``.
+
+    Example::
+
+        booking_id = result.model_dump()["booking_id"]
+    """
 
     model_config = ConfigDict(frozen=True, extra="allow")
 

@@ -71,7 +71,15 @@ class Rows:
         return self._session
 
     def get(self, table: str, /, *key: object) -> Row:
-        """Read a row. Raises ``ToolRefused`` if it does not exist."""
+        """Return the row of ``table`` with the primary key ``key``.
+
+        Raises:
+            ToolRefused: The table or the row does not exist.
+
+        Example::
+
+            stock = rows.get("items", 17)["stock"]
+        """
         known = self.table(table)
         matching = self._read(known, _is(known, *key))
         if not matching:
@@ -79,7 +87,15 @@ class Rows:
         return matching[0]
 
     def find(self, table: str, /, **equal: object) -> list[Row]:
-        """Read the rows with these values; all rows without any."""
+        """Return the rows of ``table`` whose columns have the given values, or all rows if none are given.
+
+        Raises:
+            ToolRefused: The table or a column does not exist.
+
+        Example::
+
+            orders = rows.find("orders", customer_id=4, status="open")
+        """
         known = self._with_columns(table, *equal)
         return self._read(known, and_(True, *(known.c[name] == value for name, value in equal.items())))
 
@@ -96,19 +112,42 @@ class Rows:
         return [Row(row) for row in self.connection.execute(statement).mappings()]
 
     def table(self, name: str) -> Table:
-        """A table for ``select``, as the database describes it. Raises ``ToolRefused`` if it does not exist."""
+        """Return the SQLAlchemy table with this name, as the database describes it.
+
+        Raises:
+            ToolRefused: The table does not exist.
+
+        Example::
+
+            cheapest = rows.select(rows.table("items").select().order_by("price").limit(3))
+        """
         return self._tables.get(name).table
 
     def insert(self, table: str, /, **values: object) -> Row:
-        """Add a row, and return it with its generated values."""
+        """Add a row with these column values to ``table``, and return it with its generated values.
+
+        Raises:
+            ToolRefused: The table or a column does not exist.
+
+        Example::
+
+            order_id = rows.insert("orders", item_id=17, quantity=2)["id"]
+        """
         self._sync_session()
         inserted = self.connection.execute(self._with_columns(table, *values).insert().values(values))
         return self.get(table, *(inserted.inserted_primary_key or ()))
 
     def update(self, table: str, /, *key: object, **values: object) -> Row:
-        """Change a row, and return it. Raises ``ToolRefused`` if it does not exist.
+        """Set columns of the row with the primary key ``key``, and return the changed row.
 
         Other sagas that write to the row wait until this one has ended. For a stock or a balance, use ``add``.
+
+        Raises:
+            ToolRefused: The table, the row or a column does not exist.
+
+        Example::
+
+            rows.update("orders", 31, status="paid")
         """
         known = self._with_columns(table, *values)
         if values:
@@ -142,7 +181,15 @@ class Rows:
         return self.get(table, *key)
 
     def delete(self, table: str, /, *key: object) -> None:
-        """Delete a row, with the ``ON DELETE`` actions of its referrers. Raises ``ToolRefused`` if there is none."""
+        """Delete the row with the primary key ``key``. The ``ON DELETE`` actions of foreign keys apply.
+
+        Raises:
+            ToolRefused: The table or the row does not exist.
+
+        Example::
+
+            rows.delete("orders", 31)
+        """
         known = self.table(table)
         self._sync_session()
         if not self.connection.execute(known.delete().where(_is(known, *key))).rowcount:
