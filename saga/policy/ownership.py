@@ -59,7 +59,8 @@ def _ids_in(
 ) -> Iterator[tuple[str, str, str]]:
     """Every id in a JSON value at any depth: its field, its kind and itself.
 
-    An id's field can hold objects. Of one that was ``returned``, only its ``id`` is an id, if it has one.
+    An id's field can hold objects. Of one that was ``returned``, only its ``id`` is an id, if it has one. In
+    arguments, a mapping's keys are ids too, as in ``{old_id: new_id}``: unlike names of fields, the caller chose them.
     """
     if isinstance(value, list):
         for item in value:
@@ -70,16 +71,17 @@ def _ids_in(
             if kind is None:
                 yield from _ids_in(inner, declared, returned=returned)
             else:
-                yield from ((field, kind, id_) for id_ in _leaves(inner, returned=returned))
+                yield from ((field, kind, id_) for id_ in _leaves(inner, declared, returned=returned))
 
 
-def _leaves(value: JsonValue, *, returned: bool) -> Iterator[str]:
+def _leaves(value: JsonValue, fields: Collection[str], *, returned: bool) -> Iterator[str]:
     match value:
         case list():
-            yield from (leaf for item in value for leaf in _leaves(item, returned=returned))
+            yield from (leaf for item in value for leaf in _leaves(item, fields, returned=returned))
         case dict():
+            yield from (key for key in value if not returned and key != "id" and key not in fields)
             ids = [value["id"]] if returned and "id" in value else value.values()
-            yield from (leaf for inner in ids for leaf in _leaves(inner, returned=returned))
+            yield from (leaf for inner in ids for leaf in _leaves(inner, fields, returned=returned))
         case None:
             pass
         case _:

@@ -84,7 +84,7 @@ class Dialect(ABC):
     @classmethod
     def engine(cls, url: URL, **options: object) -> Engine:
         """An engine whose JSON columns accept pydantic models."""
-        return create_engine(url, pool_pre_ping=True, json_serializer=_to_json, **options)
+        return create_engine(url, pool_pre_ping=True, hide_parameters=True, json_serializer=_to_json, **options)
 
     @abstractmethod
     def begin(self, *, writes: bool) -> None:

@@ -9,7 +9,7 @@ from contextlib import AsyncExitStack
 from pydantic import JsonValue
 from starlette.routing import Route
 
-from countermand import Policy
+from countermand import Plan, PlannedSaga, PlannedStep, Policy, Principal
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
@@ -196,3 +196,16 @@ async def test_nobody_learns_which_conversations_another_user_has(shop: Shop) ->
     used = (await shop.say("used", "hello")).partition("/")[0]
 
     assert [await shop.sees("customer-foreign", f"session:{name}", "") for name in (used, f"un{used}")] == [False] * 2
+
+
+async def test_tenants_who_use_the_same_saga_id_do_not_see_each_others_receipts(shop: Shop, served: Served) -> None:
+    saga = f"order-{shop.tenant}"
+    look_up = PlannedStep(tool="look_up_domain", args={"hostname": "ada.example.dev"})
+    for owner in Principal(tenant="rival", user="grace"), Principal(tenant=shop.tenant, user="ada"):
+        plan = Plan(steps=(look_up,), principal=owner)
+        await served.client.execute_workflow(PlannedSaga.run, plan, id=saga, task_queue=served.site.template.task_queue)
+
+    answer = await shop.http.get(f"/api/audit/{saga}", headers=bearer("viewer-own"))
+
+    assert '"ada"' in answer.text
+    assert "grace" not in answer.text

@@ -33,6 +33,19 @@ def test_an_id_behind_an_alias_must_be_owned(field: str) -> None:
     assert foreign_id(declared, {field: "x"}, ["payment/x", "account/x"], [declared]) is None
 
 
+def test_the_keys_of_a_mapping_of_ids_must_be_owned() -> None:
+    class Merge(BaseModel):
+        payment_ids: dict[str, str]
+
+    @read_only
+    async def merge(_step: StepContext, args: Merge) -> Payment:
+        """Show the merge of payments into others."""
+        return Payment(id=min(args.payment_ids))
+
+    assert foreign_id(merge, {"payment_ids": {"theirs": "a"}}, ["payment/a"], [merge]) == "payment_ids 'theirs'"
+    assert foreign_id(merge, {"payment_ids": {"b": "a"}}, ["payment/a", "payment/b"], [merge]) is None
+
+
 def test_a_misspelled_argument_is_rejected() -> None:
     with pytest.raises(ToolDeclarationError, match="argument_ids names 'form'"):
         read_only(trust=Trust(argument_ids={"form": "account"}))(look_up)
