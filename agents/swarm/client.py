@@ -3,8 +3,9 @@
 import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Sequence
+from contextlib import suppress
 
-from temporalio.client import Client, WorkflowQueryFailedError
+from temporalio.client import Client, WorkflowFailureError, WorkflowQueryFailedError
 from temporalio.common import Priority
 from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
@@ -201,7 +202,9 @@ async def watch(client: Client, batch_id: str) -> AsyncGenerator[tuple[SwarmStat
         yield now, ended
         if isinstance(known, SwarmState) or (now.stopped and not now.running and seen >= now.attempts):
             return
-        await asyncio.sleep(POLL_INTERVAL.total_seconds())
+        # Each query is a task for the swarm's busy worker, so ask once a second, and as soon as the swarm has ended.
+        with suppress(TimeoutError, WorkflowFailureError, RPCError):
+            await asyncio.wait_for(handle.result(), 1)
 
 
 async def _report_late_rollbacks(client: Client, known: SwarmStatus) -> int:

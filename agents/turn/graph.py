@@ -26,12 +26,6 @@ class TurnState(TypedDict):
     active: str
 
 
-class Update(TypedDict):
-    """The messages that a node adds."""
-
-    messages: list[AnyMessage]
-
-
 def draw_handoffs(team: Team) -> str:
     """Draw in Mermaid which agent may hand over to which. The graph that runs, ``GRAPH``, is the same for all teams."""
     drawing = StateGraph(TurnState, context_schema=Turn)
@@ -41,8 +35,9 @@ def draw_handoffs(team: Team) -> str:
     return drawing.compile().get_graph().draw_mermaid()
 
 
-async def _agent(state: TurnState, runtime: Runtime[Turn]) -> Update:
-    return {"messages": [await runtime.context.think(state["active"], state["messages"][1:])]}
+async def _agent(state: TurnState, runtime: Runtime[Turn]) -> Command[Literal["tools", "remind"]]:
+    answer = await runtime.context.think(state["active"], state["messages"][1:])
+    return Command(goto="tools" if answer.tool_calls else "remind", update={"messages": [answer]})
 
 
 async def _tools(state: TurnState, runtime: Runtime[Turn]) -> Command[Literal["agent"]]:
@@ -52,19 +47,9 @@ async def _tools(state: TurnState, runtime: Runtime[Turn]) -> Command[Literal["a
     return Command(goto="agent", update={"messages": answers, "active": active})
 
 
-async def _remind(state: TurnState, runtime: Runtime[Turn]) -> Update:  # noqa: ARG001 - a node takes its state
+async def _remind(state: TurnState, runtime: Runtime[Turn]) -> Command[Literal["agent"]]:  # noqa: ARG001 - a node takes its state
     reminder = runtime.context.reminder()
-    return {"messages": [reminder] if reminder else []}
-
-
-# Routers are coroutines: LangGraph would run plain functions in threads, which a workflow can't have.
-async def _after_agent(state: TurnState) -> Literal["tools", "remind"]:
-    last = state["messages"][-1]
-    return "tools" if isinstance(last, AIMessage) and last.tool_calls else "remind"
-
-
-async def _after_reminder(state: TurnState) -> str:
-    return END if isinstance(state["messages"][-1], AIMessage) else "agent"
+    return Command(goto="agent", update={"messages": [reminder]}) if reminder else Command()
 
 
 GRAPH = (
@@ -73,7 +58,5 @@ GRAPH = (
     .add_node("tools", _tools)
     .add_node("remind", _remind)
     .add_edge(START, "agent")
-    .add_conditional_edges("agent", _after_agent)
-    .add_conditional_edges("remind", _after_reminder)
     .compile()
 )

@@ -2,8 +2,9 @@
 
 import asyncio
 import json
-from functools import cache, lru_cache, partial
+from functools import cache, partial
 
+from cachetools import LRUCache
 from langchain_core.messages import AnyMessage, SystemMessage
 from pydantic import BaseModel
 from pydantic.json_schema import GenerateJsonSchema
@@ -59,7 +60,7 @@ class Thinker:
         self._prices = prices or {}
         self._files = AttachmentReader()
         # Providers' clients are slow to create.
-        self._model_named = lru_cache(maxsize=8)(self._create_model)
+        self._models = LRUCache[tuple[str, int], list[Candidate]](maxsize=8)
         self._inputs = TurnInputs()
 
     @activity.defn(name=THINK)
@@ -108,11 +109,13 @@ class Thinker:
 
     async def _model_for(self, request: ThinkRequest) -> ModelRequests:
         check_model_files(request.model)
-        # Loading a provider's client takes seconds, and heartbeats must continue meanwhile.
-        candidates = await asyncio.to_thread(self._model_named, request.model, script_version(request.model))
+        version = request.model, script_version(request.model)
+        if (candidates := self._models.get(version)) is None:
+            # Loading a provider's client takes seconds, and heartbeats must continue meanwhile.
+            candidates = self._models[version] = await asyncio.to_thread(self._create_model, request.model)
         return ModelRequests(request.model, request.agent, candidates, self._prices)
 
-    def _create_model(self, name: str, _version: int) -> list[Candidate]:
+    def _create_model(self, name: str) -> list[Candidate]:
         return [*candidates_of(resolve_model(name, self._served.models))]
 
     async def _publish(self, turn: TurnInput, text: str) -> None:

@@ -18,6 +18,7 @@ from countermand.demo.pack import DEMO
 from countermand.saga.model.money import Limit
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import Frozen, StepContext, Undone
+from countermand.saga.model.policy import Policy
 from countermand.tools.decorator import compensable, irreversible
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 from countermand.tools.providers.aws import instances
@@ -125,6 +126,15 @@ async def mail_confirmation(call: StepContext, args: OfQuote) -> SentMail:
     return await smtp.send(call, to=message.to[0], subject=message.subject, body=message.body)
 
 
+_ORDER_STEPS = (
+    "hold_order_payment",
+    "launch_environment",
+    "balance_instances",
+    "route_host_name",
+    "capture_card_payment",
+    "mail_confirmation",
+)
+
 ORDER_REAL = Team(
     agents=(
         Agent(
@@ -139,22 +149,12 @@ then commit.
 {SAGA_RULES}\
 When the customer cancels an order that was placed, call revoke_transaction, then commit.
 """,
-            tools=(
-                "quote_order",
-                "hold_order_payment",
-                "launch_environment",
-                "balance_instances",
-                "read_host_name",
-                "route_host_name",
-                "await_load_balancer",
-                "capture_card_payment",
-                "mail_confirmation",
-                "revoke_transaction",
-            ),
+            tools=("quote_order", "read_host_name", "await_load_balancer", *_ORDER_STEPS, "revoke_transaction"),
             # A quote has at most 10 load balancers. AWS does not know it, so it can't refuse more.
             limits={"hold_order_payment": Limit(count=1), "balance_instances": Limit(count=10)},
         ),
-    )
+    ),
+    policy=Policy(all_or_none=(_ORDER_STEPS,)),
 )
 """One agent with all tools."""
 

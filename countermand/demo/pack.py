@@ -8,7 +8,7 @@ from countermand.agents.team.packs import BatchRecord, Pack
 from countermand.demo import cloud, dns, inventory, mail, payments
 from countermand.demo.client import configured_providers
 from countermand.demo.simulator import simulator_for
-from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM, WHOLE_ORDERS
+from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
 
 if TYPE_CHECKING:
     from langchain_core.language_models import BaseChatModel
@@ -45,7 +45,7 @@ DEMO = Pack(
     payments.authorize_payment,
     payments.capture_payment,
     lifespan=configured_providers,
-    teams={"order": ORDER_TEAM, "four": FOUR_AGENTS, "whole": WHOLE_ORDERS},
+    teams={"order": ORDER_TEAM, "four": FOUR_AGENTS},
     batch_record=OrderLine,
     models={"stub": make_stub},
     simulator=simulator_for,

@@ -17,30 +17,7 @@ When the customer cancels an order that was placed, call revoke_transaction, the
 _ONE_CHARGE = {"authorize_payment": Limit(count=1)}
 """Prevents a second charge by a model that starts over after a timeout."""
 
-ORDER_TEAM = Team(
-    agents=(
-        Agent(
-            name="order",
-            instructions=_ORDER_DESK,
-            tools=(
-                "quote_order",
-                "look_up_domain",
-                "reserve_stock",
-                "authorize_payment",
-                "provision_cluster",
-                "create_load_balancer",
-                "register_domain_route",
-                "capture_payment",
-                "send_confirmation",
-                "revoke_transaction",
-            ),
-            limits=_ONE_CHARGE,
-        ),
-    )
-)
-"""One agent with all tools."""
-
-_WHOLE_ORDER = (
+_ORDER_STEPS = (
     "reserve_stock",
     "authorize_payment",
     "provision_cluster",
@@ -50,8 +27,21 @@ _WHOLE_ORDER = (
     "send_confirmation",
 )
 
-WHOLE_ORDERS = Team(agents=ORDER_TEAM.agents, policy=Policy(all_or_none=(_WHOLE_ORDER,)))
-"""The same agent, for a model that may skip a step: it can commit only a whole order."""
+_WHOLE_ORDERS = Policy(all_or_none=(_ORDER_STEPS,))
+"""A weak model skips steps, and would commit a payment without a cluster."""
+
+ORDER_TEAM = Team(
+    agents=(
+        Agent(
+            name="order",
+            instructions=_ORDER_DESK,
+            tools=("quote_order", "look_up_domain", *_ORDER_STEPS, "revoke_transaction"),
+            limits=_ONE_CHARGE,
+        ),
+    ),
+    policy=_WHOLE_ORDERS,
+)
+"""One agent with all tools."""
 
 FOUR_AGENTS = Team(
     agents=(
@@ -88,6 +78,7 @@ FOUR_AGENTS = Team(
             tools=("capture_payment", "send_confirmation"),
             handoffs=("concierge",),
         ),
-    )
+    ),
+    policy=_WHOLE_ORDERS,
 )
 """A concierge that talks to the customer, then billing, infrastructure and fulfilment, all in one saga."""

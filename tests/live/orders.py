@@ -6,7 +6,6 @@ import pytest
 
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.turn.ending import Ending
-from countermand.demo.teams import WHOLE_ORDERS
 from countermand.demo.testing import DemoEnv
 from tests.support.sagas.planned_orders import active_kinds
 
@@ -23,7 +22,7 @@ async def test_the_ledger_is_complete_or_empty(
     if failing:
         await saga_env.world.fault(failing, "decline")
 
-    turn = await saga_env.chat(model=model, team=WHOLE_ORDERS).say(ORDER, confirmed=True)
+    turn = await saga_env.chat(model=model).say(ORDER, confirmed=True)
 
     for message in turn.messages:
         message.pretty_print()

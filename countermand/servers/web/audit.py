@@ -2,8 +2,8 @@
 
 import asyncio
 from collections.abc import Iterator
-from countermand.saga.audit.entries import Entry, VerdictEntry
 
+from countermand.saga.audit.entries import Entry, VerdictEntry
 from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.keys import KEYRING_FILE, Keyring, read_keyring
 from countermand.saga.audit.leaf_checks import check_leaf

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from datetime import timedelta
 
 from countermand import Agent, Policy, SagaState, Team
-from countermand.demo.teams import WHOLE_ORDERS
 from countermand.demo.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, calls
 from tests.support.providers.bank import BANK, DECLINED, booked
@@ -49,7 +48,7 @@ async def test_a_value_from_an_earlier_message_needs_no_approval(saga_env: DemoE
 async def test_half_an_order_cannot_be_made_final(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     model = script(QUOTE, RESERVE, CHARGE, MAIL, COMMIT, BYE, BYE)
 
-    turn = await saga_env.chat(model=model, team=WHOLE_ORDERS).say("Order")
+    turn = await saga_env.chat(model=model).say("Order")
 
     assert [verdict.tool for verdict in turn.verdicts if verdict.rule == "incomplete"] == [
         "send_confirmation",
