@@ -26,6 +26,7 @@ from temporalio.client import Client
 from temporalio.langgraph import LangGraphPlugin
 from temporalio.plugin import SimplePlugin
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor, Worker
+from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 from typing_extensions import override
 
 from countermand import SagaOptions, SagaState
@@ -92,6 +93,8 @@ async def serve(address: str, world_url: str, folder: Path, model_ms: int, queue
         task_queue=PLAIN_QUEUE,
         workflows=[PlainAgent],
         activities=[ask, call_tool],
+        # As for our workflows: otherwise the sandbox would import the module again for each run.
+        workflow_runner=SandboxedWorkflowRunner(SandboxRestrictions.default.with_passthrough_modules("plain_agent")),
         plugins=[LangGraphPlugin(graphs={PLAIN_GRAPH: plain_graph()})],
     )
     async with providers_at(world_url), run_workers(client, task_queue=QUEUE, queues=queues), plain:

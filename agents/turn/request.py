@@ -1,8 +1,8 @@
 """The start input of a turn. The turn's activities read it from there, so that the history does not repeat it."""
 
-from collections import OrderedDict
 from typing import Annotated
 
+from cachetools import LRUCache
 from pydantic import Field
 from temporalio import activity
 
@@ -54,14 +54,15 @@ class TurnInput(Frozen):
     relay: Relay | None = Field(default=None, exclude_if=lambda relay: relay is None)
 
 
-_MAX_KEPT = 64
+_MAX_KEPT = 512
+"""With more turns than this at a time, model calls read their turn's history again."""
 
 
 class TurnInputs:
     """The start inputs of a worker's latest turns, by run id: a turn calls its model many times."""
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[tuple[str | None, str | None], TurnInput] = OrderedDict()
+        self._kept = LRUCache[tuple[str | None, str | None], TurnInput](_MAX_KEPT)
 
     async def read(self, relayed_by: str | None = None) -> TurnInput:
         """The start input of the turn that the current activity belongs to."""
@@ -74,6 +75,4 @@ class TurnInputs:
                 activity.client(), relayed_by or info.workflow_id or "", TurnInput, run_id=run_id
             )
             self._kept[run] = turn
-            if len(self._kept) > _MAX_KEPT:
-                self._kept.popitem(last=False)
         return turn

@@ -6,6 +6,7 @@ import pytest
 
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.turn.ending import Ending
+from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
 from tests.support.sagas.planned_orders import active_kinds
 
@@ -22,7 +23,7 @@ async def test_the_ledger_is_complete_or_empty(
     if failing:
         await saga_env.world.fault(failing, "decline")
 
-    turn = await saga_env.chat(model=model).say(ORDER, confirmed=True)
+    turn = await saga_env.chat(model=model, team=ORDER_TEAM).say(ORDER, confirmed=True)
 
     for message in turn.messages:
         message.pretty_print()

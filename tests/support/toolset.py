@@ -18,4 +18,6 @@ SHARED = Pack(
     row_tools.TOOLS,
     sql_shop.TOOLS,
     unfenced_tools.TOOLS,
+    teams={"partial": cashier.PARTIAL_ORDERS},
+    examples=DEMO.examples,
 )

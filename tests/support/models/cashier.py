@@ -4,10 +4,12 @@ from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 from langchain_core.messages.tool import tool_call
 from typing_extensions import override
 
+from countermand.agents.team.definition import Team
 from countermand.agents.team.packs import Pack
 from countermand.demo.stub.desk import read_conversation
 from countermand.demo.stub.model import StubModel
 from countermand.demo.stub.order_steps import STEPS
+from countermand.demo.teams import ORDER_TEAM
 
 
 class Cashier(StubModel):
@@ -25,5 +27,8 @@ class Cashier(StubModel):
         (args,) = STEPS[name].calls(state, state.quote)
         return AIMessage("", tool_calls=[tool_call(name=name, args=args, id=f"cashier-{len(messages)}")])
 
+
+PARTIAL_ORDERS = Team(agents=ORDER_TEAM.agents)
+"""The demo's agent, but it may commit a part of an order, which keeps tests short."""
 
 MODELS = Pack(models={"cashier": lambda _persona: Cashier()})

@@ -24,11 +24,11 @@ from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.demo.client import providers_at
-from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.workflow_ids import SWARM
 from countermand.testing.waiting import until
+from tests.support.models.cashier import PARTIAL_ORDERS
 
 
 def orders(count: int, *, declined: tuple[int, ...] = ()) -> list[Line]:
@@ -92,7 +92,7 @@ class Batch:
 def batch(env: DemoEnv, lines: list[Line], **settings: object) -> Batch:
     name = f"batch-{uuid.uuid4().hex[:12]}"
     ref, _ = split_into_pages(name, lines)
-    defaults: dict[str, object] = {"batch": ref, "model": "cashier", "team": ORDER_TEAM, "options": env.options}
+    defaults: dict[str, object] = {"batch": ref, "model": "cashier", "team": PARTIAL_ORDERS, "options": env.options}
     return Batch(env, name, lines, SwarmState.model_validate(defaults | settings))
 
 

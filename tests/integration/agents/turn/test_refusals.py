@@ -4,6 +4,7 @@ from collections.abc import Callable
 from datetime import timedelta
 
 from countermand import Agent, Policy, SagaState, Team
+from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, calls
 from tests.support.providers.bank import BANK, DECLINED, booked
@@ -48,7 +49,7 @@ async def test_a_value_from_an_earlier_message_needs_no_approval(saga_env: DemoE
 async def test_half_an_order_cannot_be_made_final(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     model = script(QUOTE, RESERVE, CHARGE, MAIL, COMMIT, BYE, BYE)
 
-    turn = await saga_env.chat(model=model).say("Order")
+    turn = await saga_env.chat(model=model, team=ORDER_TEAM).say("Order")
 
     assert [verdict.tool for verdict in turn.verdicts if verdict.rule == "incomplete"] == [
         "send_confirmation",

@@ -13,7 +13,6 @@ from typing_extensions import override
 
 from countermand import Policy, SagaState
 from countermand.agents.conversation.client import Chat
-from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
@@ -34,6 +33,7 @@ from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.testing.env import Talk, replay_workflows
 from countermand.testing.waiting import until
 from tests.support.audit.audited_sagas import audited_sagas, entries_of, in_the_log
+from tests.support.models.cashier import PARTIAL_ORDERS
 from tests.support.models.chat_orders import BYE, QUOTE, calls
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.planned_orders import ORDER_PLAN, ROUTE
@@ -97,7 +97,7 @@ async def test_a_refused_call_is_in_the_log_with_its_rule_and_without_an_invente
 async def test_an_approval_is_in_the_log_with_the_person_who_decided(
     audited: DemoEnv, folder: Path, granted: bool
 ) -> None:
-    team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"})})
+    team = PARTIAL_ORDERS.model_copy(update={"policy": Policy(approvals={"authorize_payment": "always"})})
     turn = await audited.start_turn(ORDER_TEXT, team=team)
     (request,) = await wait_for_approvals(turn)
     await decide_approval(audited.client, request.id, granted=granted, by="grace")
@@ -231,7 +231,11 @@ async def test_a_chat_is_audited_without_asking_for_it_and_replays_without_a_log
     audited: DemoEnv, folder: Path
 ) -> None:
     chat = Chat(
-        client=audited.client, task_queue=audited.task_queue, session=audited.new_id(), model="cashier", team=ORDER_TEAM
+        client=audited.client,
+        task_queue=audited.task_queue,
+        session=audited.new_id(),
+        model="cashier",
+        team=PARTIAL_ORDERS,
     )
     result = await Talk(chat).say(ORDER_TEXT, confirmed=True)
 

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 
 from pydantic import JsonValue
 from starlette.routing import Route
+from temporalio.client import Client
 
 from countermand import Plan, PlannedSaga, PlannedStep, Policy, Principal
 from countermand.cache.connection import Connection
@@ -201,9 +202,11 @@ async def test_nobody_learns_which_conversations_another_user_has(shop: Shop) ->
 async def test_tenants_who_use_the_same_saga_id_do_not_see_each_others_receipts(shop: Shop, served: Served) -> None:
     saga = f"order-{shop.tenant}"
     look_up = PlannedStep(tool="look_up_domain", args={"hostname": "ada.example.dev"})
+    # Without our plugin, a client reuses an id at once; with it, only after Temporal's retention.
+    client = Client(served.client.service_client, data_converter=served.client.data_converter)
     for owner in Principal(tenant="rival", user="grace"), Principal(tenant=shop.tenant, user="ada"):
         plan = Plan(steps=(look_up,), principal=owner)
-        await served.client.execute_workflow(PlannedSaga.run, plan, id=saga, task_queue=served.site.template.task_queue)
+        await client.execute_workflow(PlannedSaga.run, plan, id=saga, task_queue=served.site.template.task_queue)
 
     answer = await shop.http.get(f"/api/audit/{saga}", headers=bearer("viewer-own"))
 

@@ -7,18 +7,18 @@ import pytest
 from countermand import ToolRefused
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
-from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.builtin.run_script import Script, run_script
+from tests.support.models.cashier import PARTIAL_ORDERS
 from tests.support.models.chat_orders import BYE, TEXT, calls
 
 CALL = StepContext(saga_id="test", step_no=1, key="test:1")
 
 
-AGENT = ORDER_TEAM.agents[0]
+AGENT = PARTIAL_ORDERS.agents[0]
 SCRIPTING = AGENT.model_copy(update={"tools": (*AGENT.tools, "run_script", "run_plan_script")})
-TEAM = ORDER_TEAM.model_copy(update={"agents": (SCRIPTING,)})
+TEAM = PARTIAL_ORDERS.model_copy(update={"agents": (SCRIPTING,)})
 
 PROPOSES_AN_ORDER: JsonObject = {
     "language": "python",

@@ -16,9 +16,9 @@ from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import StopAfter, SwarmState, SwarmStatus
 from countermand.agents.turn.ending import Ending
-from countermand.demo.teams import ORDER_TEAM
 from countermand.demo.testing import DemoEnv
 from countermand.testing.waiting import until
+from tests.support.models.cashier import PARTIAL_ORDERS
 
 ORDER_TEXT = "a small environment in eu-west for ada@example.com"
 
@@ -46,7 +46,7 @@ class NamedBatch:
             batch=ref,
             file=f"{self.id}.jsonl",
             model="cashier",
-            team=ORDER_TEAM,
+            team=PARTIAL_ORDERS,
             options=self.env.options,
             concurrency=1 if stop_after else 2,
             lines_per_run=3,
@@ -220,7 +220,15 @@ def test_a_line_that_already_waits_for_a_retry_is_retried_once() -> None:
     ref, _ = split_into_pages("b", [order("one"), order("two", 2)])
     ended = ((0, 1, "compensated"), (1, 1, "compensated"))
     state = SwarmState.model_validate(
-        {"batch": ref, "model": "stub", "team": ORDER_TEAM, "next": 2, "again": (1,), "ended": ended, "cancelled": True}
+        {
+            "batch": ref,
+            "model": "stub",
+            "team": PARTIAL_ORDERS,
+            "next": 2,
+            "again": (1,),
+            "ended": ended,
+            "cancelled": True,
+        }
     )
 
     assert state.resumed(retry=True).again == (1, 0)
