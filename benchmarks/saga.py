@@ -51,10 +51,10 @@ CONCURRENCY = 50
 
 DBOS = Path(__file__).parent / "rivals" / "contenders" / "dbos_article.py"
 
-_WITHOUT_IMPORT_HOOKS = SandboxedWorkflowRunner(
-    SandboxRestrictions.default.with_passthrough_modules("beartype", "_pytest")
+_PLAIN_SANDBOX = SandboxedWorkflowRunner(
+    SandboxRestrictions.default.with_passthrough_modules("plain", "beartype", "_pytest")
 )
-"""The sandbox would load these for each workflow. Countermand's dependencies install them, a plain worker has none."""
+"""Like ours, it does not import the workflow's module again for each run, nor the hooks of our dependencies."""
 
 
 class Size(BaseModel):
@@ -205,7 +205,7 @@ async def _plain(name: str, stack: AsyncExitStack, host: str, namespace: str) ->
         data_converter=pydantic_data_converter,
         workflows=[PlainArticle],
         activities=ACTIVITIES,
-        workflow_runner=_WITHOUT_IMPORT_HOOKS,
+        workflow_runner=_PLAIN_SANDBOX,
     )
     client = await Client.connect(host, namespace=namespace, plugins=[plugin])
     await stack.enter_async_context(build_worker(client, task_queue=name))

@@ -94,7 +94,9 @@ async def serve(address: str, world_url: str, folder: Path, model_ms: int, queue
         workflows=[PlainAgent],
         activities=[ask, call_tool],
         # As for our workflows: otherwise the sandbox would import the module again for each run.
-        workflow_runner=SandboxedWorkflowRunner(SandboxRestrictions.default.with_passthrough_modules("plain_agent")),
+        workflow_runner=SandboxedWorkflowRunner(
+            SandboxRestrictions.default.with_passthrough_modules("plain_agent", "beartype")
+        ),
         plugins=[LangGraphPlugin(graphs={PLAIN_GRAPH: plain_graph()})],
     )
     async with providers_at(world_url), run_workers(client, task_queue=QUEUE, queues=queues), plain:

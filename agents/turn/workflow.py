@@ -24,6 +24,7 @@ from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import as_one_line, as_time
 from countermand.saga.policy.calls import Verdict
+from countermand.saga.policy.completeness import irreversible_steps_if_whole
 from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.model_budgets import Used
 from countermand.saga.policy.session import SessionState
@@ -138,14 +139,18 @@ class AgentSaga:
             stream_mode="values",
             config={"recursion_limit": 4 * request.team.max_model_calls},
         )
-        async for state in steps:
-            self._messages = state["messages"]
+        try:
+            async for state in steps:
+                self._messages = state["messages"]
+        finally:
+            # A whole order needs no person only because its model did not get to say "commit".
+            self._saga.expect_irreversible(irreversible_steps_if_whole(guard.policy, self._saga.steps))
 
     def _explain_commit(self) -> None:
         # Providers reject a conversation with open calls.
         self._messages = refuse_open_calls(self._messages, "the transaction is already committed")
         if isinstance(self._messages[-1], ToolMessage):
-            # The model failed, or the turn was cancelled, after the commit.
+            # The model failed, or the turn was cancelled, after the commit or the task's last step.
             self._messages.append(AIMessage(COMMITTED_BEFORE))
 
     def _result(self, open_until: datetime | None = None) -> TurnResult:

@@ -17,8 +17,8 @@ from countermand.demo.mail import confirmation_of
 from countermand.demo.pack import DEMO
 from countermand.saga.model.money import Limit
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.types import Frozen, StepContext, Undone
 from countermand.saga.model.policy import Policy
+from countermand.saga.model.types import Frozen, StepContext, Undone
 from countermand.tools.decorator import compensable, irreversible
 from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
 from countermand.tools.providers.aws import instances

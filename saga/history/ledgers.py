@@ -23,7 +23,8 @@ from countermand.saga.model.workflow_ids import workflow_ids_of
 APPLICATION_WORKFLOWS = {"ApplicationSaga", "GraphTurn"}
 """The workflows that receive their tools as data."""
 
-OWN_WORKFLOWS = {"AgentSaga", *APPLICATION_WORKFLOWS, "DrivenSaga", "GatewaySaga", PLANNED_SAGA}
+AGENT_SAGA = "AgentSaga"
+OWN_WORKFLOWS = {AGENT_SAGA, *APPLICATION_WORKFLOWS, "DrivenSaga", "GatewaySaga", PLANNED_SAGA}
 """Countermand's own workflows that run a saga. Their start input contains the saga's options."""
 
 _CACHED_SAGAS = 4

@@ -1,9 +1,11 @@
 """Recover one saga: look at its workflows, decide what is missing, and start it."""
 
 import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from pydantic import AliasPath, BaseModel, Field
 from temporalio.client import Client, WorkflowExecutionStatus
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
@@ -12,16 +14,21 @@ from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import (
+    AGENT_SAGA,
     all_steps,
     describe_workflow,
     inherited_options,
 )
 from countermand.saga.history.start_input import read_start_input
+from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.plan import PLANNED_SAGA, Plan
+from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, SagaState
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
+from countermand.saga.policy.completeness import irreversible_steps_if_whole
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals
 from countermand.saga.recovery.revoke import resume_revocation
@@ -116,6 +123,23 @@ async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
     )
 
 
+class _TurnStart(BaseModel):
+    policy: Policy = Field(default_factory=Policy, validation_alias=AliasPath("team", "policy"))
+
+
+async def _planned_irreversible(
+    client: Client, saga_id: str, workflow_type: str, steps: Sequence[RecordedStep], tools: Toolset
+) -> int | None:
+    """How many irreversible steps make the saga complete; None if only its own code could tell."""
+    if workflow_type == PLANNED_SAGA:
+        return (await read_start_input(client, saga_id, Plan)).irreversible_steps(tools)
+    # History does not show the calls that were still queued.
+    if workflow_type != AGENT_SAGA or any(tool.outbox for tool in tools.values()):
+        return None
+    turn = await read_start_input(client, saga_id, _TurnStart)
+    return irreversible_steps_if_whole(turn.policy, [Step.of(step, tools) for step in steps])
+
+
 async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:
     """Start the recovery workflow; returns False if no step had been scheduled, or another caller started it."""
     steps = await all_steps(client, saga_id)
@@ -125,7 +149,6 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
     if not steps:
         return False
     status = snapshot.saga.name.lower() if snapshot.saga else "closed"
-    plan = await read_start_input(client, saga_id, Plan) if snapshot.workflow_type == PLANNED_SAGA else None
     start = RecoveryInput(
         saga_id=saga_id,
         reason=f"the saga's workflow was {status}",
@@ -133,7 +156,7 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
         found=snapshot.state or SagaState.OPEN,
         run_id=snapshot.run_id,
         steps=slim(steps),
-        planned_irreversible=plan.irreversible_steps(tools) if plan else None,
+        planned_irreversible=await _planned_irreversible(client, saga_id, snapshot.workflow_type, steps, tools),
         options=options,
     )
     # A saga that was recovered, reset and terminated again is recovered again.

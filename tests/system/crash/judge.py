@@ -9,7 +9,7 @@ from countermand.saga.model.reports import SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.sagas import read_saga
 from tests.support.sagas.planned_orders import EFFECTS
-from tests.system.crash.cases import SINGLE_ORDER, Disruption, Order, Phase
+from tests.system.crash.cases import Disruption, Phase
 from tests.system.crash.holding import Held, described
 from tests.system.crash.testbed import CrashTestbed
 
@@ -42,9 +42,7 @@ async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: S
         found.append(f"I2: committed, but the active effects are {active}")
     if end is SagaState.COMPENSATED and active:
         found.append(f"I2: compensated, but still in effect: {active}")
-    # Only its model knows whether a turn that is stopped after its pivot is complete.
-    stopped_turn = held.case.plan is Order.TURN and held.case.disruption in SINGLE_ORDER and active == _ALL_EFFECTS
-    if end is SagaState.NEEDS_ATTENTION and not stopped_turn:
+    if end is SagaState.NEEDS_ATTENTION:
         left = {residual.key for residual in detail.residuals}
         found.append(f"I10: it needs attention although all faults are removed: {left}, still in effect: {active}")
     found += _repeated(mine)

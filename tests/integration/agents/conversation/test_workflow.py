@@ -120,7 +120,7 @@ async def test_a_placed_order_can_be_revoked_except_for_its_mail(saga_env: DemoE
 async def test_a_cancelled_turn_is_undone_or_completed_with_the_reason(
     saga_env: DemoEnv, operation: str, effect: str
 ) -> None:
-    talk = saga_env.chat()
+    talk = saga_env.chat(team=ORDER_TEAM)
     fault = await saga_env.world.fault(operation, "slow", effect=effect, delay_s=1)
     turn = await talk.begin(ORDER, confirmed=True)
     await until(lambda: saga_env.world.fired(fault))

@@ -111,10 +111,10 @@ async def test_models_that_make_mistakes_place_exactly_one_order(saga_env: DemoE
 
 @pytest.mark.sampled(every=2)
 @pytest.mark.parametrize("team", [ORDER_TEAM, FOUR_AGENTS], ids=["one", "four"])
-async def test_an_uncommitted_order_needs_attention_after_an_irreversible_step(saga_env: DemoEnv, team: Team) -> None:
+async def test_a_whole_order_commits_although_its_model_forgets_to(saga_env: DemoEnv, team: Team) -> None:
     result = await saga_env.chat(model="stub:forgetful", team=team).say(TEXT, confirmed=True)
 
-    assert result.saga.state is SagaState.NEEDS_ATTENTION
+    assert result.saga.state is SagaState.COMMITTED
     assert result.saga.cause is not None
     assert "without committing" in result.saga.cause.message
     assert await active_kinds(saga_env) == KINDS
