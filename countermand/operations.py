@@ -4,7 +4,7 @@ from countermand.saga.audit.chain import Signer
 from countermand.saga.execution.residuals import Choice, Decided, Decision
 from countermand.saga.model.pending import Completion
 from countermand.saga.recovery.completions import InvalidCompletion, complete
-from countermand.saga.recovery.residuals import decide, settled
+from countermand.saga.recovery.residuals import NoSuchResidual, ResidualsUnresponsive, decide, settled
 from countermand.saga.recovery.revoke import NotRevocable, revoke
 
 __all__ = [
@@ -13,7 +13,9 @@ __all__ = [
     "Decided",
     "Decision",
     "InvalidCompletion",
+    "NoSuchResidual",
     "NotRevocable",
+    "ResidualsUnresponsive",
     "Signer",
     "complete",
     "decide",

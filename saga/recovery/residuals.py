@@ -25,11 +25,27 @@ CUT_OFF = {WorkflowExecutionStatus.TERMINATED, WorkflowExecutionStatus.TIMED_OUT
 
 
 class NoSuchResidual(CountermandError):
-    """The saga has no residual at that step, or the decision is not possible for it."""
+    """The saga has no residual at that step, or the decision is not possible for it.
+
+    Example::
+
+        try:
+            await decide(client, "trip-7", decision)
+        except NoSuchResidual as error:
+            print(error)  # a colleague may have decided first
+    """
 
 
 class ResidualsUnresponsive(CountermandError):
-    """No worker responds for the saga's residuals; nothing was decided."""
+    """No worker responds for the saga's residuals; nothing was decided.
+
+    Example::
+
+        try:
+            await decide(client, "trip-7", decision)
+        except ResidualsUnresponsive:
+            print("Start a worker, and decide again.")
+    """
 
 
 async def hold(client: Client, residuals: ResidualsInput, *, task_queue: str) -> None:

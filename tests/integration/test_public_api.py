@@ -26,7 +26,8 @@ PUBLIC = {
         tool_for transaction
     """,
     "countermand.operations": """
-        Choice Completion Decided Decision InvalidCompletion NotRevocable Signer complete decide revoke settled
+        Choice Completion Decided Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer
+        complete decide revoke settled
     """,
     "countermand.telemetry": "TracingPlugin",
     "countermand.tools.sql": "Database Row Rows sql_tool",

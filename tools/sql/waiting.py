@@ -123,13 +123,16 @@ class _Waiter:
     def _enqueue(self, tables: Tables, busy: Busy) -> None:
         self._renewed = time.time()
         self._dequeue(tables)
+        # A call that began later may have queued first. It will wait for this one, which must not wait for it too.
+        earlier = select(WAITS.c.saga_id).where(WAITS.c.step_key.in_(busy.ahead), WAITS.c.since < self._since)
+        blockers = {*busy.holders.values(), *tables.connection.scalars(earlier)}
         tables.connection.execute(
             WAITS.insert().values(
                 step_key=self._call.step_key,
                 saga_id=self._call.saga_id,
                 resource=busy.mark.resource,
                 shared=busy.mark.shared,
-                waits_for=_blockers(busy),
+                waits_for=sorted(blockers),
                 since=self._since,
                 until=self._renewed + _PLACE_SECONDS,
             )
@@ -144,7 +147,8 @@ class _Waiter:
         held = select(MARKS.c.step_key).where(MARKS.c.held, MARKS.c.step_key.in_(busy.holders))
         if busy.holders and busy.holders.keys() - set(tables.connection.scalars(held)):
             return False
-        if busy.ahead.keys() - {wait.step_key for wait in waits if wait.resource == busy.mark.resource}:
+        ahead = {wait.step_key for wait in waits if wait.resource == busy.mark.resource and wait.since < self._since}
+        if busy.ahead.keys() - ahead:
             return False
         graph = [Wait(wait.since, wait.saga_id, tuple(wait.waits_for)) for wait in waits]
         if loses_deadlock(Wait(self._since, self._call.saga_id, _blockers(busy)), graph):

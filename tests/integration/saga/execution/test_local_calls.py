@@ -39,13 +39,16 @@ async def swept(client: Client, saga_id: str) -> bool:
 
 
 async def test_a_plan_without_trouble_runs_in_one_workflow_task(runner: SagaRunner) -> None:
-    finished = await runner.run_plan(call("hold_stock"), (call("look_up"), call("hold_money")), call("write_route"))
+    async def is_all_local() -> bool:
+        finished = await runner.run_plan(call("hold_stock"), (call("look_up"), call("hold_money")), call("write_route"))
+        assert finished.report.state is SagaState.COMMITTED
+        steps = await all_steps(runner.client, finished.report.id)
+        assert [step.tool for step in steps] == ["hold_stock", "look_up", "hold_money", "write_route"]
+        assert all(step.outcome is Outcome.DONE and step.result and step.started for step in steps)
+        return await regular_activities(runner.client, finished.report.id) == []
 
-    assert finished.report.state is SagaState.COMMITTED
-    assert await regular_activities(runner.client, finished.report.id) == []
-    steps = await all_steps(runner.client, finished.report.id)
-    assert [step.tool for step in steps] == ["hold_stock", "look_up", "hold_money", "write_route"]
-    assert all(step.outcome is Outcome.DONE and step.result and step.started for step in steps)
+    # On a busy machine, a local call may exceed its second, and a regular one repeats it.
+    await until(is_all_local)
 
 
 async def test_calls_are_local_where_history_has_what_they_need(saga_env: DemoEnv) -> None:

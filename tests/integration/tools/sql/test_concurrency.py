@@ -113,6 +113,19 @@ async def test_a_deadlock_has_one_loser(saga_env: SagaEnv, bank: OtherProgram) -
     assert sorted(balances(bank)) == [99, 101]
 
 
+async def test_a_call_does_not_wait_for_a_later_one_that_queued_first(saga_env: SagaEnv, bank: OtherProgram) -> None:
+    """The later one will find it ahead in the queue, and they would wait for each other."""
+    await saga_env.run_plan(step("update_balance", 1, -1))
+    bank.run(
+        "INSERT INTO countermand_waits (step_key, saga_id, resource, shared, waits_for, since, until) "
+        "SELECT 'later:1', 'later', resource, shared, '[]', 1e10, 1e10 FROM countermand_marks"
+    )
+
+    await saga_env.run_plan(step("update_balance", 1, -1))
+
+    assert balances(bank) == [98, 100]
+
+
 async def test_a_residual_keeps_its_row_until_it_is_decided(saga_env: SagaEnv, bank: OtherProgram) -> None:
     holder, pause = await paused_after(saga_env, step("update_balance", 1, 7))
     bank.run("UPDATE accounts SET balance = 50")
