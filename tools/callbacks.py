@@ -131,17 +131,19 @@ def _undo(
         result = results.restore(recorded) if recorded is not None and from_result else None
         fields = {name: _field(result, name) for name in from_result - {"result"}}
         returned = await callback({**_values(args, call), **fields, "result": result})
-        return _as_undone(finished(returned), effect_is_known=recorded is not None)
+        return _as_undone(finished(returned), args, effect_is_known=recorded is not None)
 
     # Whoever approves a call reads what its undo does.
     undo.__doc__ = inspect.getdoc(callback.function)
     return undo
 
 
-def _as_undone(returned: object, *, effect_is_known: bool) -> Undone:
+def _as_undone(returned: object, args: BaseModel, *, effect_is_known: bool) -> Undone:
     """An undo is often a bare call of a client, and some clients return their failures."""
+    # It may return the record that it has removed. But a status that the call has set should be gone.
+    repeated = {name: value for name, value in arguments_of(args).items() if name in {"error", "errors"}}
     for answer in cast("list[object]", returned) if isinstance(returned, list | tuple) else [returned]:
-        if failure := failure_in(answer, statuses=("error", "failed")):
+        if failure := failure_in(answer, repeated):
             raise ToolUnavailable(f"the undo returned {failure}")
     if returned is False and effect_is_known:
         raise ToolRefused("the undo returned False: if there was nothing to undo, return Undone(effective=False)")
@@ -164,7 +166,7 @@ def _probe(callback: Callback, results: Results) -> Callable[[StepContext, BaseM
         if isinstance(answer, Probed):
             probed = cast("Probed[Any]", answer)
             return probed if probed.result is None else Probed(probed.answer, results.record(probed.result))
-        if not isinstance(answer, results.model) and (failure := failure_in(answer, echoed=arguments_of(args))):
+        if not isinstance(answer, results.model) and (failure := failure_in(answer, arguments_of(args))):
             # An error is truthy, and would pass for the call's result.
             raise ToolUnavailable(f"the probe returned {failure}")
         if not finished(answer):

@@ -1,7 +1,7 @@
 """How the value that a function returns is recorded, and restored for its undo."""
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import is_dataclass
 from functools import reduce
@@ -44,13 +44,12 @@ def finished(returned: object) -> object:
     return returned
 
 
-def failure_in(returned: object, *, statuses: Collection[str] = ("error",), echoed: Collection[str] = ()) -> str | None:
+def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
     """Describe a value that is an error by a common convention, as clients that don't raise return them.
 
     Args:
         returned: What a function has returned. Text is interpreted only if it is a JSON object.
-        statuses: The values of a field ``status`` that mean failure.
-        echoed: Fields to ignore, as they may only repeat the function's arguments.
+        arguments: Those of the call. A field that only repeats one is no error.
     """
     match returned:
         case BaseException():
@@ -62,8 +61,11 @@ def failure_in(returned: object, *, statuses: Collection[str] = ("error",), echo
         case object(returncode=int(code)) if code:
             return f"the exit code {code}"
         case _:
-            fields = ((name, value) for name, value in _fields_of(returned).items() if name not in echoed)
-            return next((f"{name}={value!r:.80}" for name, value in fields if _is_error(name, value, statuses)), None)
+            texts = [value for value in arguments.values() if isinstance(value, str)]
+            for name, value in _fields_of(returned).items():
+                if _is_error(name, value) and value not in (arguments.get(name), *texts):
+                    return f"{name}={value!r:.80}"
+            return None
 
 
 def _fields_of(returned: object) -> Mapping[str, object]:
@@ -75,14 +77,14 @@ def _fields_of(returned: object) -> Mapping[str, object]:
     return cast("Mapping[str, object]", returned) if isinstance(returned, Mapping) else {}
 
 
-def _is_error(name: str, value: object, statuses: Collection[str]) -> bool:
+def _is_error(name: str, value: object) -> bool:
     match name, value:
         case ("ok" | "success", False) | ("error" | "isError", True):
             return True
         case "error" | "errors", str() | list() | dict():
             return value not in ("", [], {})
         case "status", str(status):
-            return status.lower() in statuses
+            return status.lower() in {"error", "failed", "declined"}
         case _:
             return False
 

@@ -92,6 +92,7 @@ class TransactionBlock:
         if self._lenient_task:
             self._lenient_task.may_continue = True
         if self._nested:
+            transaction.running.add(self)
             return self
         settings = ensure_config().get("configurable", {})
         if await join_task(transaction, settings, mode):
@@ -110,6 +111,10 @@ class TransactionBlock:
             self._lenient_task.may_continue = False
         if self._nested:
             transaction.failure = transaction.failure or failure
+            transaction.running.discard(self)
+            if transaction.closed and error is None:
+                transaction.check_open()
+                raise CountermandError(f"saga {self.id} has ended before a block within it: wait for that block")
             return
         block_scope.set(None)
         if interrupts(error) and not transaction.ledger.paused:

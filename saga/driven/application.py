@@ -166,7 +166,8 @@ class ApplicationSaga(DrivenSaga):
                 return Reply(pending=pending)
         self._unanswered.pop(identity, None)
         reply = sent.reply.result()
-        its_turn = sent.behind is not None and sent.behind.outcome is Outcome.DONE
+        # A call that waited for a lock was stopped at once, so the step before it may still be pending.
+        its_turn = sent.behind is not None and sent.behind.outcome in {None, Outcome.DONE}
         if earlier and (its_turn or reply.result is not None or self._is_over()):
             return await self._reply_unless_pending(request, identity)
         return reply

@@ -22,6 +22,7 @@ from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.model.scope import bound
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import ContextNames, Principal, StepContext
+from countermand.tools.langchain.handled_errors import tools_must_raise, wrap_tool_runs
 from countermand.tools.langchain.saga_tool import block_scope
 
 T = TypeVar("T")
@@ -74,6 +75,7 @@ captured_contexts: ContextVar[Mapping[str | None, CallContext]] = ContextVar("ca
 
 def with_call_context(tool: AnyTool) -> AnyTool:
     """The tool, with each function that runs on a worker in the context of its step's call."""
+    wrap_tool_runs()
 
     def wrap(function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
         @wraps(function)
@@ -86,6 +88,7 @@ def with_call_context(tool: AnyTool) -> AnyTool:
                         stack.enter_context(bound(variable, value))
                 if context.settings:
                     stack.enter_context(bound(var_child_runnable_config, RunnableConfig(configurable=context.settings)))
+                stack.enter_context(bound(tools_must_raise, function is not tool.forward))
                 return await function(call, *arguments)
 
         return run

@@ -1,7 +1,7 @@
 """Makes a ``SagaTool`` of a LangChain tool or a plain function."""
 
 import inspect
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from typing import Annotated, Any
@@ -226,9 +226,9 @@ def as_tool_error(error: BaseException, refusals: Refusals) -> ToolRefused | Too
     return ToolUnavailable(f"{type(error).__name__}: {error}", retry_after=retry_after)
 
 
-def check_no_failure(result: object, effect: Effect, arguments: Collection[str]) -> None:
+def check_no_failure(result: object, effect: Effect, arguments: Mapping[str, object]) -> None:
     """Raise ``ToolUnavailable`` if an effect has returned an error value, which may as well hide a timeout."""
-    if effect is not Effect.READ and error_in(result) is None and (failure := failure_in(result, echoed=arguments)):
+    if effect is not Effect.READ and error_in(result) is None and (failure := failure_in(result, arguments)):
         raise ToolUnavailable(f"it returned {failure}: if that means no effect, raise ToolException instead")
 
 

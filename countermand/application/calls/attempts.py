@@ -23,8 +23,8 @@ from countermand.tools.langchain.saga_tool import Invocation
 _GRACE = 5.0
 """Seconds that an async tool gets to finish after its run is cancelled. Cut off, its outcome is unknown."""
 
-running_tool: ContextVar[str | None] = ContextVar("running_tool", default=None)
-"""The name of the declared tool whose code is running."""
+running_tool: ContextVar[tuple[Transaction, str] | None] = ContextVar("running_tool", default=None)
+"""The declared tool whose code is running. Work that it starts in the background may outlive its transaction."""
 
 
 def interrupts(error: BaseException | None) -> bool:
@@ -76,7 +76,7 @@ class Attempts:
         invocation, definition = self._invocation, self._invocation.tool.definition
         self.returned, self.raised = [], None
         try:
-            with bound(running_tool, invocation.tool.name), self.answers.for_attempt():
+            with bound(running_tool, (self._transaction, invocation.tool.name)), self.answers.for_attempt():
                 self.returned = [_finished(await mode.call(invocation.run, invocation.arun, attempt.step))]
             check_no_failure(self.returned[0], definition.tool.effect, invocation.chosen)
             attempt.outcome.set_result(record_result(self.returned[0], definition.results, definition.refusals))

@@ -47,6 +47,7 @@ class Entry(BaseModel):
         may_differ: The arguments in which an alternative may differ, if its tool declares them.
         after: The refused calls of its tool to which it can be a reaction.
         interrupts: How many answers the tool's own code has used.
+        pivots: It is irreversible, and not queued.
         superseded: It does not count at the end: it is a read, or was refused and then tried again.
         excused: Its refusal is left to the agent or block that made it.
         committed_in: The earlier saga that has committed it, if the run is replayed.
@@ -63,6 +64,7 @@ class Entry(BaseModel):
     may_differ: frozenset[str] | None = None
     after: tuple[str, ...] = ()
     interrupts: int = 0
+    pivots: bool = False
     done: bool = False
     released: bool = False
     superseded: bool = False
@@ -87,6 +89,13 @@ class Entry(BaseModel):
         self.released |= self.done or self.running
 
 
+class Decision(BaseModel):
+    """How a model wants its open saga to end. An interrupt or a crash may come before that end."""
+
+    commit: bool = False
+    abort_reason: str = ""
+
+
 class _Runs(BaseModel):
     paused: list[str] = []
     shifts: dict[str, int] = {}
@@ -97,6 +106,8 @@ class Ledger:
 
     def __init__(self) -> None:
         self.entries: list[Entry] = []
+        self.decision = Decision()
+        self.running_graphs: set[tuple[Position, str]] = set()
         self._runs = _Runs()
         self._failed: set[tuple[Position, str]] = set()
         self._failed_tasks: set[Position] = set()
@@ -112,6 +123,7 @@ class Ledger:
         """Continue from a saga's notes."""
         notes = dict(progress.notes)
         self._runs = _Runs.model_validate(notes.pop("runs", {}))
+        self.decision = Decision.model_validate(notes.pop("decision", {}))
         for entry in map(Entry.model_validate, notes.values()):
             entry.done |= entry.identity in progress.done
             entry.committed_in = entry.committed_in or committed_in
@@ -119,11 +131,14 @@ class Ledger:
                 self.entries.append(entry)
         if committed_in:
             self.paused.clear()
+            self.decision = Decision()
 
     def changes(self) -> JsonObject:
         """The notes that the saga does not have yet."""
         with self._lock:
             notes: JsonObject = {"runs": self._runs.model_dump()}
+            if decision := self.decision.model_dump(exclude_defaults=True):
+                notes["decision"] = decision
             for entry in self.entries:
                 notes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {
                     "released": self._is_loose(entry) and not entry.is_refused
@@ -207,6 +222,13 @@ class Ledger:
         """Why calls were refused that never succeeded with the same arguments."""
         return [entry.refusal for entry in self.entries if entry.is_refused and entry.refusal]
 
+    def is_midway(self) -> bool:
+        """Whether a call is running, or a graph that has had an effect, as one in the background may."""
+        calls = (entry for graph in self.running_graphs.copy() for entry in self._within(*graph))
+        return any(entry.running for entry in self.entries) or any(
+            entry.done and not entry.superseded for entry in calls
+        )
+
     def forgotten(self) -> list[Entry]:
         """The effects that the graph no longer knows."""
         with self._lock:
@@ -277,8 +299,10 @@ def _without_alternative(entries: list[Entry]) -> list[Entry]:
     return unmatched + [refusal for refusal, success in matches if is_ambiguous(refusal, success)]
 
 
-def _run_of(entry: Entry) -> str:
-    return entry.position[0].graph if entry.position else ""
+def _run_of(entry: Entry) -> tuple[str, int]:
+    graph, step, path = entry.position[0] if entry.position else Level("", 0, "")
+    # The runs of a served graph are the steps of a level without a path.
+    return graph, 0 if path else step
 
 
 def _fingerprint(args: JsonObject | None) -> str:

@@ -36,6 +36,15 @@ async def await_pending(transaction: Transaction, pending: PendingStep, mode: Mo
         pause = min(1.5 * pause, _LONGEST_PAUSE)
 
 
+def is_for_pending(interrupt: Interrupt) -> bool:
+    """Whether ``await_pending`` has raised an interrupt."""
+    match interrupt.value:
+        case {"pending": {"key": str(), "step_no": int()}}:
+            return True
+        case _:
+            return False
+
+
 def log_pending(pending: PendingStep, saga_id: str) -> None:
     """Say why a call blocks; without its URL, since whoever has that can act in the user's place."""
     logger.warning("%s: see 'countermand saga show %s'", pending.model_copy(update={"url": None}), saga_id)

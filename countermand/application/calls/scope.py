@@ -82,7 +82,7 @@ class CallScope:
             self.transaction.reads.add(tool, args, recorded)
 
     async def _step(self, task: Task, invocation: Invocation, mode: Mode) -> object:
-        if outer := running_tool.get():
+        if outer := self._calling_tool():
             # Both undos would run.
             raise ToolDeclarationError(
                 f"tool {outer!r} calls the declared tool {invocation.tool.name!r}: declare only one of them"
@@ -93,6 +93,10 @@ class CallScope:
                 "the graph began outside the transaction: call stream() inside the block"
             )
         return await StepCall(self.transaction, task, invocation, mode).run()
+
+    def _calling_tool(self) -> str | None:
+        transaction, name = running_tool.get() or (None, None)
+        return name if transaction is self.transaction else None
 
     def _is_step(self, tool: SagaTool) -> bool:
         """A read is one only if a rule applies to it, or if it takes a step's key."""
@@ -107,7 +111,7 @@ class CallScope:
 
     def _may_be_tainted(self, tool: AnyTool, args: JsonObject) -> bool:
         """Whether the guard has to judge a read. A saga that was resumed knows of reads that this process does not."""
-        if tool.sensitive is None or running_tool.get():
+        if tool.sensitive is None or self._calling_tool():
             return False
         seen = self.transaction.reads.state_for(tool, args)
         return (seen.tainted or self.transaction.started) and bool(untrusted_values(tool, args, seen.passages))

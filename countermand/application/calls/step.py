@@ -151,8 +151,10 @@ class StepCall:
         for answer in answers:
             invocation = _edited(invocation, answer) if isinstance(answer, Edit) else invocation
         args = _recorded_arguments(invocation)
-        pivots = self._tool.effect is Effect.IRREVERSIBLE and not self._tool.outbox
-        if pivots and not entry.done and transaction.terms.on_refusal != "continue":
+        entry.pivots = self._tool.effect is Effect.IRREVERSIBLE and not self._tool.outbox
+        if entry.pivots and not entry.done and transaction.ledger.decision.abort_reason:
+            raise PolicyRefused("pivot", "it can't be undone, and the transaction was aborted")
+        if entry.pivots and not entry.done and transaction.terms.on_refusal != "continue":
             for other in transaction.ledger.refused():
                 if other.refusal:
                     raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")

@@ -10,11 +10,25 @@ from functools import wraps
 from typing import Any
 
 from langchain_core.runnables.config import ContextThreadPoolExecutor
+from typing_extensions import override
 
 from countermand.application.calls.attempts import running_tool
 from countermand.application.calls.scope import CallScope
+from countermand.application.calls.step import Task
+from countermand.application.engine.waiting import Mode
 from countermand.saga.model.scope import bound
-from countermand.tools.langchain.saga_tool import block_scope, current_scope
+from countermand.saga.model.types import Effect
+from countermand.tools.langchain.saga_tool import Invocation, block_scope, current_scope
+
+
+class _Job(CallScope):
+    """Once it has had an effect, its saga can't commit before its end."""
+
+    @override
+    async def _step(self, task: Task, invocation: Invocation, mode: Mode) -> object:
+        if invocation.tool.declaration.effect is not Effect.READ:
+            self.transaction.running.add(self)
+        return await super()._step(task, invocation, mode)
 
 
 def follow_thread_pools() -> None:
@@ -27,11 +41,14 @@ def follow_thread_pools() -> None:
         if not isinstance(scope, CallScope):
             return original(self, work, *args, **kwargs)
         # Without LangGraph's context the work can't interrupt, so its calls wait for their approvals.
-        carried, tool = CallScope(scope.transaction, replace(scope.task(None), questions=None)), running_tool.get()
+        carried, tool = _Job(scope.transaction, replace(scope.task(None), questions=None)), running_tool.get()
 
         def in_transaction() -> object:
             with bound(block_scope, carried), bound(running_tool, tool):
-                return work(*args, **kwargs)
+                try:
+                    return work(*args, **kwargs)
+                finally:
+                    carried.transaction.running.discard(carried)
 
         return original(self, in_transaction)
 

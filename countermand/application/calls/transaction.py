@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from langgraph.runtime import Runtime, get_runtime
 
-from countermand.application.calls.ledger import Ledger
+from countermand.application.calls.ledger import Decision, Ledger
 from countermand.application.calls.reads import Reads
 from countermand.application.engine.engine import Engine
 from countermand.application.engine.remote import RemoteSaga
@@ -60,13 +60,13 @@ class Transaction:
     Attributes:
         started: Whether its workflow may exist.
         failure: Why it can't commit. It is kept here, since a graph may swallow the error that a call raised.
-        running: The graph runs that have neither ended nor been interrupted.
+        running: The graph runs, nested blocks and jobs of pools that have neither ended nor been interrupted.
         on_rollback: By thread, what tells it about a rollback.
         keep_open: How long it waits for its thread's next message; None if it ends with its run or block.
         open_until: The end of that wait, once it has begun.
         takes_no_effects: Why it may only read, if so.
         unknown_end: Why its rollback could not be awaited.
-        aborted: Why its model has given it up.
+        aborted: Why its agent has stopped short.
     """
 
     def __init__(self, engine: Engine, terms: Terms, *, lease: timedelta, resume_within: timedelta) -> None:
@@ -87,12 +87,12 @@ class Transaction:
 
     def next_deadline(self) -> datetime | None:
         """Until when the saga would wait for the next message if its run ended now; None if it would end too."""
-        effects = {
-            entry.tool for entry in self.ledger.entries if entry.done and not (entry.superseded or entry.committed_in)
-        }
-        final = (tool.name for tool in self._tools.values() if tool.effect is Effect.IRREVERSIBLE and not tool.outbox)
+        effects = [
+            entry for entry in self.ledger.entries if entry.done and not (entry.superseded or entry.committed_in)
+        ]
+        decided = self.aborted or self.ledger.decision != Decision()
         # After its pivot, neither silence nor a later failure could undo it.
-        if self.keep_open is None or self.aborted or not effects or effects.intersection(final):
+        if self.keep_open is None or decided or not effects or any(entry.pivots for entry in effects):
             return None
         return datetime.now(UTC) + self.keep_open
 
@@ -150,9 +150,13 @@ class Transaction:
             self.remote.start = OpenTransaction(
                 lease=self._lease, policy=policy, principal=principal, earlier=self.earlier
             )
-        elif principal != self.remote.start.principal:
-            raise CountermandError(f"saga {self.remote.id} belongs to another principal than {principal}")
+        self.check_principal(principal)
         return principal
+
+    def check_principal(self, principal: Principal) -> None:
+        """Raise ``CountermandError`` if the saga runs for someone else."""
+        if principal != self.remote.start.principal:
+            raise CountermandError(f"saga {self.remote.id} belongs to another principal than {principal}")
 
     async def save(self, mode: Mode, *, pause: bool = False) -> None:
         """Send the ledger to the saga; with ``pause``, that then waits to be resumed."""
@@ -229,10 +233,10 @@ class Transaction:
     def _why_not_commit(self, error: BaseException | None) -> Cause | None:
         if isinstance(error, Exception):
             return Cause(kind=CauseKind.ABORTED, message=masked(f"{type(error).__name__}: {as_one_line(error)}"))
-        if error is not None or self.running or any(entry.running for entry in self.ledger.entries):
+        if error is not None or self.running or self.ledger.is_midway():
             return Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
-        if self.aborted:
-            return Cause(kind=CauseKind.ABORTED, message=masked(self.aborted))
+        if reason := self.ledger.decision.abort_reason or self.aborted:
+            return Cause(kind=CauseKind.ABORTED, message=masked(reason))
         if forgotten := self.ledger.forgotten():
             message = f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
             return Cause(kind=CauseKind.NOT_COMMITTED, message=message)

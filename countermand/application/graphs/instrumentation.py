@@ -49,8 +49,8 @@ def _wrapped(original: Callable[..., Any], follow: Callable[..., Any]) -> Callab
         graph, run = self, _run_of(self, config or {}) or StrayResume.of(self, input, config or {})
         if isinstance(run, GraphRun) and self.cache is not None:
             graph = self.copy({"cache": CacheWithoutSteps(self.cache, run.transaction.ledger)})
-        start = partial(original, graph, input, **options)
-        return start(config) if run is None else follow(run, start, input, config or {})
+        start = partial(original, graph, **options)
+        return start(input, config) if run is None else follow(run, start, input, config or {})
 
     return stream
 
@@ -91,12 +91,12 @@ def _in_node(config: RunnableConfig) -> bool:
 
 def _follow(
     run: GraphRun | StrayResume,
-    start: Callable[[RunnableConfig], Generator[object]],
+    start: Callable[[object, RunnableConfig], Generator[object]],
     given: object,
     config: RunnableConfig,
 ) -> Generator[object]:
     try:
-        with closing(start(run_sync(run.begin(given, config, Mode.SYNC)))) as chunks:
+        with closing(start(*run_sync(run.begin(given, config, Mode.SYNC)))) as chunks:
             for chunk in chunks:
                 run_sync(run.yielding(Mode.SYNC))
                 yield chunk
@@ -109,12 +109,12 @@ def _follow(
 
 async def _afollow(
     run: GraphRun | StrayResume,
-    start: Callable[[RunnableConfig], AsyncGenerator[object]],
+    start: Callable[[object, RunnableConfig], AsyncGenerator[object]],
     given: object,
     config: RunnableConfig,
 ) -> AsyncGenerator[object]:
     try:
-        async with aclosing(start(await run.begin(given, config, Mode.ASYNC))) as chunks:
+        async with aclosing(start(*await run.begin(given, config, Mode.ASYNC))) as chunks:
             async for chunk in chunks:
                 await run.yielding(Mode.ASYNC)
                 yield chunk

@@ -2,17 +2,19 @@
 """The middleware that makes each run of an agent a saga."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Annotated, Any, NotRequired, cast
 
 from langchain.agents.middleware import AgentMiddleware
 from langchain.agents.middleware.types import ModelRequest, ModelResponse, PrivateStateAttr, ToolCallRequest
 from langchain_core.messages import AIMessage, ToolMessage
 from langgraph.channels import UntrackedValue
+from langgraph.runtime import get_runtime
 from langgraph.types import Command
 from typing_extensions import TypedDict, override
 
 from countermand.application.calls.scope import CallScope
-from countermand.application.calls.transaction import Terms, Transaction
+from countermand.application.calls.transaction import PrincipalSource, Terms, Transaction
 from countermand.application.graphs.notices import Graph
 from countermand.tools.langchain.saga_tool import SagaTool, current_scope
 from countermand.tools.refusals import is_refusal
@@ -48,7 +50,7 @@ class SagaMiddleware(AgentMiddleware[Any, Any, Any]):
     """
 
     def __init__(self, begin: Callable[[Terms], Transaction], terms: Terms) -> None:
-        marker = Marker(type(None))
+        marker, self._principal = Marker(type(None)), terms.principal
         marker.begin, marker.terms = begin, terms
         fields = {_CHANNEL: NotRequired[Annotated[None, marker, PrivateStateAttr]]}
         self.state_schema = cast("Any", TypedDict)("SagaMarker", fields)
@@ -69,6 +71,7 @@ class SagaMiddleware(AgentMiddleware[Any, Any, Any]):
 
     @override
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], _Answer]) -> _Answer:
+        _check_principal(self._principal, request)
         try:
             return handler(request)
         except Exception as error:
@@ -80,12 +83,23 @@ class SagaMiddleware(AgentMiddleware[Any, Any, Any]):
     async def awrap_tool_call(
         self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[_Answer]]
     ) -> _Answer:
+        _check_principal(self._principal, request)
         try:
             return await handler(request)
         except Exception as error:
             if message := _as_message(request, error):
                 return message
             raise
+
+
+def _check_principal(own: PrincipalSource | None, request: ToolCallRequest) -> None:
+    """An agent must not act in another user's saga, as it would in a worker that was started within that saga."""
+    scope = current_scope() if own and isinstance(request.tool, SagaTool) else None
+    if own and isinstance(scope, CallScope) and own is not scope.transaction.terms.principal:
+        # Without a context of its own, it acts for the saga's principal.
+        with suppress(AttributeError, LookupError, TypeError):
+            scope.transaction.apply_terms()
+            scope.transaction.check_principal(own(get_runtime()) if callable(own) else own)
 
 
 def _note_blocked_calls(request: ModelRequest[Any]) -> None:

@@ -1,4 +1,4 @@
-# pyright: reportUnknownArgumentType=false
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
 """``RootRun``: the outermost graph run of a transaction, which finds its saga, and pauses or ends it."""
 
 import time
@@ -18,8 +18,9 @@ from countermand.application.calls.step import Task
 from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.waiting import Mode
 from countermand.application.graphs.notices import Graph, notice_of, tell_thread
+from countermand.application.graphs.open_sagas import takes_while_pending
 from countermand.application.graphs.run import GraphRun
-from countermand.application.graphs.threads import STAMP, Origin, Stamp, find_origin, resume, settle
+from countermand.application.graphs.threads import STAMP, Origin, Stamp, awaits_provider, find_origin, resume, settle
 from countermand.application.langgraph_internals import PregelTask, checkpointer_in
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
 
@@ -33,7 +34,7 @@ class RootRun(GraphRun):
         self._renumbered: tuple[int, int] | None = None
 
     @override
-    async def begin(self, given: object, config: RunnableConfig, mode: Mode) -> RunnableConfig:
+    async def begin(self, given: object, config: RunnableConfig, mode: Mode) -> tuple[object, RunnableConfig]:
         transaction = self.transaction
         transaction.running.add(self)
         own = {**(self.graph.config or {}).get("configurable", {}), **config, **(config.get("configurable") or {})}
@@ -43,7 +44,9 @@ class RootRun(GraphRun):
         # The checkpoints of an outer graph that has no saga would not lead back to this one.
         self.resumable &= not (self._owns and PregelTask.of(settings))
         if self.resumable:
-            config = await self._join_thread(given, config, cast("BaseCheckpointSaver[Any]", saver), settings, mode)
+            given, config = await self._join_thread(
+                given, config, cast("BaseCheckpointSaver[Any]", saver), settings, mode
+            )
         transaction.check_open()
         if self.name in transaction.ledger.paused:
             transaction.ledger.paused.remove(self.name)
@@ -110,13 +113,16 @@ class RootRun(GraphRun):
         saver: BaseCheckpointSaver[Any],
         settings: dict[str, Any],
         mode: Mode,
-    ) -> RunnableConfig:
+    ) -> tuple[object, RunnableConfig]:
         transaction, checkpoint_id = self.transaction, settings.get("checkpoint_id")
         graph = self.graph if saver is self.graph.checkpointer else self.graph.copy({"checkpointer": saver})
         thread = {"thread_id": str(settings["thread_id"]), "checkpoint_ns": ""}
         start: RunnableConfig = {"configurable": thread | ({"checkpoint_id": checkpoint_id} if checkpoint_id else {})}
         origin = await find_origin(saver, start, mode)
         before = origin.stamp if origin else Stamp(saga="", run="")
+        if before.may_stay_open and not checkpoint_id and takes_while_pending(graph, given):
+            waits = await awaits_provider(transaction, graph, start, before, mode)
+            given = Command(update=given) if waits else given
         if origin is None:
             pass
         elif given is None or isinstance(given, Command):
@@ -144,7 +150,7 @@ class RootRun(GraphRun):
             rolling_back=before.rolling_back,
             earlier=transaction.earlier.model_copy(update={"owned": ()}),
         )
-        return config | {
+        return given, config | {
             "metadata": {**(config.get("metadata") or {}), STAMP: stamp.model_dump_json(exclude_defaults=True)}
         }
 

@@ -64,12 +64,13 @@ class GraphRun(CallScope, GraphCallbackHandler):
         self._tasks: dict[str | None, Task] = {}
         self._messages: Sequence[object] = ()
 
-    async def begin(self, given: object, config: RunnableConfig, mode: Mode) -> RunnableConfig:  # noqa: ARG002 - for ``RootRun``
-        """Return the config to run the graph with."""
+    async def begin(self, given: object, config: RunnableConfig, mode: Mode) -> tuple[object, RunnableConfig]:  # noqa: ARG002 - for ``RootRun``
+        """Return the input and the config to run the graph with."""
         self.transaction.ledger.set_failed(self._block.position, self.name, failed=False)
+        self.transaction.ledger.running_graphs.add((self._block.position, self.name))
         self._block.show_messages(self.transaction)
         callbacks = merge_configs({"callbacks": config.get("callbacks")}, {"callbacks": [self]}).get("callbacks")
-        return config | {
+        return given, config | {
             "callbacks": callbacks,
             "metadata": {**(config.get("metadata") or {}), _RUN: self._id},
             "configurable": {**(config.get("configurable") or {}), SCOPE: self},
@@ -85,6 +86,7 @@ class GraphRun(CallScope, GraphCallbackHandler):
 
     async def end(self, error: BaseException | None, mode: Mode) -> None:  # noqa: ARG002 - for ``RootRun``
         """The run has ended."""
+        self.transaction.ledger.running_graphs.discard((self._block.position, self.name))
         # The interrupt of a graph with its own thread does not pause the graph around it.
         unfinished = self.stopped_at_interrupt and self.name.startswith(DETACHED)
         if unfinished or self._cut_short or _is_failure(error):

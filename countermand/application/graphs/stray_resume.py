@@ -30,14 +30,14 @@ class StrayResume:
             return None
         return cls(graph.checkpointer, settings | {"thread_id": str(settings["thread_id"])})
 
-    async def begin(self, _given: object, config: RunnableConfig, mode: Mode) -> RunnableConfig:
+    async def begin(self, given: object, config: RunnableConfig, mode: Mode) -> tuple[object, RunnableConfig]:
         """Raises ``CountermandError`` if a transaction has written the checkpoint."""
         if await find_origin(self._saver, {"configurable": self._settings}, mode):
             raise CountermandError(
                 f"the run of thread {self._settings['thread_id']!r} began in a transaction: "
                 "resume it inside 'with sagas.transaction():'"
             )
-        return config
+        return given, config
 
     async def yielding(self, _mode: Mode) -> None:
         """There is no saga to tell."""

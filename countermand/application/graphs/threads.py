@@ -3,26 +3,30 @@
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
+from itertools import takewhile
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import BaseCheckpointSaver
 
 from countermand.application.calls.ledger import Ledger
+from countermand.application.calls.pending import is_for_pending
 from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.engine import Engine
 from countermand.application.engine.remote import RemoteSaga
 from countermand.application.engine.waiting import Mode
+from countermand.application.graphs.notices import Graph
 from countermand.application.langgraph_internals import PregelTask
 from countermand.saga.audit.entries import digest
 from countermand.saga.driven.application import Progress
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, SagaReport, SagaState
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import Frozen, Principal
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.namespace import retention
 from countermand.saga.recovery.revoke import revoked_among
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.tools.langchain.invocation import error_in
 
 STAMP = "countermand"
 """The entry of a run's metadata that holds its ``Stamp``. LangGraph copies it into each checkpoint."""
@@ -63,6 +67,20 @@ async def find_origin(saver: BaseCheckpointSaver[Any], config: RunnableConfig, m
             return Origin(Stamp.model_validate_json(stamp), saved.metadata.get("step", -1), edits, written)
         edits, at = edits + 1, saved.parent_config
     return None
+
+
+async def awaits_provider(
+    transaction: Transaction, graph: Graph, thread: RunnableConfig, stamp: Stamp, mode: Mode
+) -> bool:
+    """Whether the thread's saga is open, and its run is interrupted for nothing but pending steps."""
+    state = await mode.call(graph.get_state, graph.aget_state, thread)
+    if transaction.started or not state.interrupts or not all(map(is_for_pending, state.interrupts)):
+        return False
+    if any(map(error_in, takewhile(lambda message: message.type != "ai", reversed(state.values["messages"])))):
+        # Behind a new message, a parallel call that other middleware has blocked would not count as refused.
+        return False
+    progress = await mode.wait(transaction.engine.submit(transaction.saga(stamp.saga).resume()))
+    return progress is not None and progress.ended is None
 
 
 async def settle(transaction: Transaction, stamp: Stamp, mode: Mode) -> tuple[list[SagaReport], Stamp]:
@@ -136,6 +154,12 @@ def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progress) -> 
     transaction.remote, transaction.started = remote, True
     transaction.ledger.load(progress)
     transaction.engine.submit(remote.hold())
+    if isinstance(transaction.terms.principal, Principal):
+        # The run may commit without another call.
+        try:
+            transaction.check_principal(transaction.terms.principal)
+        except CountermandError as error:
+            transaction.failure = error
 
 
 def _precedes_calls(origin: Origin, progress: Progress) -> bool:

@@ -220,3 +220,46 @@ def test_a_react_agent_that_runs_out_of_steps_rolls_back(sagas: Countermand, des
         agent.invoke(GO, {"recursion_limit": 4})
 
     assert desk.cancelled == [0]
+
+
+@pytest.mark.parametrize("method", ["invoke", "ainvoke"])
+def test_a_tool_within_an_undo_can_not_hide_its_error(sagas: Countermand, desk: Desk, method: str) -> None:
+    outages = ["down", "down"]
+
+    def cancel(number: int) -> None:
+        if outages:
+            raise ToolException(outages.pop())
+        desk.cancel({"number": number})
+
+    lenient = StructuredTool.from_function(cancel, description="Cancel.", handle_tool_error=True)
+    book = compensable(undo=lambda result: getattr(lenient, method)(input=result))(desk.reserve)
+    assert lenient.invoke({"number": 0}) == "down"
+
+    with pytest.raises(SagaRolledBack), sagas.transaction():
+        raise LookupError(book("seat"))
+
+    assert desk.booked == []
+
+
+@pytest.mark.parametrize(("asked", "answered"), [("paid", "error"), ("paid", "declined"), ("failed", "failed")])
+def test_a_failed_status_commits_only_if_the_call_asked_for_it(sagas: Countermand, asked: str, answered: str) -> None:
+    @compensable(undo=lambda result: result)
+    def set_status(status: str) -> object:
+        return {"asked": status, "status": answered}
+
+    saga = sagas.transaction()
+    with suppress(SagaRolledBack), saga:
+        set_status(asked)
+
+    assert sagas.lookup(saga.id).state is (SagaState.COMMITTED if asked == answered else SagaState.NEEDS_ATTENTION)
+
+
+def test_an_undo_may_return_the_record_that_it_has_removed(sagas: Countermand, desk: Desk) -> None:
+    @compensable(undo=lambda result: desk.cancel(result) or result)
+    def open_ticket(error: str) -> object:
+        return {**desk.reserve("ticket"), "error": error}
+
+    with pytest.raises(SagaRolledBack), sagas.transaction():
+        raise LookupError(open_ticket("disk full"))
+
+    assert desk.cancelled == [0]

@@ -1,6 +1,7 @@
 """A user's own agent with pending calls, an outbox, and a saga over several messages."""
 
 import asyncio
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -9,7 +10,19 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.types import Command
 from temporalio.client import Client
 
-from countermand import Countermand, Failed, Limit, Limits, Pending, Policy, SagaRolledBack, compensable, irreversible
+from countermand import (
+    Countermand,
+    Failed,
+    Limit,
+    Limits,
+    Pending,
+    Policy,
+    Principal,
+    SagaRolledBack,
+    compensable,
+    irreversible,
+)
+from countermand.application.graphs.open_sagas import abort_transaction
 from countermand.operations import Completion, InvalidCompletion, complete, settled
 from countermand.testing.waiting import until
 from tests.support.own_graphs import GO, THREAD, Desk
@@ -166,3 +179,66 @@ async def test_a_thread_learns_the_end_of_a_rollback_that_outlasts_a_message(sag
     assert "Still being undone" in first
     assert last.startswith("An earlier")
     assert last.endswith("Nothing of it remains in effect.")
+
+
+async def test_a_message_during_a_payment_is_read_after_it(sagas: Countermand, desk: Desk) -> None:
+    trip, bank = Trip(sagas, desk), Bank()
+    trip.options["tools"] = bank.tools
+    await trip.say("pay:a")
+    assert "__interrupt__" in await trip.say()
+    bank.answer = {"receipt": 7}
+
+    state = await trip.say("commit_transaction:")
+
+    assert [message.type for message in state["messages"][:5]] == ["human", "ai", "tool", "human", "human"]
+    assert (state["open_until"], bank.log) == (None, ["pay a"])
+
+
+@pytest.mark.parametrize(
+    ("decision", "booked"), [("commit_transaction:", ["room"]), ("mail:b", ["room"]), ("give_up:", [])]
+)
+async def test_an_interrupt_does_not_reopen_a_saga_that_has_to_end(
+    sagas: Countermand, desk: Desk, decision: str, booked: list[str]
+) -> None:
+    def give_up() -> str:
+        """Abort."""
+        return abort_transaction.invoke({"reason": "too expensive"})
+
+    bank = Bank()
+    agent = desk.agent("book:room", decision, "pay:a", tools=[*bank.tools, give_up], **Trip(sagas, desk).options)
+    await agent.ainvoke(GO, THREAD)
+    bank.answer = {"receipt": 7}
+
+    with suppress(SagaRolledBack):
+        assert (await agent.ainvoke(None, THREAD))["open_until"] is None
+    assert desk.booked == booked
+
+
+@pytest.mark.parametrize("by_model", [False, True])
+async def test_another_user_of_the_thread_can_not_commit(sagas: Countermand, desk: Desk, by_model: bool) -> None:
+    def current_user(_runtime: object) -> Principal:
+        return user
+
+    user, trip = Principal(user="ada"), Trip(sagas, desk, principal=current_user)
+    await trip.say("book:room")
+    user = Principal(user="eve")
+
+    with pytest.raises(SagaRolledBack, match="another principal"):
+        async with sagas.transaction(principal=None if by_model else user):
+            await desk.agent("commit_transaction:", **trip.options).ainvoke(GO if by_model else None, THREAD)
+    assert desk.booked == []
+
+
+async def test_a_call_that_was_locking_beside_a_pending_one_is_made_later(sagas: Countermand) -> None:
+    bank, desk = Bank(), Desk(locks="beside-pending:{what}")
+    holder = Trip(sagas, desk)
+    await holder.say("book:room")
+    agent = desk.agent("pay:a book:room", tools=bank.tools, **Trip(sagas, desk, keep_open=None).options)
+    await agent.ainvoke(GO, THREAD)
+    await holder.say("commit_transaction:")
+    await agent.ainvoke(None, THREAD)
+    bank.answer = {"receipt": 7}
+
+    await agent.ainvoke(None, THREAD)
+
+    assert (desk.booked, bank.log) == (["room", "room"], ["pay a"])

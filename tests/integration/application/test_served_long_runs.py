@@ -88,3 +88,10 @@ async def test_a_line_neither_blocks_its_batch_nor_stays_open(sagas: Countermand
 
     assert [line.ending for line in await batch] == ["committed", "compensated"]
     assert (bank.log, desk.booked) == (["pay a"], [])
+
+
+def test_a_later_message_does_not_unsettle_an_alternative(sagas: Countermand, desk: Desk) -> None:
+    chat = sagas.chat(serve(sagas, desk.book))
+    chat.say("book:car book:bike")
+
+    assert (chat.say("book:room commit_transaction:").ending, desk.booked) == ("committed", ["bike", "room"])

@@ -2,8 +2,9 @@
 """An agent or a block within something else: a larger graph, a thread pool, a web framework."""
 
 from collections.abc import Generator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from threading import Event
 from typing import Any
 
 import httpx
@@ -12,7 +13,15 @@ from fastapi import Depends, FastAPI
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Countermand, CountermandError, NoTransaction, Principal, SagaRolledBack, ToolDeclarationError
+from countermand import (
+    Countermand,
+    CountermandError,
+    NoTransaction,
+    Principal,
+    SagaRolledBack,
+    ToolDeclarationError,
+    compensable,
+)
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 
@@ -110,3 +119,54 @@ def test_agents_of_two_tenants_share_no_saga(sagas: Countermand, desk: Desk) -> 
         agent.invoke(GO)
 
     assert desk.made == []
+
+
+@pytest.mark.parametrize("kind", ["code", "block", "graph"])
+def test_half_of_a_background_job_is_not_committed(sagas: Countermand, desk: Desk, kind: str) -> None:
+    halfway, ended, jobs = Event(), Event(), list[Future[Any]]()
+
+    def job(_state: object) -> None:
+        desk.book("debit")
+        halfway.set()
+        ended.wait(60)
+
+    def in_block(_state: object) -> None:
+        with sagas.transaction():
+            job(GO)
+
+    def start(_state: object) -> None:
+        jobs.append(pool.submit({"code": job, "block": in_block, "graph": chain(job).invoke}[kind], GO))
+        halfway.wait(60)
+
+    with ThreadPoolExecutor(1) as pool:
+        with suppress(SagaRolledBack), sagas.transaction():
+            chain(start).invoke(GO)
+        ended.set()
+
+    assert (desk.made, desk.booked) == (["debit"], [])
+    assert isinstance(jobs[0].exception(), SagaRolledBack) == (kind != "code")
+
+
+def test_an_agent_does_not_act_in_another_users_saga(sagas: Countermand, desk: Desk) -> None:
+    agent = desk.agent("book:room", middleware=[sagas.middleware(principal=lambda _: Principal(user="bob"))])
+
+    with ThreadPoolExecutor(1) as pool, sagas.transaction(principal=Principal(user="ada")):
+        desk.book("seat")
+        assert "another principal" in str(pool.submit(agent.invoke, GO).exception())
+
+    assert desk.booked == ["seat"]
+
+
+def test_a_job_that_outlives_its_tool_has_sagas_of_its_own(sagas: Countermand, desk: Desk) -> None:
+    agent, ended = desk.agent("book:room", middleware=[sagas.middleware()]), Event()
+
+    @compensable(undo=lambda: None)
+    def enqueue() -> None:
+        pool.submit(lambda: ended.wait(60) and agent.invoke(GO))
+
+    with ThreadPoolExecutor(1) as pool:
+        with sagas.transaction():
+            enqueue()
+        ended.set()
+
+    assert desk.booked == ["room"]

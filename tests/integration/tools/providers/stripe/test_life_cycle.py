@@ -4,6 +4,7 @@ import hmac
 import json
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from types import SimpleNamespace
 
 import httpx2
 import pytest
@@ -14,6 +15,7 @@ from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.operations import revoke, settled
 from countermand.saga.recovery.sagas import read_saga
 from countermand.servers.web.site import Site
+from countermand.tools.providers.stripe import effects
 from countermand.tools.providers.stripe.connection import client
 from countermand.tools.providers.stripe.tools import (
     CaptureCardPayment,
@@ -126,3 +128,16 @@ async def test_an_expired_authorization_is_named(world: WorldUnderTest) -> None:
 
     with pytest.raises(ToolRefused, match="has expired: hold the amount again"):
         await capture_card_payment.forward(a_call(), CaptureCardPayment(payment_id=held.payment_id))
+
+
+async def test_an_old_payment_is_listed_if_its_refund_has_failed(
+    saga_env: DemoEnv, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await saga_env.world.seed(refund_delay_s=3600)
+    await saga_env.run_plan(hold("visa"), CAPTURE)
+    paid = await saga_env.run_plan(hold("refundFail"), CAPTURE)
+    await revoke(saga_env.client, paid.id, by="test", actor="user", reason="returned")
+    await saga_env.world.advance_clock(20 * 86_400)
+    monkeypatch.setattr(effects, "time", SimpleNamespace(time=lambda: time.time() + 20 * 86_400))
+
+    assert [(paid.id in effect.key, effect.amount) for effect in await effects.list_captures()] == [(True, 5000)]
