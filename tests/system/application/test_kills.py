@@ -54,7 +54,8 @@ async def _module(
     try:
         yield process.stdin, process.stdout
     finally:
-        process.terminate()
+        if process.returncode is None:
+            process.terminate()
         await process.communicate()
 
 

@@ -2,6 +2,7 @@
 
 from temporalio.client import WorkflowExecutionStatus
 
+from countermand.demo.pack import DEMO
 from countermand.demo.world.control import State
 from countermand.demo.world.ledger import LedgerEntry
 from countermand.saga.history.search_attributes import SAGA_STATE
@@ -46,7 +47,10 @@ async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: S
         left = {residual.key for residual in detail.residuals}
         found.append(f"I10: it needs attention although all faults are removed: {left}, still in effect: {active}")
     found += _repeated(mine)
-    found += _out_of_order(mine)
+    # While an undo waits for its provider to return, those that are declared independent go ahead.
+    waited = await described(testbed, f"{RESIDUALS}{held.saga_id}") is not None
+    independent = {step.call.step_key for step in detail.steps if waited and DEMO[step.tool].independent_undo}
+    found += _out_of_order([entry for entry in mine if _step_key(entry) not in independent])
     if held.case.disruption is Disruption.CANCEL and held.case.phase is not Phase.RECOVERY:
         now = await described(testbed, held.saga_id)
         if now is None or now.status is not WorkflowExecutionStatus.COMPLETED:
