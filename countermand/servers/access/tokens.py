@@ -1,8 +1,9 @@
 """Static tokens, for scripts. Servers have only their hashes."""
 
 import hashlib
+from collections import Counter
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any, cast
 
 import yaml
 from pydantic import Field, TypeAdapter, ValidationError
@@ -38,7 +39,8 @@ def load_users(path: Path) -> dict[str, User]:
         UsersInvalid: The file can't be read, or a user is invalid.
     """
     try:
-        accounts = _ACCOUNTS.validate_python(yaml.safe_load(path.read_text("utf-8")))
+        text = path.read_text("utf-8")
+        accounts = _ACCOUNTS.validate_python(yaml.safe_load(text))
     except (OSError, UnicodeDecodeError) as error:
         raise UsersInvalid(f"users {path}: {as_one_line(error)}") from error
     except yaml.YAMLError:
@@ -55,4 +57,8 @@ def load_users(path: Path) -> dict[str, User]:
         raise UsersInvalid(f"users {path}: the file has no user: add one with 'countermand token'")
     if len(users) < len(accounts):
         raise UsersInvalid(f"users {path}: two users have the same token: create another with 'countermand token'")
+    # YAML keeps the last of equal keys, so deleting that line would revive the earlier token.
+    names = Counter(name.value for name, _ in cast("Any", yaml).compose(text, yaml.SafeLoader).value)
+    if repeated := [name for name, count in names.items() if count > 1]:
+        raise UsersInvalid(f"users {path}: {repeated[0]!r} has several lines: delete or rename all but one")
     return users

@@ -125,6 +125,7 @@ async def test_a_static_token_is_stored_as_a_hash(tmp_path: Path, capsys: pytest
         ("ada: {role: viewer, token: a-secret}", "countermand token"),
         ("a b: {role: viewer, sha256: a-secret}", "a b"),
         ("{}", "no user"),
+        (f"ada: {{role: viewer, sha256: {'a' * 64}}}\n" * 2, "'ada' has several lines"),
         ("ada: {role: viewer, token: a-secret", "not valid YAML"),
     ],
 )
