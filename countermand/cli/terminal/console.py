@@ -38,8 +38,8 @@ PARTLY_COMPENSATED = 8
 BROKEN_PIPE = 141
 
 EXIT_CODES = (
-    "Exit codes: 0 committed or done, 1 error, 2 usage, 3 rolled back, 4 needs attention, 5 no effect, 6 still "
-    "rolling back, 7 still open, 8 partly undone, 128 + N stopped by signal N."
+    "Exit codes: 0 committed or done, 1 error, 2 usage, 3 compensated, 4 needs attention, 5 no effect, 6 still "
+    "rolling back, 7 still open, 8 partly compensated, 128 + N stopped by signal N."
 )
 
 _CODES = {

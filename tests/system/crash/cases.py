@@ -136,7 +136,9 @@ def sample_cases() -> list[Case]:
         mine = [case for case in cases if (case.plan, case.disruption, case.phase) == (plan, disruption, phase)]
         # The stride and the number of moments are coprime, so all moments occur.
         chosen += [mine[(number + place * 13) % len(mine)] for place in range(2)]
-    return chosen
+    # Only its team's policy tells the recovery that this order is whole.
+    whole = Case(plan=Order.TURN, step=MAIL, phase=Phase.FORWARD, moment=Moment.AFTER, disruption=Disruption.TERMINATE)
+    return [*chosen, whole]
 
 
 def _cases() -> Iterator[Case]:

@@ -7,13 +7,13 @@ import subprocess
 import sys
 
 from countermand.testing.waiting import until
+from tests.support.servers.redis_servers import valkey_program
 from tests.system.testing import mid_flight
 
 SERVERS = (
     "bin/temporal ",
     "temporal-test-server",
     "redis-server",
-    "valkey-server",
     "postgres ",
     "world serve --port 0",
 )
@@ -45,7 +45,9 @@ async def test_a_killed_test_run_leaves_no_server_running() -> None:
             printed.append(line)
             assert line, "".join(printed)
         running = processes(run.pid)
-        assert [server for server in SERVERS if not any(server in command for command in running.values())] == []
+        # The embedded cache is Redis too, on a machine that has it on PATH.
+        expected = (*SERVERS, valkey_program())
+        assert [server for server in expected if not any(server in command for command in running.values())] == []
     finally:
         run.send_signal(signal.SIGKILL)
         await run.wait()
