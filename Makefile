@@ -98,7 +98,7 @@ shapes: $(DEV) ## check the AWS tools against moto's server (downloads it)
 	$(BIN)/python -m pytest -q tests/system/tools/providers/aws/moto_shapes.py
 
 proofs: $(DEV) ## check the protocol's model within larger bounds (minutes), and generate its tables
-	$(BIN)/python -m countermand.testing.proofs --full --write docs/concepts/protocol.md
+	$(BIN)/python -m tests.protocol --full --write docs/concepts/protocol.md
 
 bundles: $(DEV) ## record the missing golden bundles of tests/integration/testing/replay
 	$(BIN)/python -m tests.integration.testing.replay.make_bundles

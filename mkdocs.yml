@@ -70,7 +70,6 @@ nav:
       - docs/concepts/protocol.md
       - docs/concepts/rivals.md
       - docs/concepts/performance.md
-      - docs/concepts/fast-path.md
   - Reference:
       - docs/reference/api.md
       - docs/reference/cli.md

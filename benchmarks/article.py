@@ -8,7 +8,7 @@ from time import perf_counter
 import httpx2
 from pydantic import JsonValue
 
-from countermand import Plan, PlannedStep, SagaOptions, StepContext, ToolRefused
+from countermand import Plan, PlannedStep, StepContext, ToolRefused
 from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.tools.decorator import compensable
@@ -150,8 +150,8 @@ async def bench_route(call: StepContext, args: Order) -> Made:
     return await route(call.key, args.order)
 
 
-def plan(order: str, *, fast_path: bool) -> Plan:
+def plan(order: str) -> Plan:
     """The article's plan for one order."""
     tools = (bench_pay, bench_provision, bench_route)
     steps = tuple(PlannedStep(tool=step.name, args={"order": order}) for step in tools)
-    return Plan(steps=steps, options=SagaOptions(fast_path=fast_path))
+    return Plan(steps=steps)

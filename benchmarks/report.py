@@ -49,10 +49,8 @@ FIGURES = (
     Figure("Your own graph: latency", "own_graph.py", "p50_ratio", 0.6),
     Figure("Your own graph: throughput", "own_graph.py", "throughput_ratio", 1.5),
     Figure("Your own graph in a swarm: throughput", "graph_swarm.py", "throughput_ratio", 1.3),
-    Figure("A plan: latency", "saga.py", "default_p50_ratio"),
-    Figure("A plan: throughput", "saga.py", "default_throughput_ratio"),
-    Figure("A plan, opt-in fast path, no audit: latency", "saga.py", "p50_ratio"),
-    Figure("A plan, opt-in fast path, no audit: throughput", "saga.py", "throughput_ratio"),
+    Figure("A plan: latency", "saga.py", "p50_ratio"),
+    Figure("A plan: throughput", "saga.py", "throughput_ratio"),
     Figure("A team's swarm, instant model: throughput", "swarm.py", "throughput_ratio", 0.8),
     Figure(
         "A team's swarm, 500 ms model: throughput", "swarm.py --model-ms 500 --concurrency 6", "throughput_ratio", 0.95

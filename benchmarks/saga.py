@@ -4,7 +4,7 @@ Both make the same provider calls with the same retry policy, worker options and
 the third is always refused and the other two are undone. They alternate in each of five rounds, so that other load on
 the machine slows both; ratios compare the medians over the rounds.
 
-``default`` is what users get: regular activities, and the audit log. ``saga`` is the opt-in fast path without a log.
+The saga runs with the defaults, which include the audit log.
 
 With ``--others``, the same work is also done by the plain code on a default dev server, and by DBOS on SQLite.
 """
@@ -132,12 +132,10 @@ async def compare(size: Size, *, others: bool) -> tuple[dict[str, dict[str, floa
             # The order changes each round, since the first run affects the second.
             await _round(running if turn % 2 else running[::-1], size)
             print(f"round {turn + 1} of {ROUNDS}", file=sys.stderr)
-        fast, default, plain, *_ = running
+        saga, plain, *_ = running
         rounds = {
-            "p50_ratio": _ratios(fast.p50, plain.p50),
-            "throughput_ratio": _ratios(fast.throughput, plain.throughput),
-            "default_p50_ratio": _ratios(default.p50, plain.p50),
-            "default_throughput_ratio": _ratios(default.throughput, plain.throughput),
+            "p50_ratio": _ratios(saga.p50, plain.p50),
+            "throughput_ratio": _ratios(saga.throughput, plain.throughput),
         }
         return {contender.name: await contender.figures() for contender in running}, rounds
 
@@ -165,8 +163,7 @@ async def contenders(*, others: bool = False) -> AsyncGenerator[list[Contender]]
         await stack.enter_async_context(world_at(endpoints.world_url))
         create_development_key(folder)
         running = [
-            await _planned("saga", stack, endpoints, fast_path=True, audit=None),
-            await _planned("default", stack, endpoints, fast_path=False, audit=AuditLog.in_folder(folder)),
+            await _planned("saga", stack, endpoints, AuditLog.in_folder(folder)),
             await _plain("plain", stack, endpoints.temporal_host, endpoints.namespace),
         ]
         if others:
@@ -186,15 +183,13 @@ async def contenders(*, others: bool = False) -> AsyncGenerator[list[Contender]]
         yield running
 
 
-async def _planned(
-    name: str, stack: AsyncExitStack, endpoints: Endpoints, *, fast_path: bool, audit: AuditLog | None
-) -> Contender:
+async def _planned(name: str, stack: AsyncExitStack, endpoints: Endpoints, audit: AuditLog) -> Contender:
     plugin = CountermandPlugin(Toolset(bench_pay, bench_provision, bench_route), audit=audit)
     client = await Client.connect(endpoints.temporal_host, namespace=endpoints.namespace, plugins=[plugin])
     await stack.enter_async_context(build_worker(client, task_queue=name))
 
     async def run(saga: str) -> object:
-        return await client.execute_workflow(PlannedSaga.run, plan(saga, fast_path=fast_path), id=saga, task_queue=name)
+        return await client.execute_workflow(PlannedSaga.run, plan(saga), id=saga, task_queue=name)
 
     return Contender(name, run, client)
 

@@ -14,7 +14,6 @@ from asyncio.subprocess import Process
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from datetime import timedelta
 from pathlib import Path
 from random import Random
 from statistics import quantiles
@@ -24,7 +23,7 @@ from temporalio.api.enums.v1 import EventType, PendingActivityState
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client, WorkflowHandle
 
-from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions
+from countermand import Plan, PlannedSaga, PlannedStep
 from countermand.demo.pack import DEMO
 from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
@@ -38,11 +37,6 @@ from countermand.settings import Settings
 from countermand.testing.waiting import until
 
 HELD_AT = {2: "inventory.reserve", 3: "payments.authorize", 4: "cloud.create_cluster", 5: "payments.capture"}
-LOCAL = (3, 5)
-"""The steps that are local activities on the fast path."""
-
-TASK_TIMEOUT = timedelta(seconds=3)
-"""After this time, another worker runs the workflow task of a lost one again, with its local calls."""
 
 
 @dataclass
@@ -78,22 +72,21 @@ async def start_testbed() -> AsyncGenerator[Testbed]:
         yield Testbed(client, WorldUnderTest(endpoints.world_url), workers, endpoints.task_queue)
 
 
-async def kill_one(testbed: Testbed, saga_id: str, held_at: int, *, fast_path: bool) -> tuple[float, float]:
+async def kill_one(testbed: Testbed, saga_id: str, held_at: int) -> tuple[float, float]:
     """Kill the worker of a held call; returns the seconds until the takeover and until the saga continued."""
     fault = await testbed.world.fault(HELD_AT[held_at], "hang", key=f"{saga_id}:{held_at}", times=1)
     handle = await testbed.client.start_workflow(
         PlannedSaga.run,
-        Plan(steps=plan(), options=SagaOptions(fast_path=fast_path)),
+        Plan(steps=plan()),
         id=saga_id,
         task_queue=testbed.task_queue,
-        task_timeout=TASK_TIMEOUT if fast_path else None,
     )
 
     async def held() -> bool:
         return bool(await testbed.world.fired(fault))
 
     await until(held)
-    worker, victim = await _worker_of_call(testbed, handle, f"step:{held_at}", local=fast_path)
+    worker, victim = await _worker_of_call(testbed, handle, f"step:{held_at}")
     victim.kill()
     killed = time()
     await victim.wait()
@@ -102,7 +95,7 @@ async def kill_one(testbed: Testbed, saga_id: str, held_at: int, *, fast_path: b
         raise RuntimeError(f"{saga_id} did not commit: {report}")
     await worker.start(0)
     await worker.wait_healthy()
-    return await _taken_over_and_on(handle, f"step:{held_at}", killed, local=fast_path)
+    return await _taken_over_and_on(handle, f"step:{held_at}", killed)
 
 
 def plan() -> tuple[PlannedStep, ...]:
@@ -124,15 +117,12 @@ def plan() -> tuple[PlannedStep, ...]:
 
 
 async def _worker_of_call(
-    testbed: Testbed, handle: WorkflowHandle[PlannedSaga, SagaReport], activity: str, *, local: bool
+    testbed: Testbed, handle: WorkflowHandle[PlannedSaga, SagaReport], activity: str
 ) -> tuple[Server, Process]:
-    """The worker that runs a call; a local call runs where its workflow task does."""
+    """The worker that runs a call."""
     pending = (await handle.describe()).raw_description.pending_activities
     started = PendingActivityState.PENDING_ACTIVITY_STATE_STARTED
     workers = [call.last_worker_identity for call in pending if call.activity_id == activity and call.state == started]
-    if local and not workers:
-        events = (await handle.fetch_history()).events
-        workers = [events[-1].workflow_task_started_event_attributes.identity]
     if not workers or not workers[0]:
         raise RuntimeError(f"{activity} of {handle.id} is not held")
     pid = int(workers[0].partition("@")[0])
@@ -140,14 +130,9 @@ async def _worker_of_call(
 
 
 async def _taken_over_and_on(
-    handle: WorkflowHandle[PlannedSaga, SagaReport], activity: str, killed: float, *, local: bool
+    handle: WorkflowHandle[PlannedSaga, SagaReport], activity: str, killed: float
 ) -> tuple[float, float]:
     events = list((await handle.fetch_history()).events)
-    if local:
-        # The call is repeated in the next workflow task, as a regular activity.
-        completed = EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED
-        on = next(event for event in events if event.event_type == completed and _seconds(event) > killed)
-        return _seconds(on) - killed, _seconds(on) - killed
     scheduled = next(event.event_id for event in events if _attributes_id(event) == activity)
     started = next(
         event
@@ -172,15 +157,15 @@ def _seconds(event: HistoryEvent) -> float:
     return event.event_time.seconds + event.event_time.nanos / 1e9
 
 
-async def measure(kills: int, seed: int, *, fast_path: bool) -> dict[str, float]:
+async def measure(kills: int, seed: int) -> dict[str, float]:
     """Repeat the kill; returns the figures in seconds."""
     draw = Random(seed)  # noqa: S311 - not a secret
     taken_over: list[float] = []
     on: list[float] = []
     async with start_testbed() as testbed:
         for number in range(kills):
-            step = draw.choice(LOCAL if fast_path else tuple(HELD_AT))
-            taken, went = await kill_one(testbed, f"takeover-{number}", step, fast_path=fast_path)
+            step = draw.choice(tuple(HELD_AT))
+            taken, went = await kill_one(testbed, f"takeover-{number}", step)
             taken_over.append(taken)
             on.append(went)
             print(f"{number + 1} of {kills}: taken over {taken:.2f} s, on {went:.2f} s", file=sys.stderr)
@@ -196,10 +181,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--kills", type=int, default=50)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--fast-path", action="store_true", help="kill the worker during local calls")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     options = parser.parse_args()
-    figures = asyncio.run(measure(options.kills, options.seed, fast_path=options.fast_path))
+    figures = asyncio.run(measure(options.kills, options.seed))
     if options.json:
         print(json.dumps(figures))
     else:

@@ -23,7 +23,6 @@ from countermand.saga.model.plan import (
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Effect
 from countermand.saga.policy.calls import Caller, Consent
 from countermand.saga.policy.guard import Guard
 from countermand.saga.transaction import current_guard, transaction
@@ -43,7 +42,7 @@ class PlannedSaga:
         """Run the plan until it is committed or rolled back."""
         try:
             async with transaction(plan.options, policy=plan.policy, principal=plan.principal) as saga:
-                await run_plan(current_guard(), plan, derivable=plan.is_derivable)
+                await run_plan(current_guard(), plan)
         except SagaRolledBack as error:
             return error.report
         # Not inside the block: a saga cancelled after its pivot commits, and the block's exception is swallowed.
@@ -77,8 +76,8 @@ async def execute_plan(client: Client, plan: Plan, *, saga_id: str, task_queue: 
     return await saga.result()
 
 
-async def run_plan(guard: Guard, plan: Plan, *, derivable: bool) -> None:
-    """Make a plan's calls; ``derivable`` if a reader of the history finds the plan. Raises as ``Guard.run``."""
+async def run_plan(guard: Guard, plan: Plan) -> None:
+    """Make a plan's calls. Raises as ``Guard.run``."""
     groups = [[(step, _tool_of(step)) for step in group] for group in plan.groups()]
     guard.saga.expect_irreversible(plan.irreversible_steps(served_tools()))
     made: list[Step] = []
@@ -86,12 +85,10 @@ async def run_plan(guard: Guard, plan: Plan, *, derivable: bool) -> None:
         validate_plan(groups)
         for group in groups:
             results = {no: step.result or {} for no, step in enumerate(made, start=1)}
-            recorded = {no for no, step in enumerate(made, start=1) if step.is_recorded}
             admitted = [
                 guard.admit(
                     await guard.prepare(tool, filled_args(step, tool, results), Caller()),
                     consent=Consent.waiver(step.waive_approval),
-                    derivable=derivable and (tool.effect is Effect.READ or step.sources <= recorded),
                 )
                 for step, tool in group
             ]

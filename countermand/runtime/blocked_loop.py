@@ -79,7 +79,7 @@ class _Registered(ActivityInboundInterceptor):
     async def execute_activity(self, input: ExecuteActivityInput) -> object:
         info = activity.info()
         # The heartbeats of the application's own activities may carry details, which ours would erase.
-        if not input.fn.__module__.startswith("countermand.") or not (info.heartbeat_timeout or info.is_local):
+        if not input.fn.__module__.startswith("countermand.") or not info.heartbeat_timeout:
             return await super().execute_activity(input)
         if task := asyncio.current_task():
             task.set_name(info.activity_type)

@@ -118,9 +118,7 @@ def _describe(request: object) -> tuple[str, dict[str, AttributeValue]] | None:
         case StepInput():
             return f"execute_tool {kind}", _step(request.call, kind)
         case UndoInput():
-            following = [following.call.step_no for following in request.followed_by]
-            next_ones: dict[str, AttributeValue] = {"countermand.undo.followed_by": following} if following else {}
-            return f"undo {request.tool}", {**_step(request.call, request.tool), "countermand.undo": True, **next_ones}
+            return f"undo {request.tool}", {**_step(request.call, request.tool), "countermand.undo": True}
         case _:
             return None
 

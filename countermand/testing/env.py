@@ -25,7 +25,6 @@ from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Principal, SagaOptions
 from countermand.saga.planned import PlannedSaga
 from countermand.servers.gateway.transaction import GatewaySaga
-from countermand.testing.proofs.history import check_history
 
 Steps = PlannedStep | tuple[PlannedStep, ...]
 
@@ -38,7 +37,6 @@ class SagaEnv:
         client: Connected, with ``CountermandPlugin``.
         task_queue: Used by this test only.
         visibility: Whether the server knows the search attribute ``SagaState``.
-        fast_path: Whether sagas run with ``SagaOptions.fast_path``.
         started: The ids of the workflows that ``replay`` checks.
 
     Example::
@@ -51,13 +49,12 @@ class SagaEnv:
     client: Client
     task_queue: str
     visibility: bool = True
-    fast_path: bool = False
     started: list[str] = field(default_factory=list)
 
     @property
     def options(self) -> SagaOptions:
         """Options for sagas in this environment."""
-        return SagaOptions(visibility=self.visibility, fast_path=self.fast_path)
+        return SagaOptions(visibility=self.visibility)
 
     def new_id(self, kind: str = "saga") -> str:
         """Return a new workflow id that begins with ``kind``. ``replay`` checks that workflow's history.
@@ -144,7 +141,7 @@ class SagaEnv:
         )
 
     async def replay(self) -> None:
-        """Replay the histories of all workflows started here, without the workflow cache, and check their protocol."""
+        """Replay the histories of all workflows started here, without the workflow cache."""
         await replay_workflows(self.client, self.started)
 
 
@@ -192,43 +189,34 @@ MAX_REPLAYED = 10
 """The number of a task queue's histories of one workflow type that ``replay_all`` replays."""
 
 
-async def check_protocol(history: WorkflowHistory, client: Client) -> None:
-    """Check that a saga did only what the model of its protocol allows. Raises ``AssertionError``."""
-    checked = await check_history(history.events, client.data_converter, tools_of(client))
-    if checked.event is not None:
-        raise AssertionError(f"{history.workflow_id}, event {checked.event}: {checked.message}")
-
-
-async def replay_all(client: Client, task_queue: str) -> None:
-    """Replay the histories of a task queue's closed workflows, without the workflow cache.
+async def replay_all(client: Client, task_queue: str) -> list[WorkflowHistory]:
+    """Replay the histories of a task queue's closed workflows, without the workflow cache, and return them.
 
     Of each type, the newest ``MAX_REPLAYED`` are replayed: a batch has hundreds that differ in their data only.
     """
-    replayed = Counter[str]()
+    listed = Counter[str]()
+    histories: list[WorkflowHistory] = []
+    async for execution in client.list_workflows(f"TaskQueue = '{task_queue}' AND ExecutionStatus != 'Running'"):
+        listed[execution.workflow_type] += 1
+        if listed[execution.workflow_type] <= MAX_REPLAYED:
+            histories.append(await client.get_workflow_handle(execution.id, run_id=execution.run_id).fetch_history())
+    await _replay(histories, client)
+    return histories
 
-    async def histories() -> AsyncIterator[WorkflowHistory]:
-        async for execution in client.list_workflows(f"TaskQueue = '{task_queue}' AND ExecutionStatus != 'Running'"):
-            replayed[execution.workflow_type] += 1
-            if replayed[execution.workflow_type] <= MAX_REPLAYED:
-                yield await client.get_workflow_handle(execution.id, run_id=execution.run_id).fetch_history()
 
-    await _replay(histories(), client)
-
-
-async def replay_workflows(client: Client, workflow_ids: Iterable[str], workflows: Sequence[type] = ()) -> None:
-    """Replay the newest run of each workflow, without the workflow cache, and check its protocol.
+async def replay_workflows(
+    client: Client, workflow_ids: Iterable[str], workflows: Sequence[type] = ()
+) -> list[WorkflowHistory]:
+    """Replay the newest run of each workflow, without the workflow cache, and return the histories.
 
     Args:
         client: Reads the histories.
         workflow_ids: The workflows to replay.
         workflows: Their classes, if they are not Countermand's.
     """
-
-    async def histories() -> AsyncIterator[WorkflowHistory]:
-        for workflow_id in workflow_ids:
-            yield await client.get_workflow_handle(workflow_id).fetch_history()
-
-    await _replay(histories(), client, workflows)
+    histories = [await client.get_workflow_handle(workflow_id).fetch_history() for workflow_id in workflow_ids]
+    await _replay(histories, client, workflows)
+    return histories
 
 
 @lru_cache(maxsize=4)
@@ -237,19 +225,20 @@ def _replay_plugin(client: Client) -> CountermandPlugin:
     return CountermandPlugin(tools_of(client))
 
 
-async def _replay(histories: AsyncIterator[WorkflowHistory], client: Client, workflows: Sequence[type] = ()) -> None:
-    async def checked() -> AsyncIterator[WorkflowHistory]:
-        async for history in histories:
-            await check_protocol(history, client)
+async def _replay(histories: Sequence[WorkflowHistory], client: Client, workflows: Sequence[type] = ()) -> None:
+    async def each() -> AsyncIterator[WorkflowHistory]:
+        for history in histories:
             yield history
 
+    if not histories:
+        return
     # One replayer for all: it starts a worker, which loads every workflow.
     replayer = Replayer(workflows=[GatewaySaga, *workflows], plugins=[_replay_plugin(client)])
     # A stopped worker leaves its running workflows to the garbage collector. If that ran within a replayed workflow,
     # LangGraph's cleanup would start tasks there, and the replay would wait for them forever.
     gc.disable()
     try:
-        results = await replayer.replay_workflows(checked(), raise_on_replay_failure=False)
+        results = await replayer.replay_workflows(each(), raise_on_replay_failure=False)
     finally:
         gc.enable()
     for run_id, failure in results.replay_failures.items():

@@ -10,8 +10,7 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from typing_extensions import override
 
 from countermand.application.engine.handoff import Handoff
-from countermand.saga.history.unrecorded import STEP, STEP_ID
-from countermand.saga.model.activity_inputs import UNAVAILABLE, StepInput, probe_name
+from countermand.saga.model.activity_inputs import STEP, STEP_ID, UNAVAILABLE, StepInput, probe_name
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Frozen
 

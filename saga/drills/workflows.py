@@ -45,7 +45,7 @@ class UndoDrill:
         try:
             async with transaction(plan.options, policy=plan.policy):
                 guard = current_guard()
-                await run_plan(guard, plan, derivable=False)
+                await run_plan(guard, plan)
                 last = guard.saga.steps[-1]
                 if (await call_probe(last)).answer is not ProbeAnswer.LANDED:
                     raise SagaFailed(Cause(kind=CauseKind.UNKNOWN, message="the probe does not find the call"))

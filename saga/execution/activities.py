@@ -18,7 +18,6 @@ from countermand.saga.model.activity_inputs import (
     RESULT_INVALID,
     RESULT_TOO_LARGE,
     UNAVAILABLE,
-    LocalOutput,
     OwnsInput,
     PriceInput,
     ProbeOutput,
@@ -41,9 +40,6 @@ from countermand.saga.model.values import check_result, load
 from countermand.saga.model.wording import as_one_line
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
-
-QUICK = timedelta(seconds=1)
-"""How long after its start an undo's activity may undo further steps."""
 
 _EXPECTED = ApplicationErrorCategory.BENIGN
 """A provider's refusal is not an error of the worker, so the worker does not log it as one."""
@@ -92,20 +88,15 @@ def _forward(tool: AnyTool, watcher: Watcher | None, attempts: LateAttempts) -> 
         return result_payload(tool, await (tool.forward(call, args) if call.attempt == 1 else _retry(tool, call, args)))
 
     @activity.defn(name=tool.name)
-    async def forward(step: StepInput) -> StepOutput | LocalOutput:
+    async def forward(step: StepInput) -> StepOutput:
         call = _this_attempt(step.call, repeated=step.repeated)
-        began = asyncio.get_running_loop().time()
-        async with _watched(watcher, call), _attempt(step if activity.info().is_local else None):
+        async with _watched(watcher, call), _attempt():
             work = attempt(call, load(tool.args, step.args))
             try:
                 payload = await (attempts.run(tool, call, work) if may_land_late else work)
             except StillPending as accepted:
-                if activity.info().is_local:
-                    raise ToolUnavailable("it is pending, which a regular activity has to record") from None
                 return StepOutput(result={}, attempt=call.attempt, pending=accepted.pending)
-        if not activity.info().is_local:
-            return StepOutput(result=payload, attempt=call.attempt)
-        return LocalOutput(step=step, result=payload, seconds=asyncio.get_running_loop().time() - began)
+        return StepOutput(result=payload, attempt=call.attempt)
 
     return forward
 
@@ -169,7 +160,6 @@ def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, att
 
     @activity.defn(name=name)
     async def undo(step: UndoInput) -> UndoOutput:
-        began = asyncio.get_running_loop().time()
         async with _attempt():
             if step.second_check and attempts.may_still_land(step.call):
                 raise ToolUnavailable("an attempt at the call may still take effect")
@@ -177,29 +167,9 @@ def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, att
                 undone = await _undo_step(step, served, watcher)
             except StillPending as accepted:
                 return UndoOutput(effective=False, pending=accepted.pending)
-            followed_by = await _undo_next(step.followed_by, served, watcher, began=began)
-        return UndoOutput(effective=undone.effective, detail=undone.detail, followed_by=followed_by)
+        return UndoOutput(effective=undone.effective, detail=undone.detail)
 
     return undo
-
-
-async def _undo_next(
-    steps: Iterable[UndoInput], served: Mapping[str, AnyTool], watcher: Watcher | None, *, began: float
-) -> tuple[Undone, ...]:
-    """Undo the steps that follow, up to the first that fails or takes long; another activity repeats that one.
-
-    They must not make the activity fail, since its own undo would count as failed. So they end long before its time
-    limit, and a retry leaves them out: one of them may be why the first attempt was lost.
-    """
-    limit = activity.info().start_to_close_timeout or 2 * QUICK
-    until = began + min(QUICK, limit / 2).total_seconds()
-    undone: list[Undone] = []
-    if activity.info().attempt == 1 and asyncio.get_running_loop().time() < until:
-        with suppress(Exception):
-            async with asyncio.timeout_at(until):
-                for step in steps:
-                    undone.append(await _undo_step(step, served, watcher))  # noqa: PERF401 - the next one may fail
-    return tuple(undone)
 
 
 async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Watcher | None) -> Undone:
@@ -297,23 +267,20 @@ async def _watched(watcher: Watcher | None, call: StepContext) -> AsyncGenerator
 
 
 @asynccontextmanager
-async def _attempt(local: StepInput | None = None) -> AsyncGenerator[None]:
-    """Run an attempt at a tool's call: with heartbeats, a time limit, and its errors as Temporal failures.
-
-    The refusal of a ``local`` call has the call in its details, since Temporal records no input of it.
-    """
-    async with _tool_errors(*([local] if local else [])), _time_limit(), heartbeats():
+async def _attempt() -> AsyncGenerator[None]:
+    """Run an attempt at a tool's call: with heartbeats, a time limit, and its errors as Temporal failures."""
+    async with _tool_errors(), _time_limit(), heartbeats():
         yield
 
 
 @asynccontextmanager
-async def _tool_errors(*details: StepInput) -> AsyncGenerator[None]:
+async def _tool_errors() -> AsyncGenerator[None]:
     """Turn a tool's errors into Temporal failures; other exceptions pass, and mean an unknown outcome."""
     try:
         yield
     except ToolRefused as error:
         message = truncated(well_formed(str(error)), _ERROR_BYTES)
-        raise ApplicationError(message, *details, type=REFUSED, non_retryable=True, category=_EXPECTED) from None
+        raise ApplicationError(message, type=REFUSED, non_retryable=True, category=_EXPECTED) from None
     except ToolUnavailable as error:
         _log_if_shortened(error)
         raise ApplicationError(
@@ -336,11 +303,7 @@ async def _time_limit() -> AsyncGenerator[None]:
     By then the server has given up the attempt, but the attempt would only learn it from its next heartbeat. Until then
     it could begin a call that the provider can't tell from a valid one.
     """
-    info = activity.info()
-    limit = info.start_to_close_timeout
-    if limit is not None and info.is_local:
-        # The worker cancels a local activity at its start-to-close, and nothing would say how it ended.
-        limit /= 2
+    limit = activity.info().start_to_close_timeout
     time = asyncio.timeout(None if limit is None else limit.total_seconds())
     try:
         async with time:
@@ -354,10 +317,6 @@ async def _time_limit() -> AsyncGenerator[None]:
 @asynccontextmanager
 async def heartbeats() -> AsyncGenerator[None]:
     """Send heartbeats while the body runs, so that a cancel and a lost worker are noticed within seconds."""
-    if activity.info().is_local:
-        # Its workflow runs in the same process, and cancels it directly.
-        yield
-        return
 
     async def beat() -> None:
         while True:

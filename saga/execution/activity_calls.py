@@ -1,6 +1,5 @@
 """The activities of a step, as its workflow schedules them: price, forward call, probe and undo."""
 
-from collections.abc import Sequence
 from datetime import timedelta
 
 from temporalio import workflow
@@ -9,8 +8,8 @@ from temporalio.exceptions import ActivityError, ApplicationError
 
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
-from countermand.saga.history.unrecorded import STEP
 from countermand.saga.model.activity_inputs import (
+    STEP,
     PriceInput,
     ProbeOutput,
     StepInput,
@@ -106,7 +105,7 @@ async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
         raise ToolRefused(f"its price can't be determined: {reason}") from error
 
 
-def _undo_input(step: Step, attempt: int = 1) -> UndoInput:
+def _undo_input(step: Step, attempt: int) -> UndoInput:
     """The input of a step's compensation, without arguments and result if these are large."""
     (given,) = slim([step.recorded()], INLINE_BYTES)
     second_check = step.first_undo is not None
@@ -125,18 +124,17 @@ def _undo_input(step: Step, attempt: int = 1) -> UndoInput:
     )
 
 
-async def call_undo(step: Step, *, attempt: int | None = None, followed_by: Sequence[Step] = ()) -> UndoOutput:
+async def call_undo(step: Step, *, attempt: int | None = None) -> UndoOutput:
     """Run the compensation; its activity id is ``step:<n>:undo``, its key ends so too. Raises ``ActivityError``.
 
     Args:
         step: The step to undo.
         attempt: Makes only the attempt of this number; by default it is retried for as long as a caller can wait.
-        followed_by: The steps to undo next. The same activity undoes them too, while that is quick.
     """
     policy = step.tool.undo_policy
     return await workflow.execute_activity(
         step.tool.undo_name or step.tool.name,
-        _undo_input(step, attempt or 1).model_copy(update={"followed_by": tuple(map(_undo_input, followed_by))}),
+        _undo_input(step, attempt or 1),
         result_type=UndoOutput,
         activity_id=f"{STEP}{step.no}:undo" + (":check" if step.first_undo else ""),
         summary=f"undo of step {step.no}, {step.tool.name}",

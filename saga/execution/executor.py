@@ -94,14 +94,7 @@ class Executor:
         self._ledger.planned_irreversible = steps
 
     def register(
-        self,
-        tool: AnyTool,
-        args: JsonObject,
-        *,
-        agent: str | None = None,
-        rule: str,
-        needs_approval: bool = False,
-        derivable: bool = False,
+        self, tool: AnyTool, args: JsonObject, *, agent: str | None = None, rule: str, needs_approval: bool = False
     ) -> Step:
         """Give the next call its number and its row in the ledger; ``launch`` runs it.
 
@@ -113,8 +106,6 @@ class Executor:
             agent: The agent that chose the call, if any.
             rule: The guard's rule that allowed the call.
             needs_approval: Whether a person must approve the call first.
-            derivable: Whether the call may be made before Temporal records it. Only a plan's calls may: a reader of the
-                history derives them from the plan.
 
         Raises:
             SagaFailed: The saga takes no further steps: it failed, was cancelled, is closed, or is full.
@@ -135,7 +126,7 @@ class Executor:
             rule=rule,
             locks=lock_names(tool.locks, args),
         )
-        step = Step(tool=tool, call=call, args=args, derivable=derivable)
+        step = Step(tool=tool, call=call, args=args)
         self.steps.append(step)
         self.journal.record_step(step, needs_approval=needs_approval)
         return step

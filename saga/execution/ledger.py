@@ -7,7 +7,6 @@ from temporalio import workflow
 
 from countermand.saga.execution.completion_handler import CompletionHandler
 from countermand.saga.execution.journal import Journal
-from countermand.saga.execution.local_calls import LocalCalls
 from countermand.saga.execution.metrics import measure_ending
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
@@ -47,7 +46,6 @@ class Ledger:
         self.options = options
         self.principal = principal
         self.journal = Journal(saga_id, principal)
-        self.local_calls = LocalCalls(options)
         self.locks = StepLocks()
         self.state = SagaState.OPEN
         self.planned_irreversible: int | None = None
@@ -85,8 +83,6 @@ class Ledger:
             self._rollback_began = workflow.now()
         elif state not in UNFINISHED:
             measure_ending(state, self._rollback_began)
-        if self.options.visibility:
-            self.local_calls.count_event()
 
     async def close(self, report: SagaReport) -> None:
         """Write the audit entries so far, and the saga's record."""

@@ -1,6 +1,5 @@
 """Rollback: running steps are stopped, then all steps are undone in strict reverse order of their start."""
 
-from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
 
@@ -15,7 +14,6 @@ from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.undo import await_undo, check_again, rollback_state, undo_step, waiting_undos
 from countermand.saga.model.reports import CauseKind, Compensation, SagaState
-from countermand.saga.model.sizes import INLINE_BYTES, json_bytes
 from countermand.saga.model.types import Outcome
 from countermand.saga.model.workflow_ids import RESIDUALS
 
@@ -23,8 +21,7 @@ from countermand.saga.model.workflow_ids import RESIDUALS
 async def roll_back(ledger: Ledger) -> None:
     """Undo a saga; past its pivot, where nothing may be undone, settle it as committed or as needing attention."""
     await _stop(ledger.steps)
-    unsure = first_reached_after_reset("rollback") or ledger.local_calls.may_have_lost_task("rollback")
-    orphans = await orphaned_steps(ledger) if unsure else []
+    orphans = await orphaned_steps(ledger) if first_reached_after_reset("rollback") else []
     ledger.journal.record_recovered_steps(orphans)
     ledger.steps = sorted([*ledger.steps, *orphans], key=lambda step: step.no)
     for step in ledger.steps:
@@ -79,36 +76,17 @@ async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: boo
     in_effect = [step for step in reversed(later) if step.may_be_in_effect and not step.irreversible]
     for step in in_effect:
         step.compensation = Compensation.PENDING
-    at_once = len(in_effect) if ledger.options.fast_path else 0
     failing: list[Step] = []
-    for done, step in enumerate(in_effect, start=1):
+    for step in in_effect:
         if step in waiting_undos([step, *failing]):
             continue
-        followed_by = _quick_ones(in_effect[done : done + at_once]) if step.undone is None and not failing else ()
-        await undo_step(ledger, step, followed_by=followed_by)
+        await undo_step(ledger, step)
         if stop_at_failure:
             await await_undo(ledger, step)
-        if followed_by:
-            # As many as the activity managed. Otherwise each slow undo would list all remaining steps in the history.
-            at_once = sum(other.undone is not None for other in followed_by)
         if step.may_be_in_effect:
             if stop_at_failure:
                 return
             failing.append(step)
-
-
-def _quick_ones(steps: Iterable[Step]) -> tuple[Step, ...]:
-    """The first steps that another step's undo can include: quick ones, whose payloads fit into its input."""
-    quick: list[Step] = []
-    room = INLINE_BYTES
-    for step in steps:
-        if step.outcome is not Outcome.DONE or not step.tool.runs_locally or step.left_out is not None or step.wait:
-            break
-        room -= json_bytes(step.args) + json_bytes(step.result)
-        if room < 0:
-            break
-        quick.append(step)
-    return tuple(quick)
 
 
 async def hold_residuals(ledger: Ledger) -> None:

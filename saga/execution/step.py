@@ -15,7 +15,7 @@ from countermand.saga.model.pending import Pending
 from countermand.saga.model.reports import Cause, CauseKind, Compensation, Residual, ResidualStatus, StepReport
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, JsonObject, LeftOut, Outcome, StepContext, Undone
+from countermand.saga.model.types import Effect, JsonObject, LeftOut, Outcome, StepContext
 from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 
@@ -28,16 +28,12 @@ class Step:
         locking: It waits for its locks, so nothing was sent yet.
         stopped: The rollback has stopped the call, and undoes it next.
         withdrawn: Its client has stopped this call alone.
-        undone: The result of its undo, if the activity that undid a later step included it.
         healing: The attempts at its undo in the background, while they go on.
         first_undo: How the first undo ended, once the second check has begun.
         failed_undo: When an earlier undo was done that the provider reverted later.
         left_out: The digests of arguments and result, where the step was handed over without them.
-        derivable: Whether the call may be made before it is recorded: it can be derived from the plan and the results
-            that history has, or it is a read.
         stray_attempt: An attempt ended without an answer, so it may still take effect, whatever later ones return.
         probe_unavailable: Its latest probe failed, but a later one may get an answer.
-        result_task: The workflow task that records the result of a local call when it completes, by history length.
         task_queue: The queue of the process that makes the call, if that is not any worker.
         wait: Set while the call or its undo is pending.
         completed_by: Who reported the call's outcome, for the audit log.
@@ -56,16 +52,13 @@ class Step:
     undo_no: int | None = None
     undo_error: str = ""
     healing: Healing | None = None
-    undone: Undone | None = None
     locking: bool = False
     stopped: bool = False
     withdrawn: bool = False
     failed_undo: datetime | None = None
     left_out: LeftOut | None = None
-    derivable: bool = False
     stray_attempt: bool = False
     probe_unavailable: bool = False
-    result_task: int | None = None
     task_queue: str | None = None
     wait: Wait | None = None
     completed_by: str = "executor"
@@ -122,11 +115,6 @@ class Step:
     def summary(self) -> str:
         """What Temporal's web UI shows for the call."""
         return f"step {self.no}" + (f", chosen by {self.call.agent}" if self.call.agent else "")
-
-    @property
-    def is_recorded(self) -> bool:
-        """Whether the history has the step's result by now."""
-        return self.result_task is None or self.result_task < workflow.info().get_current_history_length()
 
     @property
     def undo_key(self) -> str:

@@ -119,11 +119,8 @@ class StepRunner:
             self._in_flight.release(step)
 
     async def _call_forward(self, step: Step) -> None:
-        if await self._ledger.local_calls.forward(step):
-            return
         try:
-            with self._ledger.local_calls.regular_call():
-                output = await call_forward(step, max_attempts=self._ledger.options.max_attempts)
+            output = await call_forward(step, max_attempts=self._ledger.options.max_attempts)
             step.stray_attempt = output.attempt > 1
             if output.pending is None:
                 step.outcome, step.result = Outcome.DONE, output.result

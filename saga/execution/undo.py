@@ -19,19 +19,16 @@ from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.pending import Completion
 from countermand.saga.model.reports import Compensation, Residual, SagaState
 from countermand.saga.model.sizes import truncated
-from countermand.saga.model.types import Outcome, ProbeAnswer, Undone
+from countermand.saga.model.types import Outcome, ProbeAnswer
 from countermand.saga.model.wording import as_time
 
 
-async def undo_step(
-    ledger: Ledger, step: Step, *, followed_by: Sequence[Step] = (), healing: bool = False, actor: str = "executor"
-) -> None:
-    """Run a step's undo, unless a later step's has included it. It stays pending if it may still heal.
+async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor: str = "executor") -> None:
+    """Run a step's undo. It stays pending if it may still heal.
 
     Args:
         ledger: The step's saga.
         step: The step.
-        followed_by: The steps that the same activity may undo next.
         healing: Whether no caller waits, so that this makes the next attempt of ``Healing``.
         actor: Who requested it, for the audit log.
     """
@@ -43,13 +40,9 @@ async def undo_step(
         _finish_attempt(ledger, step, f"operator:{delivery.completion.by}")
         return
     try:
-        undone, step.undone = step.undone, None
-        if undone is None:
-            await _lock_again(ledger, step, heal_for if healing else timedelta())
-            await _find_result(step)
-            undone = await call_undo(step, followed_by=followed_by, attempt=attempt)
-            for other, result in zip(followed_by, undone.followed_by, strict=False):
-                other.undone = result
+        await _lock_again(ledger, step, heal_for if healing else timedelta())
+        await _find_result(step)
+        undone = await call_undo(step, attempt=attempt)
     except ToolBusy as busy:
         step.compensation = Compensation.FAILED if healing or not heal_for else Compensation.PENDING
         step.undo_error = str(busy)
@@ -95,8 +88,8 @@ async def _find_result(step: Step) -> None:
             step.outcome = Outcome.DONE
 
 
-def _record_answer(step: Step, undone: Undone) -> None:
-    if isinstance(undone, UndoOutput) and undone.pending is not None:
+def _record_answer(step: Step, undone: UndoOutput) -> None:
+    if undone.pending is not None:
         step.wait_for(undone.pending, undo=True)
         step.compensation, step.healing = Compensation.PENDING, None
     else:

@@ -16,7 +16,6 @@ from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
 from countermand.saga.model.idempotency_keys import execution_of
 from countermand.saga.model.plan import PLANNED_SAGA
-from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import JsonObject, LeftOut, SagaOptions, StepContext
 from countermand.saga.model.workflow_ids import workflow_ids_of
 
@@ -139,7 +138,7 @@ async def _runs(client: Client, saga_id: str) -> list[list[RecordedStep]]:
             continue
         for run_id in reversed(dict.fromkeys([newest.run_id, *await _listed_runs(client, name)])):
             history = await client.get_workflow_handle(name, run_id=run_id).fetch_history()
-            runs.append(await recorded_steps(history.events, client.data_converter, tools_of(client)))
+            runs.append(await recorded_steps(history.events, client.data_converter))
     return runs
 
 

@@ -13,11 +13,9 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.converter import DataConverter
 from temporalio.exceptions import FailureError
 
-from countermand.saga.history.local_markers import LocalMarker, local_marker
-from countermand.saga.history.unrecorded import STEP_ID, Unrecorded
 from countermand.saga.model.activity_inputs import (
     REFUSED,
-    LocalOutput,
+    STEP_ID,
     ProbeOutput,
     StepInput,
     StepOutput,
@@ -27,7 +25,6 @@ from countermand.saga.model.activity_inputs import (
 from countermand.saga.model.pending import COMPLETE, Delivery, Pending, step_of
 from countermand.saga.model.reports import Compensation, PendingStep
 from countermand.saga.model.sizes import truncated
-from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, JsonObject, Outcome, ProbeAnswer, Reference, StepContext, Text
 
 T = TypeVar("T")
@@ -76,28 +73,20 @@ class RecordedStep(Frozen):
         return self.call.step_no
 
 
-async def recorded_steps(
-    events: Iterable[HistoryEvent], converter: DataConverter, tools: Toolset
-) -> list[RecordedStep]:
+async def recorded_steps(events: Iterable[HistoryEvent], converter: DataConverter) -> list[RecordedStep]:
     """The steps of one run, in order.
 
     Args:
         events: The run's complete history.
         converter: The workers' data converter, including the codec.
-        tools: The workers' tools, which determine the calls that a plan may have made without a record.
     """
     steps: dict[int, RecordedStep] = {}
     calls: dict[int, tuple[int, Scheduled]] = {}
-    undos: dict[int, list[StepContext]] = {}
+    undos: dict[int, StepContext] = {}
     probes: dict[int, int] = {}
-    unrecorded = Unrecorded(tools)
     for event in events:
         when = event.event_time.ToDatetime(UTC)
-        await unrecorded.read(event, converter)
         await _add_completion(steps, event, converter, when)
-        if (marker := local_marker(event)) is not None:
-            await _add_local(steps, marker, converter)
-            continue
         if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
             task = event.activity_task_scheduled_event_attributes
             step = STEP_ID.match(task.activity_id)
@@ -106,7 +95,9 @@ async def recorded_steps(
                     probes[event.event_id] = (await decode(converter, task.input, StepInput)).call.step_no
                 continue
             if step["undo"]:
-                undos[event.event_id] = await _start_undos(steps, task, converter, when)
+                given = await decode(converter, task.input, UndoInput)
+                undos[event.event_id] = given.call
+                steps[given.call.step_no] = _start_undo(steps, given, when)
             else:
                 calls[event.event_id] = int(step["no"]), task
                 steps[int(step["no"])] = await _start_forward(task, converter, when)
@@ -119,48 +110,9 @@ async def recorded_steps(
             no, task = calls[closed]
             steps[no] = await _close_forward(steps[no], task, event, converter, when)
         if closed in undos:
-            await _close_undos(steps, undos[closed], event, converter, when)
-    _add_unrecorded(steps, unrecorded)
+            undo = undos[closed]
+            steps[undo.step_no] = await _close_undo(steps[undo.step_no], undo, event, converter, when)
     return [steps[no] for no in sorted(steps)]
-
-
-def _add_unrecorded(steps: dict[int, RecordedStep], unrecorded: Unrecorded) -> None:
-    """Add the calls that may have been made, with an unknown outcome."""
-    for call, tool, args in unrecorded.calls({no: step.result for no, step in steps.items()}):
-        steps[call.step_no] = RecordedStep(tool=tool, call=call, args=args, outcome=Outcome.UNKNOWN)
-
-
-async def _add_local(steps: dict[int, RecordedStep], marker: LocalMarker, converter: DataConverter) -> None:
-    """Add what a marker records: a call with its outcome."""
-    step = STEP_ID.match(marker.id)
-    if step is None:
-        return
-    no = int(step["no"])
-    if marker.result:
-        output = await decode(converter, Payloads(payloads=marker.result), LocalOutput)
-        steps[no] = RecordedStep(
-            tool=marker.type,
-            call=output.step.call,
-            args=output.step.args,
-            outcome=Outcome.DONE,
-            result=output.result,
-            stray_attempt=False,
-            started=marker.began,
-            ended=marker.ended,
-        )
-    elif marker.failure is not None and marker.failure.application_failure_info.type == REFUSED:
-        # Any other failure was followed by a regular activity, or by an undo.
-        given = await decode(converter, marker.failure.application_failure_info.details, StepInput)
-        steps[no] = RecordedStep(
-            tool=marker.type,
-            call=given.call,
-            args=given.args,
-            outcome=Outcome.REFUSED,
-            stray_attempt=False,
-            started=marker.began,
-            ended=marker.ended,
-            message=truncated(await failure_message(converter, marker.failure)),
-        )
 
 
 def merge_runs(runs: Iterable[list[RecordedStep]]) -> list[RecordedStep]:
@@ -224,17 +176,7 @@ async def _start_forward(task: Scheduled, converter: DataConverter, when: dateti
     )
 
 
-async def _start_undos(
-    steps: dict[int, RecordedStep], task: Scheduled, converter: DataConverter, when: datetime
-) -> list[StepContext]:
-    """Add the undos that an activity may make; returns their contexts, in this order."""
-    given = await decode(converter, task.input, UndoInput)
-    for undo in (given, *given.followed_by):
-        steps[undo.call.step_no] = _undoing(steps, undo, when)
-    return [undo.call for undo in (given, *given.followed_by)]
-
-
-def _undoing(steps: Mapping[int, RecordedStep], given: UndoInput, when: datetime) -> RecordedStep:
+def _start_undo(steps: Mapping[int, RecordedStep], given: UndoInput, when: datetime) -> RecordedStep:
     step = steps.get(given.call.step_no)
     if step is None:
         # This workflow only undoes: a recovery, a revocation, or an operator's decision.
@@ -340,31 +282,21 @@ async def delivery_in(event: HistoryEvent, converter: DataConverter) -> Delivery
     return delivery if delivery and delivery.completion.status != "changed" else None
 
 
-async def _close_undos(
-    steps: dict[int, RecordedStep],
-    calls: list[StepContext],
-    event: HistoryEvent,
-    converter: DataConverter,
-    when: datetime,
-) -> None:
-    """Add how an activity's undos ended. A step that it did not get to is undone by another activity."""
+async def _close_undo(
+    step: RecordedStep, undo: StepContext, event: HistoryEvent, converter: DataConverter, when: datetime
+) -> RecordedStep:
     if event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         failed = event.activity_task_failed_event_attributes.failure
         message = truncated(await failure_message(converter, failed)) if failed.message else "timed out or cancelled"
-        first = calls[0].step_no
         final = failed.application_failure_info.non_retryable
         compensation = Compensation.FAILED if final else Compensation.PENDING
-        steps[first] = _change(steps[first], compensation=compensation, undo_ended=when, message=message)
-        return
-    first = await decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
-    if first.pending is not None:
-        step = steps[calls[0].step_no]
-        steps[step.no] = _change(step, pending=first.pending.of_step(step.tool, calls[0], when, step.pending))
-        return
-    for no, undone in zip((call.step_no for call in calls), (first, *first.followed_by), strict=False):
-        effective = undone.effective or steps[no].first_undo is Compensation.DONE
-        compensation = Compensation.DONE if effective else Compensation.NOOP
-        steps[no] = _change(steps[no], compensation=compensation, undo_ended=when, pending=None)
+        return _change(step, compensation=compensation, undo_ended=when, message=message)
+    undone = await decode(converter, event.activity_task_completed_event_attributes.result, UndoOutput)
+    if undone.pending is not None:
+        return _change(step, pending=undone.pending.of_step(step.tool, undo, when, step.pending))
+    effective = undone.effective or step.first_undo is Compensation.DONE
+    compensation = Compensation.DONE if effective else Compensation.NOOP
+    return _change(step, compensation=compensation, undo_ended=when, pending=None)
 
 
 async def failure_message(converter: DataConverter, failure: Failure) -> str:

@@ -1,5 +1,6 @@
 """Inputs and outputs of a step's activities: the wire format of calls, probes, prices and undos."""
 
+import re
 from typing import Annotated
 
 from pydantic import Field
@@ -7,6 +8,11 @@ from pydantic import Field
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, JsonObject, Principal, ProbeAnswer, Reference, StepContext, Undone
+
+STEP = "step:"
+"""Prefix of a saga's activity ids. Plain numbers are the SDK's ids for activities without one."""
+
+STEP_ID = re.compile(rf"^{STEP}(?P<no>\d+)(?P<undo>:undo(?P<check>:check)?)?$")
 
 REFUSED = "ToolRefused"
 UNAVAILABLE = "ToolUnavailable"
@@ -23,7 +29,7 @@ _Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending
 class StepInput(Frozen):
     """The input of a forward call or a probe; where ``left_out`` is set, the probe reads the arguments from history.
 
-    ``repeated`` is set if the call was attempted before this activity: locally, or before a reset.
+    ``repeated`` is set if the call was attempted before a reset of the workflow.
     """
 
     call: StepContext
@@ -40,23 +46,10 @@ class StepOutput(Frozen):
     pending: _Unfinished = None
 
 
-class LocalOutput(Frozen):
-    """The result of a forward call as a local activity.
-
-    It includes the call, because Temporal records no input of a local activity, and its duration, because the
-    workflow's clock may differ in a replay.
-    """
-
-    seconds: float
-    step: StepInput
-    result: JsonObject
-
-
 class UndoInput(Frozen):
     """The input of a compensation; ``result`` is None when the forward call's outcome is unknown.
 
-    Where ``left_out`` is set, the compensation reads arguments and result from the saga's histories. ``followed_by``
-    are the steps that the same activity undoes next, in this order, as long as that is quick.
+    Where ``left_out`` is set, the compensation reads arguments and result from the saga's histories.
     """
 
     tool: str
@@ -65,13 +58,11 @@ class UndoInput(Frozen):
     result: JsonObject | None
     left_out: Reference = None
     second_check: bool = Field(default=False, exclude_if=lambda second: not second)
-    followed_by: tuple["UndoInput", ...] = Field(default=(), exclude_if=lambda steps: not steps)
 
 
 class UndoOutput(Undone):
-    """The result of a compensation; ``followed_by`` has those of the next steps that the activity undid as well."""
+    """The result of a compensation."""
 
-    followed_by: tuple[Undone, ...] = Field(default=(), exclude_if=lambda undone: not undone)
     pending: _Unfinished = None
 
 

@@ -1,6 +1,6 @@
-"""A fixed plan: its steps, how their arguments are filled, and which of its calls a worker may make unrecorded."""
+"""A fixed plan: its steps, and how their arguments are filled and checked."""
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from pydantic import BaseModel, Field, JsonValue, ValidationError
 
@@ -8,9 +8,7 @@ from countermand.saga.model.errors import SagaFailed
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Principal, SagaOptions
-from countermand.saga.model.values import dump_args
 
 PLANNED_SAGA = "PlannedSaga"
 """The type of the workflow that runs a plan. Its history begins with the plan."""
@@ -35,11 +33,6 @@ class PlannedStep(Frozen):
     results: dict[str, tuple[int, str] | list[tuple[int, str]]] = Field(default_factory=dict)
     waive_approval: str | None = None
 
-    @property
-    def sources(self) -> set[int]:
-        """The numbers of the steps whose results it needs."""
-        return {no for source in self.results.values() for no, _ in (source if isinstance(source, list) else [source])}
-
 
 class Plan(Frozen):
     """A fixed sequence of tool calls that runs as one saga, without a model. A refused call rolls it back.
@@ -61,11 +54,6 @@ class Plan(Frozen):
     policy: Policy = Field(default_factory=Policy)
     principal: Principal = Principal()
     options: SagaOptions = SagaOptions()
-
-    @property
-    def is_derivable(self) -> bool:
-        """Whether its saga's steps have the plan's numbers. A daily limit adds steps, depending on prices."""
-        return not self.policy.limits.day.is_set
 
     def irreversible_steps(self, tools: Mapping[str, AnyTool]) -> int:
         """How many of its steps can't be undone. No other effect may follow the first of them."""
@@ -146,41 +134,3 @@ def _result_fields(tool: AnyTool) -> set[str]:
 def invalid_plan(message: str) -> SagaFailed:
     """The error of a plan that can't be completed."""
     return SagaFailed(Cause(kind=CauseKind.INVALID, message=message))
-
-
-def unrecorded_calls(
-    plan: Plan, tools: Toolset, recorded: Collection[int], results: Mapping[int, JsonObject]
-) -> Iterator[tuple[int, str, JsonObject]]:
-    """The number, tool and arguments of each call that a worker may have made before Temporal recorded anything.
-
-    A worker makes calls as local activities until it reaches one that needs a regular activity: scheduling that one
-    records everything before it. So the list ends with the first group that has such a call. A call that is listed but
-    was never made does no harm, because undoing it is a no-op; a missing one would stay in effect.
-
-    Args:
-        plan: The saga's plan.
-        tools: The workers' tools.
-        recorded: The numbers of the steps that the history has.
-        results: The results that the history has, by step number.
-    """
-    no = 0
-    for group in plan.groups():
-        ends_here = False
-        for step in group:
-            no += 1
-            tool = tools.get(step.tool)
-            if no in recorded or (tool is not None and tool.outbox):
-                continue
-            if tool is None:
-                # Whoever undoes the saga needs the tool's pack, and reports that it is missing.
-                yield no, step.tool, step.args
-            elif not tool.runs_locally or not step.sources <= results.keys():
-                ends_here = ends_here or not (tool.runs_locally and tool.effect is Effect.READ)
-            elif tool.effect is not Effect.READ:
-                try:
-                    yield no, step.tool, dump_args(filled_args(step, tool, results))
-                except (SagaFailed, KeyError, ValueError):
-                    # The saga stopped here too, before the call.
-                    return
-        if ends_here:
-            return

@@ -1,4 +1,4 @@
-"""Answers that a replay would give differently, such as whether a workflow task was lost before."""
+"""Answers that a replay would give differently, such as whether the workflow was reset."""
 
 from temporalio import workflow
 

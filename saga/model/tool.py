@@ -150,23 +150,6 @@ class Tool(Generic[ArgsT, ResultT]):
         return self.policy.start_to_close if self.late_calls_within is None else self.late_calls_within
 
     @property
-    def runs_locally(self) -> bool:
-        """Whether its first attempt may be a local activity, which is limited to a second.
-
-        Only if a late call is refused after its undo, and if it is not declared to be slow, to be made once, or to
-        count against a provider's rate, which a task queue limits.
-        """
-        fast = self.policy.start_to_close <= FORWARD_POLICY.start_to_close
-        return (
-            fast
-            and self.policy.max_attempts != 1
-            and self.repeatable
-            and (self.fenced or self.effect is Effect.READ)
-            and self.provider is None
-            and not self.locks
-        )
-
-    @property
     def money_fields(self) -> list[str]:
         """The fields of the result that are ``Money``."""
         return [name for name, field in self.result.model_fields.items() if field.annotation is Money]

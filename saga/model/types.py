@@ -229,8 +229,6 @@ class SagaOptions(Frozen):
             server has no such attribute (a workflow on the time-skipping test server hangs on it).
         approver: The public key (Ed25519, base64) that must sign decisions about approvals and residuals. Set it where
             others can send updates to Temporal too, as on a shared machine's development server.
-        fast_path: Whether a fixed plan's first attempts run as local activities, and quick undos share an activity,
-            where that is safe: faster, with the same guarantees. docs/concepts/fast-path.md says where.
 
     Example::
 
@@ -241,4 +239,3 @@ class SagaOptions(Frozen):
     heal_for: timedelta = Field(default=HEAL_FOR, ge=timedelta(), exclude_if=lambda time: time == HEAL_FOR)
     visibility: bool = True
     approver: str = Field(default="", exclude_if=lambda approver: not approver)
-    fast_path: bool = Field(default=False, exclude_if=lambda fast: not fast)

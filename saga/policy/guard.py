@@ -119,16 +119,13 @@ class Guard:
         made = {tool for group in self.policy.all_or_none for tool in group if self.spending.steps(tool)}
         check_complete(self.policy, made | {call.tool.name for call in self.simulated or ()}, irreversible)
 
-    def admit(
-        self, call: Call, *, ask: str | None = None, consent: Consent | None = None, derivable: bool = False
-    ) -> Admitted:
+    def admit(self, call: Call, *, ask: str | None = None, consent: Consent | None = None) -> Admitted:
         """Judge a prepared call, and register it as a step.
 
         Args:
             call: The call.
             ask: A rule of the entry point's own by which the call needs an approval.
             consent: The answer, given in advance, in case it needs an approval.
-            derivable: See ``Step``.
 
         Raises:
             PolicyRefused: The call may not run.
@@ -141,12 +138,7 @@ class Guard:
         rule = asks or ("approval.lifted" if lifted else "allowlist")
         reservation = self._day.reservation_for(call)
         step = self.saga.register(
-            call.tool,
-            call.args,
-            agent=call.caller.agent,
-            rule=rule,
-            needs_approval=asks is not None,
-            derivable=derivable and asks is None,
+            call.tool, call.args, agent=call.caller.agent, rule=rule, needs_approval=asks is not None
         )
         self.spending.add(call, step)
         if reservation is not None:

@@ -82,7 +82,7 @@ def _state(run: WorkflowExecution) -> SagaState:
 async def _from_history(client: Client, run: WorkflowExecution) -> SagaLine:
     saga_id, tools = saga_id_of(run.id), tools_of(client)
     history = await if_found(client.get_workflow_handle(saga_id).fetch_history())
-    steps = await recorded_steps(history.events, client.data_converter, tools) if history else []
+    steps = await recorded_steps(history.events, client.data_converter) if history else []
     effects = [step for step in steps if not (tool := tools.find(step.tool)) or tool.effect is not Effect.READ]
     return SagaLine(
         **contents_of(saga_id, _state(run), effects, tools).model_dump(),

@@ -23,7 +23,6 @@ from countermand.saga.history.ledgers import all_steps, describe_workflow, preda
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import (
     ApprovalRequest,
     Cause,
@@ -42,8 +41,7 @@ from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, saga_id_of, 
 QUERY_TIMEOUT = timedelta(seconds=5)
 
 _ONLY_IF_NOT_CUT_OFF = QueryRejectCondition.NOT_COMPLETED_CLEANLY
-"""For queries to a saga's own workflow. After a termination its recovery knows more, and a worker that replays the
-workflow for a query must not continue it: before temporalio 1.36.1, it made the next local calls for real."""
+"""For queries to a saga's own workflow. After a termination its recovery knows more."""
 
 
 _GATEWAY = "GatewaySaga"
@@ -291,11 +289,7 @@ def deciding_run(
 
 def final_state(saga: WorkflowExecutionDescription, recovery: WorkflowExecutionDescription | None) -> SagaState | None:
     """A saga's state after its newest run, or after the recovery that followed it."""
-    last = deciding_run(saga, recovery)
-    state = last.typed_search_attributes.get(SAGA_STATE)
-    if state is None and last.workflow_type == PLANNED_SAGA and last.status is not WorkflowExecutionStatus.COMPLETED:
-        # Closed in its first workflow task, in which it may have made local calls.
-        return SagaState.OPEN
+    state = deciding_run(saga, recovery).typed_search_attributes.get(SAGA_STATE)
     return SagaState(state) if state else None
 
 

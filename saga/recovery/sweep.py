@@ -11,7 +11,6 @@ from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.closed import closed_sagas_of
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.search_attributes import SAGA_STATE
-from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import UNFINISHED, SagaState
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.model.workflow_ids import saga_id_of, workflow_ids_of
@@ -52,11 +51,8 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
     """
     began = datetime.now(UTC)
     unfinished = f"SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))}) AND ExecutionStatus != 'Running'"
-    closed_early = "ExecutionStatus IN ('Terminated', 'TimedOut')"
-    cut_off = f"SagaState IS NOT NULL AND {closed_early}"
-    # A plan's workflow publishes its state with its first workflow task, and may have made local calls in it.
-    in_first_task = f"WorkflowType = {quoted(PLANNED_SAGA)} AND SagaState IS NULL AND {closed_early}"
-    query = f"(({unfinished}) OR ({cut_off}) OR ({in_first_task})) AND {NOT_OF_THE_GATEWAY}"
+    cut_off = "SagaState IS NOT NULL AND ExecutionStatus IN ('Terminated', 'TimedOut')"
+    query = f"(({unfinished}) OR ({cut_off})) AND {NOT_OF_THE_GATEWAY}"
     if look.since is not None:
         query += f" AND CloseTime >= '{look.since.isoformat()}'"
     if look.saga_id is not None:

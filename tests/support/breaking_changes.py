@@ -43,10 +43,11 @@ BREAKS = {
         bundle="committed",
         change=Change(
             file="saga/execution/step_runner.py",
-            old="        if await self._ledger.local_calls.forward(step):\n",
-            new='        if step.tool.name == "send_confirmation":\n'
+            old="    async def _call_forward(self, step: Step) -> None:\n",
+            new="    async def _call_forward(self, step: Step) -> None:\n"
+            '        if step.tool.name == "send_confirmation":\n'
             "            step.outcome, step.result = Outcome.DONE, {}\n"
-            "        if step.outcome is Outcome.DONE or await self._ledger.local_calls.forward(step):\n",
+            "            return\n",
         ),
         command="(send_confirmation)",
         message="the code issues child workflow residuals/golden-committed (ResidualsWorkflow) instead",

@@ -65,14 +65,6 @@ EXECUTOR = {
             ),
         ),
     ),
-    "without deriving calls from the plan": Mutation(
-        f"{_EXECUTION}/test_local_calls.py::test_calls_are_derived_from_the_plan_if_the_saga_is_terminated_before_they_are_recorded[2]",
-        (Change("saga/history/steps.py", "    _add_unrecorded(steps, unrecorded)\n", ""),),
-    ),
-    "without counting lost tasks": Mutation(
-        f"{_EXECUTION}/test_local_calls.py::test_calls_of_a_task_that_a_cancel_discarded_are_undone",
-        (Change("saga/execution/rollback.py", ' or ledger.local_calls.may_have_lost_task("rollback")\n', "\n"),),
-    ),
     "with the undos in forward order": Mutation(
         f"{_EXECUTION}/test_outcomes.py::test_steps_are_undone_in_reverse",
         (Change("saga/execution/rollback.py", "in reversed(later) if", "in later if"),),

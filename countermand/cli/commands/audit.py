@@ -35,17 +35,6 @@ from countermand.saga.recovery.sagas import final_states
 from countermand.settings import Settings
 
 audit = App(name="audit")
-audit.command(
-    "countermand.cli.commands.check_history:check_history",
-    name="check-history",
-    help="""Check that sagas ran as the model of the protocol allows: steps, retries, undos and their order.
-
-    Reads the histories of a saga, its recovery and its revocation from Temporal, or exported ones from files. Exits
-    with 1 at the first event that is not a step of the model.
-
-    Example: countermand audit check-history chat-1a2b3c4d/t1
-    """,
-)
 
 LogLocation = Annotated[
     str | None, Parameter(name="--log", help="SQLite file or database URL. Default: the log that workers write.")

@@ -18,7 +18,7 @@ from countermand.saga.history.closed import read_closed, why_gone
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.history.steps import decode, recorded_steps
-from countermand.saga.history.unrecorded import STEP
+from countermand.saga.model.activity_inputs import STEP
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Effect, Principal
@@ -176,7 +176,7 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
     converter = client.data_converter
     completed = last.workflow_execution_completed_event_attributes
     result = await decode(converter, completed.result, TurnResult) if is_turn and not running else None
-    steps = await recorded_steps(events, converter, tools_of(client))
+    steps = await recorded_steps(events, converter)
     report = result.saga if result else None
     # Pages must not slow down the workers: a saga is asked only for what its history does not have.
     if (

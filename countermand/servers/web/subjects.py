@@ -9,7 +9,6 @@ from temporalio.client import Client
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.id_fields import kind_of
-from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.owners import owner_of_session
 from countermand.servers.web.views import Subject, without_secrets
@@ -48,5 +47,5 @@ async def _steps_backwards(client: Client, saga_id: str) -> AsyncGenerator[Recor
         sagas += [f"{turn[1]}/{turn[2]}{number}" for number in range(int(turn[3]) - 1, 0, -1)[:_EARLIER_TURNS]]
     for saga in sagas:
         if history := await if_found(client.get_workflow_handle(saga).fetch_history()):
-            for step in reversed(await recorded_steps(history.events, client.data_converter, tools_of(client))):
+            for step in reversed(await recorded_steps(history.events, client.data_converter)):
                 yield step

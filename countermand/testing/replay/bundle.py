@@ -47,7 +47,7 @@ class Run(Frozen):
         Raises:
             ToolMissing: A step calls a tool that is not loaded.
         """
-        steps = await recorded_steps(self.as_history().events, pydantic_data_converter, tools)
+        steps = await recorded_steps(self.as_history().events, pydantic_data_converter)
         for step in steps:
             tools.named(step.tool)
         return steps

@@ -5,7 +5,6 @@ import json
 from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import timedelta
-from itertools import takewhile
 
 from pydantic import JsonValue
 from temporalio import activity
@@ -20,12 +19,10 @@ from typing_extensions import override
 from countermand.agents.models.normalize import Thought
 from countermand.agents.turn.think import THINK, ThinkRequest
 from countermand.saga.execution.activities import heartbeats
-from countermand.saga.history.local_markers import LocalMarker, local_marker
 from countermand.saga.history.steps import decode, failure_message, recorded_steps, scheduled_event_id
 from countermand.saga.model.activity_inputs import REFUSED, StepInput, UndoInput
 from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.reports import Compensation
-from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
 from countermand.testing.replay.differences import differences
 
@@ -57,18 +54,12 @@ class Recording:
     cancel_in: tuple[str, str] | None = None
     reason: str = ""
 
-    def as_far_as_recorded(self, undo: UndoInput) -> UndoInput:
-        """An undo that is followed only by those that the recorded activity included: others have their own."""
-        alone = {key for _, key in self.calls}
-        included = takewhile(lambda following: without_execution(following.call.key) not in alone, undo.followed_by)
-        return undo.model_copy(update={"followed_by": tuple(included)})
 
-
-async def read_recording(history: WorkflowHistory, tools: Toolset) -> Recording:
+async def read_recording(history: WorkflowHistory) -> Recording:
     """Read the recording from a history."""
     scheduled: dict[int, HistoryEvent] = {}
     recording = Recording()
-    for step in await recorded_steps(history.events, pydantic_data_converter, tools):
+    for step in await recorded_steps(history.events, pydantic_data_converter):
         if step.compensation is Compensation.DONE:
             recording.landed.add(without_execution(step.call.step_key))
     last: tuple[str, str] | None = None
@@ -81,8 +72,6 @@ async def read_recording(history: WorkflowHistory, tools: Toolset) -> Recording:
             recording.reason = event.workflow_execution_cancel_requested_event_attributes.cause
         elif (start := scheduled.get(scheduled_event_id(event))) is not None:
             await _add(recording, start, event)
-        elif (marker := local_marker(event)) is not None:
-            await _add_local(recording, marker)
     return recording
 
 
@@ -98,17 +87,6 @@ async def _add(recording: Recording, start: HistoryEvent, end: HistoryEvent) -> 
         if done and _LANDED in done[0].data:
             recording.landed.add(call[1])
         recording.calls[call].append(await _end_of(end))
-
-
-async def _add_local(recording: Recording, marker: LocalMarker) -> None:
-    """Add a refused call. After any other failure a regular activity repeated the call."""
-    if marker.failure is None:
-        return
-    details = marker.failure.application_failure_info.details.payloads
-    if marker.failure.application_failure_info.type == REFUSED and details:
-        (given,) = await pydantic_data_converter.decode(details, [StepInput])
-        refused = (REFUSED, await failure_message(pydantic_data_converter, marker.failure))
-        recording.calls[marker.type, without_execution(given.call.key)].append(ActivityEnd(failure=refused))
 
 
 async def _end_of(end: HistoryEvent) -> ActivityEnd:
@@ -148,9 +126,6 @@ class _PlaybackInbound(ActivityInboundInterceptor):
             return _thought(self._recording, given)
         if not isinstance(given, StepInput | UndoInput):
             return await super().execute_activity(input)
-        if isinstance(given, UndoInput):
-            given = self._recording.as_far_as_recorded(given)
-            input.args = [given]
         call = (activity.info().activity_type, without_execution(given.call.key))
         known = self._recording.calls[call]
         end = known.pop(0) if len(known) > 1 else known[0] if known else None
@@ -166,14 +141,14 @@ class _PlaybackInbound(ActivityInboundInterceptor):
             # The undo stays pending, as recorded, and is not retried during this run.
             raise ApplicationError(end.failure[1], type=end.failure[0], next_retry_delay=timedelta(days=1))
         if end.failure is not None:
-            raise _failure(*end.failure, *([given] if activity.info().is_local else []))
+            raise _failure(*end.failure)
         async with heartbeats():
             # Wait for the cancel, which arrives with a heartbeat.
             return await asyncio.Event().wait()
 
 
-def _failure(kind: str, message: str, *details: StepInput | UndoInput) -> ApplicationError:
-    return ApplicationError(message, *details, type=kind, non_retryable=True, category=ApplicationErrorCategory.BENIGN)
+def _failure(kind: str, message: str) -> ApplicationError:
+    return ApplicationError(message, type=kind, non_retryable=True, category=ApplicationErrorCategory.BENIGN)
 
 
 def _thought(recording: Recording, request: ThinkRequest) -> Thought:

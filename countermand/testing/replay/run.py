@@ -66,7 +66,7 @@ async def run(
     args: list[JsonValue] = await pydantic_data_converter.decode(given)
     queue, others = _queues(history)
     async with temporal_local(CountermandPlugin(tools)) as client:
-        playback = Playback(await read_recording(history, tools))
+        playback = Playback(await read_recording(history))
         async with AsyncExitStack() as stack:
             for name in (queue, *others):
                 worker = Worker(client, task_queue=name, workflows=workflows, interceptors=[playback])
@@ -76,7 +76,7 @@ async def run(
                 # A workflow may fail after its rollback; the report is available either way.
                 await saga.result()
             report: SagaReport = await saga.query("countermand.status", result_type=SagaReport)
-        current = await recorded_steps((await saga.fetch_history()).events, pydantic_data_converter, tools)
+        current = await recorded_steps((await saga.fetch_history()).events, pydantic_data_converter)
     return RerunResult(saga=report, differences=tuple(_compare(recorded, current)))
 
 

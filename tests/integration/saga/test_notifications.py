@@ -15,6 +15,7 @@ from countermand.saga.recovery.stuck import StuckCause, stuck_workflows
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
+from tests.support.sagas.histories import check_workflows
 from tests.support.servers.webhooks import webhook
 
 ENTRIES = SagaEntries(saga_id="order-7", entries=(RevokeEntry(seq=1, time=datetime.now(UTC), actor="user"),))
@@ -37,7 +38,7 @@ async def test_an_approval_and_an_audit_backlog_are_sent() -> None:
             await env.client.start_workflow(AuditSaga.run, args=[ENTRIES, None], id=env.new_id(), task_queue="bank")
             await server.sleep(timedelta(minutes=2))
             await until(lambda: hook.has("The audit log can't be written"))
-            await env.replay()
+            await check_workflows(env.client, env.started)
 
 
 async def test_an_append_that_keeps_failing_is_stuck(isolated_env: DemoEnv) -> None:

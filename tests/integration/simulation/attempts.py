@@ -7,7 +7,6 @@ from datetime import datetime, timedelta
 from functools import cache
 from typing import Any, get_type_hints
 
-from temporalio import activity
 from temporalio.api.common.v1 import Payload
 from temporalio.api.failure.v1 import Failure
 from temporalio.bridge.proto.activity_result import ActivityResolution, Cancellation, Success
@@ -27,12 +26,6 @@ _FAILURES = CONVERTER.failure_converter
 Activities = dict[str, Callable[..., Any]]
 
 
-def by_name(activities: Sequence[Callable[..., Any]]) -> Activities:
-    """The activities by the names that Temporal knows them by."""
-    names = (activity._Definition.must_from_callable(one).name for one in activities)  # pyright: ignore[reportPrivateUsage]
-    return {name or "": one for name, one in zip(names, activities, strict=True)}
-
-
 class Attempt:
     """A running attempt; ``ended`` is how it ends. It may run on after the server has given it up.
 
@@ -43,7 +36,6 @@ class Attempt:
         scheduled: When the activity was scheduled, which may have been several attempts ago.
         number: Which attempt it is, from 1.
         time_limit: The activity's start-to-close.
-        local: Whether it is a local activity.
         heartbeat: Called for each heartbeat.
     """
 
@@ -56,14 +48,12 @@ class Attempt:
         scheduled: datetime,
         number: int = 1,
         time_limit: timedelta,
-        local: bool = False,
         heartbeat: Callable[[], None] = lambda: None,
     ) -> None:
         self._environment = ActivityEnvironment(client)
         self._environment.info = dataclasses.replace(
             self._environment.info,
             attempt=number,
-            is_local=local,
             scheduled_time=scheduled,
             started_time=now(),
             start_to_close_timeout=time_limit,

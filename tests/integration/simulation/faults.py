@@ -59,10 +59,6 @@ class Faults:
         """Whether the server loses contact with a worker while it runs the next task."""
         return self._draw.random() < self._workers
 
-    def turns_until_lost(self) -> int | None:
-        """After how many turns of a workflow task its worker is lost; None if it is not."""
-        return self._draw.randint(1, 4) if self.worker_lost() else None
-
     def killed(self) -> bool:
         """Whether a lost worker was killed. If not, it was only slow, or cut off, and continues."""
         return self._draw.random() < 0.5

@@ -2,7 +2,7 @@
 
 from random import Random
 
-from countermand import Plan, PlannedStep, SagaOptions
+from countermand import Plan, PlannedStep
 from tests.integration.simulation.tools import NOTIFY, OUTBOX, REVERSIBLE, TOOLS
 
 
@@ -15,7 +15,7 @@ def random_plan(draw: Random) -> Plan:
         groups.append(tuple(_step(draw, before) for _ in range(draw.choice((1, 1, 1, 2, 3)))))
     if draw.random() < 0.2:
         groups[-1] = (*groups[-1], PlannedStep(tool=NOTIFY.name))
-    return Plan(steps=tuple(groups), options=SagaOptions(fast_path=draw.random() < 0.7))
+    return Plan(steps=tuple(groups))
 
 
 def _step(draw: Random, before: list[int]) -> PlannedStep:

@@ -4,10 +4,9 @@ import asyncio
 from collections.abc import Sequence
 from random import Random
 
-from temporalio import activity
 from temporalio.api.common.v1 import Payload
 from temporalio.api.history.v1 import HistoryEvent
-from temporalio.bridge.proto.workflow_commands import ScheduleActivity, ScheduleLocalActivity
+from temporalio.bridge.proto.workflow_commands import ScheduleActivity
 from temporalio.client import (
     Client,
     DescribeWorkflowInput,
@@ -21,14 +20,11 @@ from typing_extensions import override
 from countermand import Plan, SagaReport
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.residuals import ResidualsReport
-from countermand.saga.execution.slim_steps import slim
-from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.plan import PLANNED_SAGA
 from countermand.saga.model.reports import Compensation, ResidualStatus, SagaState
-from countermand.testing.proofs.history import check_history
 from tests.integration.simulation.activities import RegularActivity
-from tests.integration.simulation.attempts import CONVERTER, Attempt, by_name
-from tests.integration.simulation.clock import VirtualTimeLoop, now
+from tests.integration.simulation.attempts import CONVERTER
+from tests.integration.simulation.clock import VirtualTimeLoop
 from tests.integration.simulation.faults import Faults
 from tests.integration.simulation.plans import random_plan
 from tests.integration.simulation.providers import Providers, providers
@@ -36,6 +32,7 @@ from tests.integration.simulation.server import Server
 from tests.integration.simulation.tools import REFUSES_UNDOS, TOOLS
 from tests.integration.simulation.worker import Workers
 from tests.integration.simulation.workflow import replayed
+from tests.protocol.history import check_history
 from tests.support.sagas.invariants import Judge
 from tests.support.sagas.scripted_saga import Do, Script
 
@@ -113,23 +110,11 @@ async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tup
     # It never connects: activities only read its settings.
     client = await Client.connect("simulated", lazy=True, data_converter=CONVERTER, interceptors=[_Offline()])
 
-    @activity.defn(name="steps_of_all_runs")
-    async def steps_of_all_runs(_saga_id: str) -> tuple[RecordedStep, ...]:
-        # The executor's own activity reads the history through the client.
-        return slim(await recorded_steps(server.history.events, CONVERTER, TOOLS))
-
-    activities = {**_ACTIVITIES, **by_name([steps_of_all_runs])}
-
     def regular(command: ScheduleActivity) -> RegularActivity:
-        return RegularActivity(command, activities, client, faults)
-
-    def local(command: ScheduleLocalActivity) -> Attempt:
-        limit = command.start_to_close_timeout.ToTimedelta()
-        function = activities[command.activity_type]
-        return Attempt(client, function, command.arguments, scheduled=now(), time_limit=limit, local=True)
+        return RegularActivity(command, _ACTIVITIES, client, faults)
 
     def start(workflow_id: str, workflow_type: str, arguments: Sequence[Payload]) -> tuple[Server, Workers]:
-        workers = Workers(workflow_id, local, faults)
+        workers = Workers(workflow_id, faults)
         started = Server(faults, regular, lambda task: workers.run(started, task))
         started.start(workflow_id, workflow_type, arguments)
         return started, workers

@@ -12,7 +12,6 @@ from temporalio.api.enums.v1 import EventType
 from temporalio.api.history.v1 import (
     ActivityTaskScheduledEventAttributes,
     HistoryEvent,
-    MarkerRecordedEventAttributes,
     UpsertWorkflowSearchAttributesEventAttributes,
     WorkflowExecutionStartedEventAttributes,
 )
@@ -35,7 +34,7 @@ from temporalio.bridge.proto.workflow_commands import (
 from tests.integration.simulation.activities import RegularActivity, as_activity_error, closing_event
 from tests.integration.simulation.faults import Faults
 from tests.integration.simulation.history import History
-from tests.integration.simulation.tasks import RUN_ID, Command, Turn, WorkflowTask
+from tests.integration.simulation.tasks import RUN_ID, Turn, WorkflowTask
 
 TASK_TIMEOUT = 10.0
 """Seconds after which a workflow task is run again: Temporal's default."""
@@ -91,7 +90,7 @@ class Server:
             job = WorkflowActivationJob(cancel_workflow=CancelWorkflow(reason="changed my mind"))
             self._happen(HistoryEvent(event_type=EventType.EVENT_TYPE_WORKFLOW_EXECUTION_CANCEL_REQUESTED), job)
 
-    def complete(self, task: WorkflowTask, turns: Sequence[Turn], commands: Sequence[Command]) -> bool:
+    def complete(self, task: WorkflowTask, turns: Sequence[Turn], commands: Sequence[WorkflowCommand]) -> bool:
         """Complete a workflow task, and return whether the server accepts that."""
         if task is not self._running:
             return False
@@ -103,11 +102,7 @@ class Server:
         self.history.news.clear()
         self._write(EventType.EVENT_TYPE_WORKFLOW_TASK_COMPLETED)
         for command in commands:
-            if isinstance(command, MarkerRecordedEventAttributes):
-                marker = EventType.EVENT_TYPE_MARKER_RECORDED
-                self.history.write(HistoryEvent(event_type=marker, marker_recorded_event_attributes=command))
-            else:
-                self._carry_out(command)
+            self._carry_out(command)
         self.history.release()
         self._schedule_task()
         return True
@@ -241,6 +236,6 @@ class Server:
             self._happen(closing_event(scheduled, result), job)
 
 
-def _closes(commands: Sequence[Command]) -> bool:
+def _closes(commands: Sequence[WorkflowCommand]) -> bool:
     """Whether a workflow task would complete the workflow."""
-    return any(isinstance(one, WorkflowCommand) and one.HasField("complete_workflow_execution") for one in commands)
+    return any(one.HasField("complete_workflow_execution") for one in commands)

@@ -3,14 +3,10 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from temporalio.api.history.v1 import MarkerRecordedEventAttributes
 from temporalio.bridge.proto.workflow_activation import WorkflowActivation, WorkflowActivationJob
 from temporalio.bridge.proto.workflow_commands import WorkflowCommand
 
 RUN_ID = "run-0123abcd"
-
-Command = WorkflowCommand | MarkerRecordedEventAttributes
-"""What a worker asks of the server: a workflow's command, or to record a local activity."""
 
 
 @dataclass(frozen=True)

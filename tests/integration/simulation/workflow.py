@@ -72,7 +72,6 @@ class CachedWorkflow:
                 randomness_seed=0,
                 extern_functions={
                     "__temporal_get_metric_meter": lambda: MetricMeter.noop,
-                    "__temporal_assert_local_activity_valid": _any_activity,
                     "__countermand_tools": lambda: TOOLS,
                 },
                 disable_eager_activity_execution=True,
@@ -105,26 +104,15 @@ class CachedWorkflow:
         self.activate(WorkflowActivation(jobs=[WorkflowActivationJob(remove_from_cache=RemoveFromCache())]))
 
 
-def _any_activity(_name: str) -> None:
-    """Accept a local activity of any name."""
-
-
 def replayed(workflow_id: str, turns: Sequence[Turn]) -> CachedWorkflow:
     """The workflow after these turns, rebuilt from its history. It must answer with the same commands again."""
     made = CachedWorkflow(workflow_id)
-    local: set[int] = set()
     for turn in turns:
         activation = WorkflowActivation()
         activation.CopyFrom(turn.activation)
         activation.is_replaying = True
-        for job in activation.jobs:
-            resolved = job.resolve_activity
-            if resolved.seq in local and resolved.result.HasField("failed"):
-                # The marker of a local activity has only the cause of its failure.
-                resolved.result.failed.failure.CopyFrom(resolved.result.failed.failure.cause)
         for patch in (one.set_patch_marker for one in turn.commands if one.HasField("set_patch_marker")):
             activation.jobs.add(notify_has_patch=NotifyHasPatch(patch_id=patch.patch_id))
         again = made.activate(activation).commands
         assert list(again) == list(turn.commands), f"a replay differs:\n{turn.commands}\n---\n{again}"
-        local |= {one.schedule_local_activity.seq for one in again if one.HasField("schedule_local_activity")}
     return made

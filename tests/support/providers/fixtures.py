@@ -1,13 +1,17 @@
 """pytest fixtures that add the world to those of ``countermand.testing.plugin``."""
 
+import uuid
 from collections.abc import AsyncGenerator
 
 import pytest
+from temporalio.client import Client
 
 from countermand.demo.client import providers_at
 from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.demo.world.server import serve_world
-from countermand.testing.env import SagaEnv
+from countermand.runtime.worker import build_worker
+from countermand.testing.env import SagaEnv, replay_all
+from tests.support.sagas.histories import check_protocol
 
 
 @pytest.fixture(scope="session")
@@ -31,12 +35,19 @@ async def providers(world: WorldUnderTest) -> AsyncGenerator[WorldUnderTest]:
 
 
 @pytest.fixture
-def saga_env(providers: WorldUnderTest, saga_env: SagaEnv) -> DemoEnv:
-    """The plugin's ``saga_env``, with the world."""
-    return DemoEnv(**vars(saga_env), world=providers)
+async def saga_env(providers: WorldUnderTest, temporal_local: Client) -> AsyncGenerator[DemoEnv]:
+    """Like the plugin's ``saga_env``, with the world. Its histories are checked against the protocol's model too."""
+    queue = f"test-{uuid.uuid4().hex[:12]}"
+    async with build_worker(temporal_local, task_queue=queue):
+        yield DemoEnv(client=temporal_local, task_queue=queue, world=providers)
+    await check_protocol(temporal_local, await replay_all(temporal_local, queue))
 
 
 @pytest.fixture
-def skipping_env(providers: WorldUnderTest, skipping_env: SagaEnv) -> DemoEnv:
-    """The plugin's ``skipping_env``, with the world."""
-    return DemoEnv(**vars(skipping_env), world=providers)
+async def skipping_env(providers: WorldUnderTest, skipping_env: SagaEnv) -> AsyncGenerator[DemoEnv]:
+    """The plugin's ``skipping_env``, with the world and the check of the protocol."""
+    yield DemoEnv(**vars(skipping_env), world=providers)
+    client = skipping_env.client
+    await check_protocol(
+        client, [await client.get_workflow_handle(id_).fetch_history() for id_ in skipping_env.started]
+    )

@@ -11,15 +11,15 @@ from functools import partial
 from temporalio.client import Client, WorkflowHandle
 from temporalio.worker import Worker
 
-from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport
+from countermand import SagaReport
 from countermand.demo.client import providers_at
 from countermand.demo.testing import WorldUnderTest
 from countermand.operations import settled
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Frozen
-from countermand.testing.env import replay_workflows
 from tests.support.providers.faulty_tools import CallFault, CallFaults
 from tests.support.sagas import hand_written
+from tests.support.sagas.histories import check_workflows
 from tests.support.sagas.invariants import ENDS_WITHIN, Judge
 from tests.support.sagas.moments import Act, recorded_moments
 from tests.support.sagas.scripted_saga import Do, Script, ScriptedSaga, UndoTo
@@ -90,17 +90,6 @@ class SagaRunner:
         """Like ``run``."""
         return await self._run(ScriptedSaga, script, judged_as=script, cancel_at=cancel_at, acts=acts)
 
-    async def run_plan(
-        self,
-        *actions: Call | tuple[Call, ...],
-        cancel_at: tuple[str | int, ...] = (),
-        acts: dict[str, Act] | None = None,
-    ) -> FinishedSaga:
-        """Run the calls as a ``PlannedSaga`` whose first attempts are local activities."""
-        return await self._run(
-            PlannedSaga, local_plan(*actions), judged_as=self.script(*actions), cancel_at=cancel_at, acts=acts
-        )
-
     async def run_workflow(self, hand_written: type, *args: object, cancel_at: tuple[str, ...] = ()) -> FinishedSaga:
         """Run a hand-written workflow that returns its saga's report."""
         return await self._run(hand_written, *args, judged_as=Script(actions=(), careless=True), cancel_at=cancel_at)
@@ -156,7 +145,7 @@ class SagaRunner:
 
     async def replay(self) -> None:
         """Replay the histories of all workflows started since the last call, without the cache."""
-        await replay_workflows(self.client, [self.started.pop() for _ in range(len(self.started))], WORKFLOWS)
+        await check_workflows(self.client, [self.started.pop() for _ in range(len(self.started))], WORKFLOWS)
 
 
 @asynccontextmanager
@@ -167,15 +156,6 @@ async def saga_runner(client: Client, world: WorldUnderTest) -> AsyncGenerator[S
     async with providers_at(world.url), runner.worker():
         yield runner
     await runner.replay()
-
-
-def local_plan(*actions: Call | tuple[Call, ...]) -> Plan:
-    """The calls as a plan whose first attempts are local activities."""
-    groups = [(one,) if isinstance(one, Call) else one for one in actions]
-    steps = [
-        tuple(PlannedStep(tool=one.tool, args=one.faults.model_dump(mode="json")) for one in group) for group in groups
-    ]
-    return Plan(steps=tuple(steps), options=SagaOptions(fast_path=True))
 
 
 def _action(action: Action) -> Do | UndoTo:

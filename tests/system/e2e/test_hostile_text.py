@@ -45,7 +45,6 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
         yield "approvals", "grant", HOSTILE, "--by", "me", *more
         yield "approvals", "refuse", HOSTILE, "--reason", HOSTILE, "--by", "me", *more
         yield "audit", "show", HOSTILE, *more
-        yield "audit", "check-history", HOSTILE, *more
         yield "agents", "show", "--team", HOSTILE, *more
         yield "drill", HOSTILE, *more
         yield "replay", "record", saga, "-o", bundle, *more

@@ -26,7 +26,7 @@ async def main():
         async with Worker(client, task_queue="traced"):
             env = SagaEnv(client, "traced")
             await (await env.start_turn(TEXT)).result()
-        await env.replay()
+        await check_workflows(env.client, env.started)
     get_cached_client().flush()
 
 asyncio.run(main())

@@ -30,12 +30,13 @@ from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import final_states
 from countermand.saga.recovery.sweep import SweepInput, sweep
-from countermand.testing.env import Talk, replay_workflows
+from countermand.testing.env import Talk
 from countermand.testing.waiting import until
 from tests.support.audit.audited_sagas import audited_sagas, entries_of, in_the_log
 from tests.support.models.cashier import PARTIAL_ORDERS
 from tests.support.models.chat_orders import BYE, QUOTE, calls
 from tests.support.sagas.approvals import wait_for_approvals
+from tests.support.sagas.histories import check_workflows
 from tests.support.sagas.planned_orders import ORDER_PLAN, ROUTE
 
 ORDER_TEXT = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers, tok_visa"
@@ -242,7 +243,7 @@ async def test_a_chat_is_audited_without_asking_for_it_and_replays_without_a_log
     entries = await in_the_log(folder, result.saga.id, SagaState.COMMITTED)
 
     assert "capture_payment" in [entry.tool for entry in entries if entry.kind == "step"]
-    await replay_workflows(audited.client, [result.saga.id])
+    await check_workflows(audited.client, [result.saga.id])
 
 
 class _TerminatesBeforeAppend(ActivityInboundInterceptor):

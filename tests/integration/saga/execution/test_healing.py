@@ -42,6 +42,7 @@ from countermand.testing import servers
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.models.chat_orders import calls
+from tests.support.sagas.histories import check_workflows
 from tests.support.served_tools import served
 from tests.support.servers.webhooks import webhook
 
@@ -88,7 +89,7 @@ async def skipping(bank: Bank, *urls: str) -> AsyncGenerator[tuple[SagaEnv, Work
         env = SagaEnv(client=server.client, task_queue="bank", visibility=False)
         async with build_worker(env.client, task_queue=env.task_queue):
             yield env, server
-        await env.replay()
+        await check_workflows(env.client, env.started)
 
 
 @pytest.mark.parametrize("outage", [timedelta(seconds=10), timedelta(minutes=10), timedelta(hours=6)], ids=str)

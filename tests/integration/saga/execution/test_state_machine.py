@@ -73,25 +73,3 @@ async def test_every_saga_ends_whole_whatever_happens(runner: SagaRunner, script
         if isinstance(finished, BaseException):
             raise finished
     await runner.replay()
-
-
-@st.composite
-def local_plans(draw: st.DrawFn) -> list[Call | tuple[Call, ...]]:
-    """Groups of steps; a mail, if any, in the last group."""
-    found: list[Call | tuple[Call, ...]] = [*draw(st.lists(groups, min_size=1, max_size=3))]
-    if draw(st.integers(0, 3)) == 0:
-        found.append((*draw(st.lists(calls, max_size=1)), draw(mails)))
-    return found
-
-
-@settings(max_examples=EXAMPLES)
-@given(scripts=st.lists(st.tuples(local_plans(), cancels), min_size=CONCURRENT, max_size=CONCURRENT))
-async def test_every_plan_with_local_calls_ends_whole(
-    runner: SagaRunner, scripts: list[tuple[list[Call | tuple[Call, ...]], tuple[int, ...]]]
-) -> None:
-    await runner.world.reset()
-    runs = [runner.run_plan(*actions, cancel_at=at) for actions, at in scripts]
-    for finished in await asyncio.gather(*runs, return_exceptions=True):
-        if isinstance(finished, BaseException):
-            raise finished
-    await runner.replay()

@@ -9,11 +9,11 @@ import pytest
 from countermand import Limit, Limits, Policy, Principal, SagaState
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallRequest, OpenTransaction
-from countermand.testing.env import replay_workflows
 from tests.support.mcp.gateways import Gateway, call
 from tests.support.providers.bank import booked
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.entry_points import EntryPoints
+from tests.support.sagas.histories import check_workflows
 
 Open = Callable[..., DrivenTransaction]
 
@@ -25,7 +25,7 @@ async def opened(entry_points: EntryPoints, account: str) -> AsyncGenerator[Open
         return DrivenTransaction(entry_points.client, account, start, task_queue=entry_points.queue)
 
     yield handle
-    await replay_workflows(entry_points.client, [account])
+    await check_workflows(entry_points.client, [account])
 
 
 def debit(account: str, amount: int) -> CallRequest:

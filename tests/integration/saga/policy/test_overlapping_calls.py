@@ -10,10 +10,10 @@ from temporalio.worker import Worker
 
 from countermand import Limit, Limits, Money, Policy, transaction
 from countermand.saga.recovery.sagas import read_report
-from countermand.testing.env import replay_workflows
 from countermand.testing.waiting import until
 from tests.support.providers.bank import BANK, DECLINED, Posting, booked
 from tests.support.sagas.entry_points import EntryPoints
+from tests.support.sagas.histories import check_workflows
 
 Calls = list[tuple[str, int]]
 Start = Callable[[Calls], Awaitable[WorkflowHandle["Concurrent", None]]]
@@ -46,7 +46,7 @@ async def start(entry_points: EntryPoints, account: str) -> AsyncGenerator[Start
     client = entry_points.client
     async with Worker(client, task_queue=account, workflows=[Concurrent]):
         yield lambda calls: client.start_workflow(Concurrent.run, calls, id=account, task_queue=account)
-    await replay_workflows(client, [account], [Concurrent])
+    await check_workflows(client, [account], [Concurrent])
 
 
 @pytest.mark.parametrize(

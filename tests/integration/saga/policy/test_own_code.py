@@ -80,7 +80,7 @@ async def test_a_plan_keeps_its_numbers_under_a_daily_limit(entry_points: EntryP
         id=account, groups=in_turn(account, "debit", "get_voucher"), policy=Policy(limits=Limits(day=Limit(count=2)))
     )
     redeem = PlannedStep(tool="debit", args={"account": account}, results={"voucher": (2, "code")})
-    plan = job.plan().model_copy(update={"steps": (*job.plan().steps, redeem), "options": SagaOptions(fast_path=True)})
+    plan = job.plan().model_copy(update={"steps": (*job.plan().steps, redeem)})
 
     report = await (await start(entry_points, account, plan)).result()
 
@@ -126,7 +126,7 @@ async def test_a_call_its_probe_and_its_revocation_get_the_principal(entry_point
 
 async def test_the_undo_of_a_recovery_gets_the_principal(entry_points: EntryPoints, account: str) -> None:
     job = Job(id=account, groups=in_turn(account, "debit", "wire"))
-    handle = await start(entry_points, account, job.plan().model_copy(update={"options": SagaOptions(fast_path=True)}))
+    handle = await start(entry_points, account, job.plan())
     await wait_for_approvals(handle)
 
     await handle.terminate()

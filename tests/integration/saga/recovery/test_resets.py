@@ -1,4 +1,4 @@
-"""Resets at the worst moment. The model of the protocol (``countermand/testing/proofs/``) found these cases."""
+"""Resets at the worst moment. The model of the protocol (``tests/protocol/``) found these cases."""
 
 import asyncio
 from typing import Any

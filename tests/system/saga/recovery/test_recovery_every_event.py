@@ -10,7 +10,7 @@ import pytest
 from temporalio.client import WorkflowExecutionStatus, WorkflowHandle
 from temporalio.service import RPCError
 
-from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport, SagaState
+from countermand import Plan, PlannedSaga, PlannedStep, SagaReport, SagaState
 from countermand.demo.testing import DemoEnv
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.history.ledgers import describe_workflow
@@ -34,16 +34,16 @@ SLOW_CALL_S = 0.4
 """How long a slow call takes; its effect comes at the end of it."""
 
 
-async def begin_committed(env: DemoEnv, *, local: bool = False) -> Handle:
+async def begin_committed(env: DemoEnv) -> Handle:
     saga_id = env.new_id("order")
-    plan = Plan(steps=order_plan(f"{saga_id}.example.dev"), options=SagaOptions(fast_path=local))
+    plan = Plan(steps=order_plan(f"{saga_id}.example.dev"))
     return await env.client.start_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=env.task_queue)
 
 
-async def begin_compensated(env: DemoEnv, *, local: bool = False) -> Handle:
+async def begin_compensated(env: DemoEnv) -> Handle:
     saga_id = env.new_id("order")
     await env.world.fault("payments.capture", "decline", key=f"{saga_id}:{CAPTURE}")
-    plan = Plan(steps=order_plan(f"{saga_id}.example.dev"), options=SagaOptions(fast_path=local))
+    plan = Plan(steps=order_plan(f"{saga_id}.example.dev"))
     return await env.client.start_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=env.task_queue)
 
 
@@ -52,10 +52,6 @@ async def begin_cancelled(env: DemoEnv) -> Handle:
     await events_reached(handle, 30)
     await handle.cancel()
     return handle
-
-
-begin_local_committed = partial(begin_committed, local=True)
-begin_local_compensated = partial(begin_compensated, local=True)
 
 
 async def events_reached(handle: Handle, index: int) -> None:
@@ -115,10 +111,8 @@ async def assert_ledger_agrees(env: DemoEnv, ends: Iterable[tuple[str, SagaState
         (begin_committed, 1),
         (begin_compensated, 1),
         (begin_cancelled, 30),
-        (begin_local_committed, 1),
-        (begin_local_compensated, 1),
     ],
-    ids=["committed", "compensated", "cancelled", "committed locally", "compensated locally"],
+    ids=["committed", "compensated", "cancelled"],
 )
 async def test_a_saga_terminated_after_any_event_ends_without_effects_or_committed(
     saga_env: DemoEnv, begin: Begin, first: int, full: bool
@@ -169,10 +163,8 @@ async def test_residuals_are_held_wherever_the_workflow_is_terminated(saga_env: 
         (begin_committed, SagaState.COMMITTED),
         (begin_compensated, SagaState.COMPENSATED),
         (begin_cancelled, SagaState.COMPENSATED),
-        (begin_local_committed, SagaState.COMMITTED),
-        (begin_local_compensated, SagaState.COMPENSATED),
     ],
-    ids=["committed", "compensated", "cancelled", "committed locally", "compensated locally"],
+    ids=["committed", "compensated", "cancelled"],
 )
 async def test_a_saga_reset_to_any_workflow_task_ends_as_before(
     saga_env: DemoEnv, begin: Begin, end: SagaState, full: bool

@@ -60,24 +60,12 @@ async def test_a_lost_response_is_lost_again_after_the_effect() -> None:
     assert [line.step_no for line in result.ledger if line.direction == "undo"] == [3, 2]
 
 
-async def test_a_refused_local_call_is_refused_again(saga_env: DemoEnv) -> None:
-    await saga_env.world.fault("payments.authorize", "decline")
-    env = dataclasses.replace(saga_env, fast_path=True)
-    recorded = await env.run_plan(*ORDER_PLAN)
-
-    result = await run_in_world(await record(env.client, recorded.id), SHARED)
-
-    assert recorded.state is result.saga.state is SagaState.COMPENSATED
-    assert not result.differences
-
-
-async def test_an_undo_that_failed_after_a_quick_one_fails_again(saga_env: DemoEnv) -> None:
+async def test_an_undo_that_failed_fails_again(saga_env: DemoEnv) -> None:
     await saga_env.world.fault("payments.capture", "decline")
     await saga_env.world.fault("inventory.release", "decline")
-    env = dataclasses.replace(saga_env, fast_path=True)
-    recorded = await env.run_plan(*ORDER_PLAN)
+    recorded = await saga_env.run_plan(*ORDER_PLAN)
 
-    result = await run_in_world(await record(env.client, recorded.id), SHARED)
+    result = await run_in_world(await record(saga_env.client, recorded.id), SHARED)
 
     assert recorded.state is result.saga.state is SagaState.NEEDS_ATTENTION
     assert not result.differences

@@ -2,15 +2,14 @@
 
 from typing import Literal, NamedTuple
 
-Tool = Literal["fenced", "unfenced", "optional", "irreversible", "local"]
+Tool = Literal["fenced", "unfenced", "optional", "irreversible"]
 """What a step calls.
 
 ``fenced``: a provider that rejects a call which arrives after its undo. ``unfenced``: one that may accept it.
-``optional``: a fenced call that is allowed to fail. ``irreversible``: a call without an undo. ``local``: a fenced call
-of a fixed plan, first made as a local activity, which the history records only later.
+``optional``: a fenced call that is allowed to fail. ``irreversible``: a call without an undo.
 """
 
-Call = Literal["", "local", "sent", "sent again", "done", "refused", "unknown"]
+Call = Literal["", "sent", "sent again", "done", "refused", "unknown"]
 """A step's forward call, as a ledger has it; empty if it was not made."""
 
 Undo = Literal["", "due", "due again", "sent", "alone", "done", "failed", "residual", "given up"]
@@ -31,7 +30,7 @@ the workflow that holds them; then they are ``held``. ``lost``: it was terminate
 while it needed attention.
 """
 
-SENT = frozenset({"local", "sent", "sent again", "alone"})
+SENT = frozenset({"sent", "sent again", "alone"})
 """Calls and undos whose answer a workflow waits for."""
 
 IN_ORDER = frozenset({"due", "due again", "sent"})
@@ -68,14 +67,12 @@ class Run(NamedTuple):
         steps: Its ledger.
         cancelled: A cancel was delivered. The workflow's own code may have swallowed it.
         reset: The saga was reset: this run continues from an earlier point, or belongs to the time before.
-        task_lost: A worker was lost in a workflow task in which it made local calls.
     """
 
     state: RunState = ""
     steps: Ledger = ()
     cancelled: bool = False
     reset: bool = False
-    task_lost: bool = False
 
 
 class Effect(NamedTuple):
@@ -99,7 +96,7 @@ class Effect(NamedTuple):
         return self.made > self.undone
 
 
-Request = tuple[int, Literal["call", "undo", "undo next"]]
+Request = tuple[int, Literal["call", "undo"]]
 
 
 class State(NamedTuple):
@@ -109,7 +106,7 @@ class State(NamedTuple):
         tools: What each step calls. It never changes.
         faults: How many more faults and interventions may happen.
         saga: The newest run of the saga's workflow, in its worker's memory.
-        history: The same run as Temporal has recorded it: without the latest local calls.
+        history: The same run as Temporal has recorded it. It differs only if a call is sent before it is recorded.
         recovery: The newest run of ``recover/<saga id>``.
         revocation: The newest run of ``revoke/<saga id>``.
         earlier: What the runs before these did.

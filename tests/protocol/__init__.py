@@ -3,5 +3,5 @@
 Read it in this order: ``state`` has the variables, ``executor`` what the saga executor decides, ``workflows`` what
 happens without a fault, ``faults`` what may go wrong, ``providers`` what a provider does with a request, and
 ``invariants`` what must be true in every state. ``rules`` names the function that enforces each rule in the real code.
-``search`` checks all states: ``python -m countermand.testing.proofs``.
+``search`` checks all states: ``python -m tests.protocol``.
 """

@@ -5,11 +5,11 @@ from operator import attrgetter
 
 import pytest
 
-from countermand.testing.proofs import waits
-from countermand.testing.proofs.attempts import PROVIDERS, Mistake, Provider, violations
-from countermand.testing.proofs.rules import Rule
-from countermand.testing.proofs.search import Bounds
-from countermand.testing.proofs.tables import check
+from tests.protocol import waits
+from tests.protocol.attempts import PROVIDERS, Mistake, Provider, violations
+from tests.protocol.rules import Rule
+from tests.protocol.search import Bounds
+from tests.protocol.tables import check
 
 
 @pytest.mark.parametrize("rule", Rule, ids=attrgetter("name"))

@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator
 
-from countermand.testing.proofs.rules import ALL_RULES, Rule
-from countermand.testing.proofs.search import Bounds, Result, search
+from tests.protocol.rules import ALL_RULES, Rule
+from tests.protocol.search import Bounds, Result, search
 
 SMALL = (Bounds(steps=1, faults=3), Bounds(steps=2, faults=1))
 """Checked in CI."""

@@ -3,8 +3,8 @@
 I10, every saga ends, is not about a single state: ``search`` checks it.
 """
 
-from countermand.testing.proofs.state import RUNNING, Effect, Run, State, Step, Tool
-from countermand.testing.proofs.workflows import needs_recovery
+from tests.protocol.state import RUNNING, Effect, Run, State, Step, Tool
+from tests.protocol.workflows import needs_recovery
 
 
 def closing_run(state: State) -> Run | None:

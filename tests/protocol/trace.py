@@ -7,9 +7,9 @@ what the model does not allow.
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
-from countermand.testing.proofs import executor
-from countermand.testing.proofs.rules import ALL_RULES
-from countermand.testing.proofs.state import IN_ORDER, SENT, Call, Ledger, Run, RunState, Tool
+from tests.protocol import executor
+from tests.protocol.rules import ALL_RULES
+from tests.protocol.state import IN_ORDER, SENT, Call, Ledger, Run, RunState, Tool
 
 _ENDED = frozenset({"committed", "compensated", "needs attention", "held"})
 
@@ -49,8 +49,7 @@ class Trace:
             if run.steps[no].call in SENT:
                 yield executor.answered(run, self._tools, no, outcome)
                 if outcome == "refused":
-                    # A concurrent step failed, and the workflow stopped this call before it read the answer. The state
-                    # remains open, because the history shows the other local calls of the same group only later.
+                    # A concurrent step failed, and the workflow stopped this call before it read the answer.
                     yield executor.change(run, no, call="unknown")
             if outcome == "unknown":
                 yield run

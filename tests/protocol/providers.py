@@ -1,7 +1,7 @@
 """What a provider does with a request. A tool's contract, which ``countermand tool check`` verifies."""
 
-from countermand.testing.proofs.rules import Rule, Rules
-from countermand.testing.proofs.state import Effect, State
+from tests.protocol.rules import Rule, Rules
+from tests.protocol.state import Effect, State
 
 
 def change(state: State, no: int, effect: Effect) -> State:

@@ -1,17 +1,17 @@
-"""Check the model, and print its tables: ``python -m countermand.testing.proofs [--full] [--write PAGE]``."""
+"""Check the model, and print its tables: ``python -m tests.protocol [--full] [--write PAGE]``."""
 
 import argparse
 from itertools import chain
 from pathlib import Path
 
-from countermand.testing.proofs.tables import LARGE, SMALL, removals, searches
+from tests.protocol.tables import LARGE, SMALL, removals, searches
 
 GENERATED = "<!-- 'make proofs' generates everything below. -->\n"
 
 
 def main() -> None:
     """Check every state of the model within its bounds, and the removal of every rule."""
-    parser = argparse.ArgumentParser(prog="python -m countermand.testing.proofs", description=main.__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.protocol", description=main.__doc__)
     parser.add_argument("--full", action="store_true", help="search within the larger bounds too")
     parser.add_argument("--write", type=Path, metavar="PAGE", help="replace the generated part of this page")
     arguments = parser.parse_args()

@@ -12,12 +12,17 @@ from temporalio.converter import DataConverter
 from countermand.saga.execution.resets import steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.execution.step_locks import LOCK
-from countermand.saga.history.local_markers import LocalMarker, local_marker
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.history.steps import RecordedStep, decode, delivery_in, recorded_steps, scheduled_event_id
-from countermand.saga.history.unrecorded import STEP_ID
 from countermand.saga.locks.table import Answer
-from countermand.saga.model.activity_inputs import REFUSED, ProbeOutput, StepInput, StepOutput, UndoInput, UndoOutput
+from countermand.saga.model.activity_inputs import (
+    REFUSED,
+    STEP_ID,
+    ProbeOutput,
+    StepInput,
+    StepOutput,
+    UndoOutput,
+)
 from countermand.saga.model.pending import step_of
 from countermand.saga.model.reports import Compensation, SagaState
 from countermand.saga.model.tool import AnyTool
@@ -26,9 +31,9 @@ from countermand.saga.model.types import Effect, Frozen, Outcome, ProbeAnswer
 from countermand.saga.policy.reservation import reserve_limit
 from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
 from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSaga
-from countermand.testing.proofs import executor
-from countermand.testing.proofs.state import Call, Ledger, Run, RunState, Step, Tool, Undo
-from countermand.testing.proofs.trace import NotAPath, Trace
+from tests.protocol import executor
+from tests.protocol.state import Call, Ledger, Run, RunState, Step, Tool, Undo
+from tests.protocol.trace import NotAPath, Trace
 
 _EARLIER = steps_of_all_runs.__name__
 _PROBE = ".probe"
@@ -103,9 +108,7 @@ class _Reader:
         self._earlier = earlier
         self._converter = converter
         self._activities: dict[int, tuple[str, int]] = {}
-        self._undone_next: dict[int, list[int]] = {}
         self._pending_undos: set[int] = set()
-        self._repeated: set[int] = set()
         self._independent: set[int] = set()
         self._blind: set[int] = set()
         self._check_failed = False
@@ -121,7 +124,7 @@ class _Reader:
         elif started.workflow_type.name == RevokeSaga.__name__:
             taken_over = (await decode(converter, started.input, RevokeInput)).steps
         earlier = await _steps_of_earlier_runs(events, converter)
-        recorded = [*taken_over, *earlier, *await recorded_steps(events, converter, tools)]
+        recorded = [*taken_over, *earlier, *await recorded_steps(events, converter)]
         optional = started.workflow_type.name in _DRIVEN
         effects: dict[int, Tool] = {
             step.no - 1: "optional" if (optional or step.call.reference) and tool.undo else _kind(tool)
@@ -143,9 +146,6 @@ class _Reader:
 
     async def read(self, event: HistoryEvent) -> None:
         """Read the next event. Raises ``NotAPath``."""
-        if (marker := local_marker(event)) is not None:
-            self._read_local(marker)
-            await self._read_lock(marker)
         match event.event_type:
             case EventType.EVENT_TYPE_ACTIVITY_TASK_SCHEDULED:
                 await self._schedule(event)
@@ -157,6 +157,8 @@ class _Reader:
                     state = _STATES.get(SagaState(json.loads(changed[SAGA_STATE.name].data)))
                     if state is not None and not (self._check_failed and state == "needs attention"):
                         self._trace.entered(state)
+            case EventType.EVENT_TYPE_MARKER_RECORDED:
+                await self._read_lock(event)
             case EventType.EVENT_TYPE_WORKFLOW_EXECUTION_UPDATE_ACCEPTED:
                 await self._read_completion(event)
             case EventType.EVENT_TYPE_WORKFLOW_EXECUTION_CANCEL_REQUESTED:
@@ -178,15 +180,9 @@ class _Reader:
             if step["check"]:
                 # A second check has no place in the order of undos.
                 self._activities[event.event_id] = ("check", no)
-            elif no in self.effects or step["undo"]:
+            elif no in self.effects:
                 self._activities[event.event_id] = ("undo" if step["undo"] else "call", no)
-                if step["undo"]:
-                    if no in self.effects:
-                        self._trace.undoes(no)
-                    given = await decode(self._converter, task.input, UndoInput)
-                    self._undone_next[event.event_id] = [other.call.step_no - 1 for other in given.followed_by]
-                elif no not in self._repeated:
-                    self._trace.called(no)
+                (self._trace.undoes if step["undo"] else self._trace.called)(no)
         elif task.activity_type.name == _EARLIER:
             self._trace.read_earlier(self._earlier)
         elif task.activity_type.name.endswith(_PROBE):
@@ -207,8 +203,7 @@ class _Reader:
             case "check":
                 self._check_failed |= not success
             case "undo":
-                if no in self.effects:
-                    await self._close_undo(no, event, success=success)
+                await self._close_undo(no, event, success=success)
             case "probe" if success:
                 answer = (await decode(self._converter, done.result, ProbeOutput)).answer
                 if answer is not ProbeAnswer.UNKNOWN:
@@ -223,8 +218,6 @@ class _Reader:
             self._trace.undo_pending(no, independent=self._independent, blind=self._blind)
             return
         self._trace.undone(no, success=success, independent=self._independent, blind=self._blind)
-        if success:
-            await self._undo_next(event)
 
     async def _read_completion(self, event: HistoryEvent) -> None:
         if delivery := await delivery_in(event, self._converter):
@@ -235,35 +228,18 @@ class _Reader:
             else:
                 self._trace.probed(no, landed=success)
 
-    async def _undo_next(self, event: HistoryEvent) -> None:
-        """Read the undos of further steps that the same activity made."""
-        output = await decode(self._converter, event.activity_task_completed_event_attributes.result, UndoOutput)
-        for no, _ in zip(self._undone_next[scheduled_event_id(event)], output.followed_by, strict=False):
-            if no in self.effects:
-                self._trace.undoes(no)
-                self._trace.undone(no, success=True)
-
-    async def _read_lock(self, marker: LocalMarker) -> None:
-        """An undo that does not get its locks has failed, without an activity."""
-        if self._only_undoes and marker.id.startswith(LOCK):
-            answers: list[Answer] = await self._converter.decode(marker.result, [Answer])
-            if not answers or answers[0].state != "granted":
-                no = int(marker.id.removeprefix(LOCK)) - 1
-                self._trace.undoes(no)
-                self._trace.undone(no, success=False, independent=self._independent, blind=self._blind)
-
-    def _read_local(self, marker: LocalMarker) -> None:
-        """Read a local activity. If it failed, a regular one repeats it, unless the call was refused or stopped."""
-        step = STEP_ID.match(marker.id)
-        if step is None or (no := int(step["no"]) - 1) not in self.effects:
+    async def _read_lock(self, event: HistoryEvent) -> None:
+        """An undo that does not get its locks has failed. Locks are requested by a local activity."""
+        marker = event.marker_recorded_event_attributes
+        if not self._only_undoes or marker.marker_name != "core_local_activity":
             return
-        self._trace.called(no)
-        if marker.failure is None:
-            self._trace.answered(no, "done")
-        elif marker.failure.application_failure_info.type == REFUSED:
-            self._trace.answered(no, "refused")
-        else:
-            self._repeated.add(no)
+        # Written by the SDK's core, which uses no codec.
+        activity_id: str = json.loads(marker.details["data"].payloads[0].data)["activity_id"]
+        answer = await decode(self._converter, marker.details["result"], Answer) if "result" in marker.details else None
+        if answer is None or answer.state != "granted":
+            no = int(activity_id.removeprefix(LOCK)) - 1
+            self._trace.undoes(no)
+            self._trace.undone(no, success=False, independent=self._independent, blind=self._blind)
 
 
 def _undone_and_not_called(events: Iterable[HistoryEvent]) -> set[int]:
@@ -271,9 +247,7 @@ def _undone_and_not_called(events: Iterable[HistoryEvent]) -> set[int]:
     called: set[int] = set()
     undone: set[int] = set()
     for event in events:
-        marker = local_marker(event)
-        activity_id = marker.id if marker else event.activity_task_scheduled_event_attributes.activity_id
-        if (step := STEP_ID.match(activity_id)) is not None:
+        if (step := STEP_ID.match(event.activity_task_scheduled_event_attributes.activity_id)) is not None:
             (undone if step["undo"] else called).add(int(step["no"]) - 1)
     return undone - called
 

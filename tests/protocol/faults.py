@@ -1,10 +1,10 @@
 """Faults, and what people do to a saga from outside. Each uses up one of the state's ``faults``."""
 
-from countermand.testing.proofs import executor, providers
-from countermand.testing.proofs.histories import all_runs, merge, recorded
-from countermand.testing.proofs.rules import Rule, Rules
-from countermand.testing.proofs.state import RUNNING, SENT, Ledger, Run, State, Step
-from countermand.testing.proofs.workflows import (
+from tests.protocol import executor, providers
+from tests.protocol.histories import all_runs, merge
+from tests.protocol.rules import Rule, Rules
+from tests.protocol.state import RUNNING, SENT, Ledger, Run, State, Step
+from tests.protocol.workflows import (
     ROLES,
     Role,
     Successors,
@@ -12,7 +12,6 @@ from countermand.testing.proofs.workflows import (
     needs_recovery,
     record,
     revoke,
-    undo_requests,
     wait_for_attempts,
 )
 
@@ -26,10 +25,9 @@ def faults(state: State, rules: Rules) -> Successors:
         if run.state in RUNNING:
             yield from lost_answers(state, role, run, rules)
             yield f"the {role} is terminated", terminate(state, role)
-    yield from worker_lost(state)
     yield from cancel(state, rules)
     yield from reset(state, rules)
-    yield from interventions(state, rules)
+    yield from interventions(state)
 
 
 def lost_answers(state: State, role: Role, run: Run, rules: Rules) -> Successors:
@@ -47,10 +45,7 @@ def lost_answers(state: State, role: Role, run: Run, rules: Rules) -> Successors
             again = executor.change(run, no, undo="alone" if step.undo == "alone" else "sent")
             undone, _ = providers.undo(state, no, rules)
             yield f"the answer to the undo of {no + 1} is lost", record(undone, role, again)
-            for other in executor.undone_with(run, state.tools, no):
-                undone, _ = providers.undo(undone, other, rules)
-                yield f"the answer to the undos down to {other + 1} is lost", record(undone, role, again)
-            late = state._replace(late=state.late | undo_requests(run, state.tools, no))
+            late = state._replace(late=state.late | {(no, "undo")})
             yield f"the undo of {no + 1} times out", record(late, role, again)
 
 
@@ -78,20 +73,6 @@ def terminate(state: State, role: Role) -> State:
     return record(abandon(state, run), role, kept._replace(state=after))
 
 
-def worker_lost(state: State) -> Successors:
-    """A worker is lost within a workflow task: its local calls are not in the history. Another worker continues.
-
-    Without local calls, all that is lost are answers.
-    """
-    if state.saga == state.history or state.saga.state not in RUNNING:
-        return
-    kept = state.history._replace(task_lost=True)
-    for no, step in enumerate(kept.steps):
-        if step.call in SENT:
-            kept = executor.change(kept, no, call="sent again")
-    yield "the worker is lost", record(abandon(state, state.saga), "saga", kept)
-
-
 def cancel(state: State, rules: Rules) -> Successors:
     """Somebody cancels the saga's workflow."""
     run = state.saga
@@ -111,7 +92,7 @@ def reset(state: State, rules: Rules) -> Successors:
     if state.revocation.state or (run.reset and run.state != "open"):
         # Left out: resets of a revoked saga, and of a reset one that has taken over steps.
         return
-    earlier = merge(state.earlier, recorded(run, state.tools))
+    earlier = merge(state.earlier, run.steps)
     after = abandon(state, state.saga) if state.saga.state in RUNNING else state
     after = after._replace(earlier=earlier, recovery=state.recovery._replace(reset=state.recovery.state != ""))
     if Rule.SAME_RUN in rules:
@@ -133,14 +114,14 @@ def _as_it_was(steps: Ledger) -> Ledger:
     )
 
 
-def interventions(state: State, rules: Rules) -> Successors:
+def interventions(state: State) -> Successors:
     """A provider can't undo, a janitor is slow, or a committed saga is revoked."""
     run = state.saga
     for no, effect in enumerate(state.effects):
         if not effect.outage and state.tools[no] != "irreversible":
             yield f"an outage prevents the undo of {no + 1}", providers.change(state, no, effect._replace(outage="now"))
     if needs_recovery(state) and not state.stalled:
-        yield "a slow janitor reads the histories", state._replace(stalled=all_runs(state, rules))
+        yield "a slow janitor reads the histories", state._replace(stalled=all_runs(state))
     effects = any(t != "irreversible" and step.may_be_in_effect for t, step in zip(state.tools, run.steps, strict=True))
     if run.state == "committed" and effects and not state.revocation.state and state.recovery.state not in RUNNING:
-        yield "revoke", revoke(state, rules)
+        yield "revoke", revoke(state)

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from countermand.testing.proofs.tables import SMALL, removals, searches
+from tests.protocol.tables import SMALL, removals, searches
 
-PAGE = (Path(__file__).parents[4] / "docs/concepts/protocol.md").read_text("utf-8").splitlines()
+PAGE = (Path(__file__).parents[3] / "docs/concepts/protocol.md").read_text("utf-8").splitlines()
 
 
 def test_no_state_violates_an_invariant_and_the_page_shows_how_many_there_are() -> None:

@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 from typing import Literal
 
-from countermand.testing.proofs import executor, providers
-from countermand.testing.proofs.histories import all_runs
-from countermand.testing.proofs.rules import Rule, Rules
-from countermand.testing.proofs.state import IN_ORDER, RUNNING, SENT, Ledger, Request, Run, State, Tool
+from tests.protocol import executor, providers
+from tests.protocol.histories import all_runs
+from tests.protocol.rules import Rule, Rules
+from tests.protocol.state import IN_ORDER, RUNNING, SENT, Ledger, Request, Run, State
 
 Successors = Iterator[tuple[str, State]]
 """What may happen next: its name, and the state that follows."""
@@ -15,11 +15,11 @@ Role = Literal["saga", "recovery", "revocation"]
 ROLES: tuple[Role, ...] = ("saga", "recovery", "revocation")
 
 
-def record(state: State, role: Role, run: Run, *, local: bool = False) -> State:
-    """Change a run, by a command or an event that Temporal records; if ``local``, only in its worker's memory."""
+def record(state: State, role: Role, run: Run) -> State:
+    """Change a run, by a command or an event that Temporal records."""
     match role:
         case "saga":
-            return state._replace(saga=run) if local else state._replace(saga=run, history=run)
+            return state._replace(saga=run, history=run)
         case "recovery":
             return state._replace(recovery=run)
         case "revocation":
@@ -31,15 +31,8 @@ def abandon(state: State, run: Run) -> State:
     late: set[Request] = {(no, "call") for no, step in enumerate(run.steps) if step.call in SENT}
     for no, step in enumerate(run.steps):
         if step.undo in SENT:
-            late |= undo_requests(run, state.tools, no)
+            late.add((no, "undo"))
     return state._replace(late=state.late | late) if late else state
-
-
-def undo_requests(run: Run, tools: tuple[Tool, ...], no: int) -> set[Request]:
-    """The requests of an undo's activity: it may undo the next steps too, one after the other."""
-    requests: set[Request] = {(other, "undo next") for other in executor.undone_with(run, tools, no)}
-    requests.add((no, "undo"))
-    return requests
 
 
 def wait_for_attempts(state: State, no: int, rules: Rules) -> State:
@@ -48,12 +41,9 @@ def wait_for_attempts(state: State, no: int, rules: Rules) -> State:
 
 
 def saga(state: State, rules: Rules) -> Successors:
-    """The workflow's own code: a plan if there are local calls, else a model, which may decide anything."""
-    if state.saga.state in {"open", "failed"}:
-        yield from (_plan if "local" in state.tools else _model)(state, rules)
-
-
-def _model(state: State, rules: Rules) -> Successors:
+    """The workflow's own code, which may decide anything, as a language model may."""
+    if state.saga.state not in {"open", "failed"}:
+        return
     if not executor.pivoted(state.saga, state.tools):
         for no in range(len(state.tools)):
             if executor.may_call(state.saga, state.tools, no, rules):
@@ -62,17 +52,6 @@ def _model(state: State, rules: Rules) -> Successors:
     if not executor.is_busy(state.saga):
         yield from _go_back(state, rules)
     yield from _roll_back(state, rules)
-
-
-def _plan(state: State, rules: Rules) -> Successors:
-    run = state.saga
-    no = next((no for no, step in enumerate(run.steps) if step.call != "done"), None)
-    if no is None:
-        yield from _commit(state, rules)
-    elif executor.may_call(run, state.tools, no, rules):
-        yield from _call(state, no, rules)
-    if run.state == "failed" or run.cancelled or any(step.call in {"refused", "unknown"} for step in run.steps):
-        yield from _roll_back(state, rules)
 
 
 def _commit(state: State, rules: Rules) -> Successors:
@@ -102,19 +81,14 @@ def _call(state: State, no: int, rules: Rules) -> Successors:
     if run.reset and _conflict(state, no, rules):
         yield "the reset run finds a conflict", record(state, "saga", run._replace(state="failed"))
         return
-    repeated = run.reset and Rule.RESET_REPEATS in rules and all_runs(state, rules)[no].may_be_in_effect
-    if state.tools[no] == "local" and Rule.FIRST_TASK in rules:
-        repeated = run.reset or run.task_lost
-    if state.tools[no] == "local" and not repeated:
-        yield f"call {no + 1} locally", record(state, "saga", executor.change(run, no, call="local"), local=True)
-        return
+    repeated = run.reset and Rule.RESET_REPEATS in rules and all_runs(state)[no].may_be_in_effect
     sent = executor.change(run, no, call="sent again" if repeated else "sent")
-    yield f"call {no + 1}", record(state, "saga", sent, local=Rule.RECORD_FIRST not in rules)
+    yield f"call {no + 1}", record(state, "saga", sent) if Rule.RECORD_FIRST in rules else state._replace(saga=sent)
 
 
 def _conflict(state: State, before: int, rules: Rules) -> bool:
     """Whether a reset run can't continue from what its earlier runs did: ``reset_conflict``."""
-    earlier = all_runs(state, rules)
+    earlier = all_runs(state)
     if before < len(earlier) and earlier[before].undo and Rule.RESET_UNDONE in rules:
         return True
     return any(
@@ -129,12 +103,8 @@ def _roll_back(state: State, rules: Rules) -> Successors:
     if any(tool == "irreversible" and step.call in SENT for tool, step in zip(state.tools, run.steps, strict=True)):
         # It is left to finish.
         return
-    unsure = (run.reset and Rule.RESET_CALLS in rules) or (run.task_lost and Rule.LOST_TASK in rules)
-    after = begin_rollback(state, "saga", run, all_runs(state, rules) if unsure else (), rules)
-    if "local" in state.tools and after.saga.state == "compensating":
-        # Only the first undo records that the saga is rolled back.
-        after = after._replace(history=state.history)
-    yield "roll back", after
+    earlier = all_runs(state) if run.reset and Rule.RESET_CALLS in rules else ()
+    yield "roll back", begin_rollback(state, "saga", run, earlier, rules)
 
 
 def begin_rollback(state: State, role: Role, run: Run, earlier: Ledger, rules: Rules) -> State:
@@ -181,12 +151,6 @@ def answers(state: State, role: Role, run: Run, rules: Rules) -> Successors:
             after, success = providers.undo(state, no, rules)
             ended = executor.undone(run, no, success=success, rules=rules)
             yield f"{no + 1} is undone" if success else f"{no + 1} can't be undone", record(after, role, ended)
-            for other in executor.undone_with(run, state.tools, no) if success else ():
-                after, success = providers.undo(after, other, rules)
-                if not success:
-                    break
-                ended = executor.undone(ended, other, success=True, rules=rules)
-                yield f"{no + 1} is undone, and {other + 1} with it", record(after, role, ended)
 
 
 def _answer_call(state: State, role: Role, run: Run, no: int, rules: Rules) -> Successors:
@@ -194,10 +158,10 @@ def _answer_call(state: State, role: Role, run: Run, no: int, rules: Rules) -> S
     refused = "unknown" if call == "sent again" and Rule.REFUSED_AGAIN in rules else "refused"
     after, success = providers.call(state, no, rules)
     ended = executor.answered(run, state.tools, no, "done" if success else refused)
-    yield f"{no + 1} is {'done' if success else 'refused'}", record(after, role, ended, local=call == "local")
+    yield f"{no + 1} is {'done' if success else 'refused'}", record(after, role, ended)
     if not state.effects[no].made:
         ended = executor.answered(run, state.tools, no, refused)
-        yield f"{no + 1} is declined", record(state, role, ended, local=call == "local")
+        yield f"{no + 1} is declined", record(state, role, ended)
 
 
 def needs_recovery(state: State) -> bool:
@@ -210,14 +174,14 @@ def janitor(state: State, rules: Rules) -> Successors:
     """The janitor recovers what was lost, from the histories."""
     reset_beside = state.saga.reset and state.saga.state in RUNNING and not state.recovery.state
     if (needs_recovery(state) and Rule.JANITOR in rules) or (reset_beside and Rule.ONE_RUN not in rules):
-        yield "the janitor recovers the saga", recover(state, all_runs(state, rules), rules)
+        yield "the janitor recovers the saga", recover(state, all_runs(state), rules)
     if state.stalled:
         # Temporal starts no second workflow with the id of a running or a completed one.
         free = state.recovery.state in {"", "lost"} or needs_recovery(state)
         after = state._replace(stalled=())
         yield "the slow janitor continues", recover(after, state.stalled, rules) if free else after
     if state.revocation.state == "lost":
-        yield "the janitor resumes the revocation", revoke(state, rules)
+        yield "the janitor resumes the revocation", revoke(state)
     for role, run in zip(ROLES, state.runs, strict=True):
         if run.state == "lost residuals":
             yield "the janitor holds the residuals", record(state, role, run._replace(state="held"))
@@ -228,9 +192,9 @@ def recover(state: State, steps: Ledger, rules: Rules) -> State:
     return begin_rollback(state, "recovery", executor.stopped(Run("open", steps)), (), rules)
 
 
-def revoke(state: State, rules: Rules) -> State:
+def revoke(state: State) -> State:
     """Start a revocation."""
-    return record(state, "revocation", executor.revoke(Run("open", all_runs(state, rules)), state.tools))
+    return record(state, "revocation", executor.revoke(Run("open", all_runs(state)), state.tools))
 
 
 def operator(state: State, rules: Rules) -> Successors:
@@ -251,8 +215,6 @@ def operator(state: State, rules: Rules) -> Successors:
 def environment(state: State, rules: Rules) -> Successors:
     """Late requests arrive, and outages end."""
     for no, what in sorted(state.late):
-        if what == "undo next" and any(other > no and undo != "call" for other, undo in state.late):
-            continue
         after, _ = providers.call(state, no, rules) if what == "call" else providers.undo(state, no, rules)
         yield f"the late {what} of {no + 1} arrives", after._replace(late=after.late - {(no, what)})
     for no, effect in enumerate(state.effects):

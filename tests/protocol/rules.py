@@ -42,15 +42,6 @@ class Rule(Enum):
         "A recovery undoes nothing if the saga was reset since",
         "saga.recovery.workflows.recovery:RecoverySaga.run",
     )
-    DERIVED = "Unrecorded local calls are derived from the plan", "saga.model.plan:unrecorded_calls"
-    LOST_TASK = (
-        "A rollback includes calls of lost workflow tasks",
-        "saga.execution.local_calls:LocalCalls.may_have_lost_task",
-    )
-    FIRST_TASK = (
-        "A call is local only in a task that runs for the first time",
-        "saga.execution.local_calls:OwnEvents.explain_history",
-    )
 
     def __init__(self, text: str, function: str) -> None:
         self.text = text

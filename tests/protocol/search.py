@@ -5,11 +5,11 @@ from collections.abc import Sequence
 from itertools import product
 from typing import NamedTuple
 
-from countermand.testing.proofs.faults import faults
-from countermand.testing.proofs.invariants import has_ended, violation
-from countermand.testing.proofs.rules import ALL_RULES, Rules
-from countermand.testing.proofs.state import State, Tool
-from countermand.testing.proofs.workflows import Successors, progress
+from tests.protocol.faults import faults
+from tests.protocol.invariants import has_ended, violation
+from tests.protocol.rules import ALL_RULES, Rules
+from tests.protocol.state import State, Tool
+from tests.protocol.workflows import Successors, progress
 
 NEVER_ENDS = "I10: a saga never ends"
 
@@ -25,7 +25,7 @@ class Bounds(NamedTuple):
 
     def sagas(self) -> list[State]:
         """A saga for every combination of tools; only the last one may be irreversible, as in a valid plan."""
-        kinds: tuple[Tool, ...] = ("fenced", "unfenced", "optional", "local", "irreversible")
+        kinds: tuple[Tool, ...] = ("fenced", "unfenced", "optional", "irreversible")
         combinations = product(kinds, repeat=self.steps)
         return [State.initial(tools, self.faults) for tools in combinations if "irreversible" not in tools[:-1]]
 

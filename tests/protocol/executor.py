@@ -1,12 +1,12 @@
 """What the saga executor decides from its ledger alone.
 
-The model's workflows and ``countermand audit check-history`` share these functions.
+The model's workflows and the check of real histories share these functions.
 """
 
 from collections.abc import Collection
 
-from countermand.testing.proofs.rules import Rule, Rules
-from countermand.testing.proofs.state import IN_ORDER, SENT, Call, Ledger, Run, Step, Tool, Undo
+from tests.protocol.rules import Rule, Rules
+from tests.protocol.state import IN_ORDER, SENT, Call, Ledger, Run, Step, Tool, Undo
 
 
 def change(run: Run, no: int, *, call: Call | None = None, undo: Undo | None = None) -> Run:
@@ -130,18 +130,6 @@ def undone(run: Run, no: int, *, success: bool, rules: Rules, unordered: Collect
         return change(run, no, undo="residual")
     run = change(run, no, undo="failed")
     return _not_due(run)._replace(state="failed") if run.state == "open" or Rule.FAILED_UNDO in rules else run
-
-
-def undone_with(run: Run, tools: tuple[Tool, ...], no: int) -> list[int]:
-    """The steps that the activity which undoes a step may undo next: ``undo_steps_after``."""
-    following: list[int] = []
-    for other in reversed(range(no)):
-        if run.steps[other].undo not in {"due", "due again"}:
-            continue
-        if tools[other] != "local" or run.steps[other].call != "done":
-            break
-        following.append(other)
-    return following
 
 
 def closed(run: Run) -> Run:

@@ -1,4 +1,4 @@
-"""``audit check-history``: recorded sagas are paths of the model, and altered ones are refused at the altered event."""
+"""Recorded sagas are paths of the model, and altered ones are refused at the altered event."""
 
 import base64
 import json
@@ -9,12 +9,12 @@ import pytest
 from temporalio.client import WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
 
-from countermand.cli.commands.audit import audit
-from countermand.testing.proofs.history import Checked, check_history
-from countermand.testing.proofs.state import Call, Run, Step
-from countermand.testing.proofs.trace import Trace
 from countermand.testing.replay.bundle import load
 from tests.integration.testing.replay.make_bundles import ENDINGS, FOLDER
+from tests.protocol.check_history import check_files
+from tests.protocol.history import Checked, check_history
+from tests.protocol.state import Run, Step
+from tests.protocol.trace import Trace
 from tests.support.toolset import SHARED
 
 BUNDLES = [FOLDER / f"{name}.json" for name in ENDINGS]
@@ -114,27 +114,14 @@ def test_a_call_that_was_stopped_before_the_server_got_it_may_be_undone() -> Non
     trace.entered("compensated")
 
 
-def test_a_concurrent_call_may_follow_one_that_was_stopped_in_the_history() -> None:
-    trace = Trace(Run("open", (Step(), Step(), Step())), ("fenced", "fenced", "fenced"))
-    # Local calls of one workflow task are recorded one after the other, each with its answer.
-    outcomes: tuple[Call, ...] = ("refused", "refused", "done")
-    for no, outcome in enumerate(outcomes):
-        trace.called(no)
-        trace.answered(no, outcome)
-
-    for no in (2, 1):
-        trace.undoes(no)
-        trace.undone(no, success=True)
-
-    trace.entered("compensated")
-
-
-def test_the_command_reads_bundles_and_exported_histories(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_the_command_reads_bundles_and_exported_histories(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     bundle = FOLDER / "revoked.json"
     exported = tmp_path / "order-7.json"
     exported.write_text(json.dumps(load(bundle).runs[0].history))
 
-    code = audit(["check-history", "--file", str(bundle), "--file", str(exported)], result_action="return_value")
+    code = await check_files([bundle, exported])
 
     assert code == 0
     assert capsys.readouterr().out.splitlines() == [

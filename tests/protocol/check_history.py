@@ -1,0 +1,43 @@
+"""Check that recorded sagas are paths of the model: ``python -m tests.protocol.check_history FILE...``.
+
+A file is a bundle, or a history from ``temporal workflow show --output json``. ``COUNTERMAND_TOOLS`` names its tools.
+"""
+
+import asyncio
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+from temporalio.client import WorkflowHistory
+
+from countermand.agents.team.loading import load_tools
+from countermand.runtime.client import configured_converter
+from countermand.saga.model.types import JSON_OBJECT
+from countermand.settings import Settings
+from countermand.testing.replay.bundle import load
+from tests.protocol.history import check_history
+
+
+async def check_files(paths: Iterable[Path]) -> int:
+    """Print a line for each history in the files; returns 1 if one of them is not a path of the model."""
+    settings, code = Settings(), 0
+    converter, tools = configured_converter(settings), load_tools(settings.tools)
+    for history in (history for path in paths for history in _histories(path)):
+        checked = await check_history(history.events, converter, tools)
+        if checked.event is None:
+            verdict = f"a path of the model, {checked.steps} steps"
+        else:
+            verdict, code = f"not a path of the model at event {checked.event}: {checked.message}", 1
+        sys.stdout.write(f"{history.workflow_id}: {verdict}\n")
+    return code
+
+
+def _histories(path: Path) -> list[WorkflowHistory]:
+    document = JSON_OBJECT.validate_json(path.read_bytes())
+    if "events" in document:
+        return [WorkflowHistory.from_json(path.stem, document)]
+    return [run.as_history() for run in load(path).runs]
+
+
+if __name__ == "__main__":
+    sys.exit(asyncio.run(check_files(map(Path, sys.argv[1:]))) if sys.argv[1:] else __doc__)
