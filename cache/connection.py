@@ -17,7 +17,6 @@ from countermand.saga.model.types import Frozen
 
 ResultT = TypeVar("ResultT")
 
-# Not structlog, which writes to standard output by default: that is reserved for a command's result.
 log = logging.getLogger(__name__)
 
 

@@ -1,11 +1,10 @@
 """The stored form of a value in Redis: compressed if large, encrypted if there is a cipher, bounded in size."""
 
+import zlib
 from dataclasses import dataclass
 from typing import Protocol
 
-import zstandard
-
-_PLAIN, _ZSTD = b"j", b"s"
+_PLAIN, _ZLIB = b"j", b"z"
 
 
 class Cipher(Protocol):
@@ -35,7 +34,7 @@ class Encoding:
 
     Args:
         max_bytes: The largest value that is written or decompressed.
-        compress_above: Larger values are compressed, at zstd's fastest level because a turn waits for it.
+        compress_above: Larger values are compressed, at zlib's fastest level because a turn waits for it.
         cipher: Encrypts stored values; None stores plain text.
     """
 
@@ -50,7 +49,7 @@ class Encoding:
 
     def encode(self, plain: bytes) -> bytes:
         """The stored form of a value of at most ``max_bytes``."""
-        data = _ZSTD + zstandard.compress(plain, 1) if len(plain) > self.compress_above else _PLAIN + plain
+        data = _ZLIB + zlib.compress(plain, 1) if len(plain) > self.compress_above else _PLAIN + plain
         return self.cipher.encrypt(data) if self.cipher else data
 
     def decode(self, stored: bytes) -> bytes:
@@ -61,7 +60,7 @@ class Encoding:
         """
         data = self._decrypt(stored)
         marker, body = data[:1], data[1:]
-        if marker == _ZSTD:
+        if marker == _ZLIB:
             body = self._inflate(body)
         elif marker != _PLAIN:
             raise Undecodable("unknown marker")
@@ -78,10 +77,12 @@ class Encoding:
             raise Undecodable("not authentic") from error
 
     def _inflate(self, body: bytes) -> bytes:
+        inflater = zlib.decompressobj()
         try:
-            # The size is checked first: zstd reserves as much memory as a frame claims to need.
-            if 0 <= zstandard.frame_content_size(body) <= self.max_bytes:
-                return zstandard.decompress(body)
-        except zstandard.ZstdError as error:
-            raise Undecodable("not zstd") from error
-        raise Undecodable("of unknown size, or too large")
+            # With a limit, because a few bytes can expand to gigabytes.
+            plain = inflater.decompress(body, self.max_bytes + 1)
+        except zlib.error as error:
+            raise Undecodable("not zlib") from error
+        if not inflater.eof:
+            raise Undecodable("truncated, or too large")
+        return plain

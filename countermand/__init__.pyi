@@ -22,7 +22,6 @@ from countermand.cache.context import ContextCache as ContextCache
 from countermand.cache.encoding import Cipher as Cipher
 from countermand.cache.feed import Feed as Feed
 from countermand.runtime.callback_urls import callback_url as callback_url
-from countermand.runtime.client import TemporalUnreachable as TemporalUnreachable
 from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin
 from countermand.saga.audit.log import AuditLog as AuditLog
 from countermand.saga.model.errors import CountermandError as CountermandError
@@ -30,6 +29,7 @@ from countermand.saga.model.errors import NoTransaction as NoTransaction
 from countermand.saga.model.errors import PolicyRefused as PolicyRefused
 from countermand.saga.model.errors import SagaFailed as SagaFailed
 from countermand.saga.model.errors import SagaRolledBack as SagaRolledBack
+from countermand.saga.model.errors import TemporalUnreachable as TemporalUnreachable
 from countermand.saga.model.errors import ToolDeclarationError as ToolDeclarationError
 from countermand.saga.model.errors import ToolMissing as ToolMissing
 from countermand.saga.model.errors import ToolRefused as ToolRefused

@@ -1,9 +1,30 @@
-"""How to install optional dependencies, whether Countermand came from a clone or from a wheel."""
+"""Optional dependencies: the error for a missing extra, and the command that installs it."""
 
 import re
 import shlex
 import sys
+from collections.abc import Generator
+from contextlib import contextmanager
 from importlib.metadata import requires
+from importlib.util import find_spec
+
+
+class ExtraMissing(ImportError):
+    """A feature needs packages that are not installed. The message has the command that installs them."""
+
+    def __init__(self, extra: str, feature: str) -> None:
+        super().__init__(f"{feature} needs the extra {extra!r}: {install_command(extra)}")
+
+
+@contextmanager
+def needs_extra(extra: str, feature: str) -> Generator[None]:
+    """Surround the imports of an extra's packages: one that is missing, or too old, raises ``ExtraMissing``."""
+    try:
+        yield
+    except ImportError as error:
+        if (error.name or "countermand").startswith("countermand"):
+            raise
+        raise ExtraMissing(extra, feature) from error
 
 
 def install_command(extra: str) -> str:
@@ -13,4 +34,8 @@ def install_command(extra: str) -> str:
     """
     marker = re.compile(rf"""extra == ['"]{extra}['"]""")
     packages = [line.partition(";")[0].strip() for line in requires("countermand") or () if marker.search(line)]
-    return shlex.join([sys.executable, "-m", "pip", "install", *packages])
+    # The environments that uv creates have no pip.
+    pip = (
+        [sys.executable, "-m", "pip", "install"] if find_spec("pip") else ["uv", "pip", "install", "-p", sys.executable]
+    )
+    return shlex.join([*pip, *packages])

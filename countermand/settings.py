@@ -190,7 +190,7 @@ class Settings(BaseSettings):
         default=24, ge=0, le=24 * 365, description="How long an unavailable undo is retried before it needs a person."
     )
     redis_url: Annotated[str, AfterValidator(_redis_url)] = Field(
-        default="redis://localhost:6379/0", description="URL of the context cache."
+        default="redis://localhost:6379/0", validate_default=False, description="URL of the context cache."
     )
     world_url: Annotated[str, AfterValidator(_world_url)] = Field(
         default="http://localhost:8700", description="The simulated providers' base URL."

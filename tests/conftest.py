@@ -5,11 +5,10 @@ import os
 import random
 import signal
 from collections import defaultdict
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from itertools import count
 
 import pytest
-import structlog
 from hypothesis import HealthCheck, settings
 
 from countermand.agents.team.packs import Pack
@@ -78,13 +77,6 @@ def pytest_collection_finish() -> None:
 
 def pytest_report_header(config: pytest.Config) -> str:
     return f"generated examples: reproduce them with --hypothesis-seed={config.getoption('--hypothesis-seed')}"
-
-
-@pytest.fixture(autouse=True)
-def _without_logs_of_commands() -> Generator[None]:
-    """A command that a test runs in this process sends all later logs to the stream of that test."""
-    yield
-    structlog.reset_defaults()
 
 
 @pytest.fixture(scope="session")

@@ -1,10 +1,10 @@
-"""The cost of model calls: by the list prices of ``genai-prices``, or by a file of your own."""
+"""The cost of model calls: by a file of your own, or by the list prices of the extra ``prices``."""
 
 from collections.abc import Mapping
 from decimal import Decimal
+from importlib.util import find_spec
 from pathlib import Path
 
-import genai_prices
 import yaml
 from langchain_core.messages import AIMessage
 from pydantic import Field, TypeAdapter
@@ -90,6 +90,10 @@ def _cost_at(price: ModelPrice, usage: Usage, written: int) -> ModelCost:
 
 
 def _list_cost(model: str, usage: Usage, written: int) -> ModelCost | None:
+    if find_spec("genai_prices") is None:
+        return None
+    import genai_prices  # noqa: PLC0415 - an optional dependency
+
     provider, _, name = model.partition(":")
     tokens = genai_prices.Usage(
         input_tokens=usage.input_tokens,

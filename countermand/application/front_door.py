@@ -1,5 +1,8 @@
 """``Countermand``: an application's sagas."""
 
+# ruff: noqa: PLC0415 - chats, batches and plans are imported on first use: an application that only guards its own
+# graph would otherwise take twice as long to start.
+
 import asyncio
 import inspect
 import threading
@@ -8,27 +11,17 @@ from collections.abc import Iterable
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Self, cast
+from typing import TYPE_CHECKING, Any, Self, cast
 
 from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
 from temporalio.client import Client
 from temporalio.worker import Interceptor
 
 from countermand._env_file import load_env_file
-from countermand.agents.conversation.client import Chat
-from countermand.agents.models.files import grant_model
-from countermand.agents.models.names import check_model_name, with_absolute_paths
-from countermand.agents.swarm.batch_store import split_into_pages
-from countermand.agents.swarm.client import check_batch_id
-from countermand.agents.swarm.report import LineReport
-from countermand.agents.swarm.state import SwarmState
 from countermand.agents.team.definition import ServedGraph, Team
-from countermand.agents.team.files import load_team
 from countermand.agents.team.packs import Pack
-from countermand.application.batches import read_lines, run_to_end
 from countermand.application.block import TransactionBlock
 from countermand.application.calls.transaction import OnRefusal, PrincipalSource, Terms, Transaction
-from countermand.application.conversation import Conversation
 from countermand.application.engine.activities import ToolActivities
 from countermand.application.engine.engine import Engine
 from countermand.application.engine.waiting import Mode, blocking
@@ -36,9 +29,6 @@ from countermand.application.graphs.instrumentation import instrument
 from countermand.application.graphs.middleware import SagaMiddleware, marker_within
 from countermand.application.graphs.open_sagas import OpenSagaMiddleware
 from countermand.application.names import checked_id, default_name
-from countermand.application.turns.entrypoints import as_chat_graph
-from countermand.application.turns.host import GraphHost
-from countermand.runtime.approver import options_of
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
@@ -47,11 +37,13 @@ from countermand.saga.model.serving import tools_of
 from countermand.saga.model.tool import AnyTool, Declared
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
-from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.revoke import revoke as revoke_saga
 from countermand.saga.recovery.sagas import read_saga
 from countermand.settings import Settings
-from countermand.tools.builtin.toolset import BUILTIN
+
+if TYPE_CHECKING:
+    from countermand.agents.swarm.report import LineReport
+    from countermand.application.conversation import Conversation
 
 
 class Countermand:
@@ -181,6 +173,9 @@ class Countermand:
 
             sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
         """
+        from countermand.application.turns.entrypoints import as_chat_graph
+        from countermand.application.turns.host import GraphHost
+
         instrument()
         served, marker = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), marker_within(graph)
         host, engine = GraphHost(as_chat_graph(graph), served.run_queue, self._begin), self._running_engine()
@@ -195,7 +190,7 @@ class Countermand:
         model: str | None = None,
         session: str | None = None,
         principal: Principal = ANONYMOUS,
-    ) -> Conversation:
+    ) -> "Conversation":
         """Begin or continue a conversation, in which each message is a saga.
 
         Args:
@@ -212,6 +207,10 @@ class Countermand:
 
             turn = Countermand(LIBRARY).chat(model="openai:gpt-5").say("Lend me Dune")  # or: await ….asay(…)
         """
+        from countermand.agents.conversation.client import Chat
+        from countermand.application.conversation import Conversation
+        from countermand.runtime.approver import options_of
+
         agents, chosen = self._team_and_model(team, model)
         name = checked_id("session", session or f"chat-{uuid.uuid4().hex}")
 
@@ -244,6 +243,9 @@ class Countermand:
 
             report = sagas.run_plan(Plan(steps=(PlannedStep(tool="lend_book", args={"book_id": 1}),)), saga_id="loan-7")
         """
+        from countermand.runtime.approver import options_of
+        from countermand.saga.planned import execute_plan
+
         client = await self.client()
         options = options_of(self.settings).model_copy(update=plan.options.model_dump(exclude_unset=True))
         plan, saga_id = plan.model_copy(update={"options": options}), saga_id or f"plan-{uuid.uuid4().hex}"
@@ -258,7 +260,7 @@ class Countermand:
         model: str | None = None,
         concurrency: int = 32,
         principal: Principal = ANONYMOUS,
-    ) -> list[LineReport]:
+    ) -> "list[LineReport]":
         """Run one saga for each line, as ``swarm run`` does, and return the batch's results in the order of its lines.
 
         Args:
@@ -276,6 +278,12 @@ class Countermand:
 
             endings = [line.ending for line in sagas.run_batch(["Lend me Dune", "Lend me Emma"], batch_id="monday")]
         """
+        from countermand.agents.swarm.batch_store import split_into_pages
+        from countermand.agents.swarm.client import check_batch_id
+        from countermand.agents.swarm.state import SwarmState
+        from countermand.application.batches import read_lines, run_to_end
+        from countermand.runtime.approver import options_of
+
         agents, chosen = self._team_and_model(team, model)
         checked = read_lines(lines, self.tools)
         check_batch_id(checked_id("batch_id", batch_id))
@@ -368,6 +376,11 @@ class Countermand:
         await asyncio.to_thread(self.close)
 
     def _team_and_model(self, team: Team | str | None, model: str | None) -> tuple[Team, str]:
+        from countermand.agents.models.files import grant_model
+        from countermand.agents.models.names import check_model_name, with_absolute_paths
+        from countermand.agents.team.files import load_team
+        from countermand.tools.builtin.toolset import BUILTIN
+
         team = team if isinstance(team, Team) else load_team(team, Pack(BUILTIN, self.tools))
         if all(agent.model for agent in team.agents):
             return team, ""

@@ -17,9 +17,6 @@ from langsmith import tracing_context
 
 from countermand.saga.model.errors import CountermandError
 
-TESTED = "1.3.6"
-"""The release of LangGraph with which the tests run. ``pyproject.toml`` allows it and its patch releases."""
-
 _UNHANDLED = vars(ToolNode([])).get("_handle_tool_errors")
 _SCRATCHPAD = "__pregel_scratchpad"
 
@@ -88,26 +85,30 @@ def is_error_handler(graph: Pregel[Any, Any, Any, Any], node: str) -> bool:
 
 def wrap_streams(wrap_sync: Callable[[Stream], Stream], wrap_async: Callable[[Stream], Stream]) -> None:
     """Replace the two methods through which every graph runs. Raises ``CountermandError`` if that is not safe."""
-    check_supported(version("langgraph"))
+    check_supported()
     Pregel.stream, Pregel.astream = wrap_sync(Pregel.stream), wrap_async(Pregel.astream)
 
 
-def check_supported(installed: str) -> None:
+def check_supported() -> None:
     """Raise ``CountermandError`` for a LangGraph whose retries and interrupts might go unnoticed."""
-    message = f"this Countermand does not support LangGraph {installed}: install langgraph=={TESTED}"
-    if installed.split(".")[:2] != TESTED.split(".")[:2]:
-        raise CountermandError(message)
     try:
         # Without the caller's context, the trial is not a subgraph of the application's run.
         as_expected = Context().run(_trial_run)
     except Exception as error:
-        raise CountermandError(message) from error
+        raise _unsupported() from error
     if not as_expected:
-        raise CountermandError(message)
+        raise _unsupported()
+
+
+def _unsupported() -> CountermandError:
+    return CountermandError(
+        f"Countermand {version('countermand')} does not support LangGraph {version('langgraph')}, whose retries and "
+        "interrupts it could miss: upgrade Countermand, or install an earlier LangGraph"
+    )
 
 
 def _trial_run() -> bool:
-    """Whether a task that is interrupted and resumed shows what this module expects. A patch release may change it."""
+    """Whether a task that is interrupted and resumed shows what this module expects. Any release may change it."""
     seen: list[tuple[object, ...]] = []
 
     def node(state: MessagesState, config: RunnableConfig) -> None:

@@ -6,10 +6,10 @@ import sys
 from pathlib import Path
 from typing import Any, cast
 
-from dotenv import dotenv_values, load_dotenv
 from langgraph.graph import StateGraph  # pyright: ignore[reportMissingTypeStubs]
 from pydantic import BaseModel, ValidationError
 
+from countermand._env_file import ENV_FILE, read_env_file
 from countermand.agents.team.loading import import_named
 from countermand.application.front_door import Countermand
 from countermand.application.graphs.middleware import marker_within
@@ -83,7 +83,7 @@ def _prepare_current_folder() -> None:
     if _PROJECT.is_file():
         _prepare_project(_PROJECT)
     else:
-        load_dotenv(".env")
+        os.environ.update(read_env_file(ENV_FILE) | dict(os.environ))
 
 
 def _prepare_project(file: Path) -> _Project:
@@ -95,11 +95,11 @@ def _prepare_project(file: Path) -> _Project:
     except ValidationError as error:
         problem = error.errors()[0]
         raise CountermandError(f"{file}: {'.'.join(map(str, problem['loc']))}: {problem['msg']}") from error
-    variables = dotenv_values(file.parent / project.env) if isinstance(project.env, str) else project.env or {}
+    variables = read_env_file(file.parent / project.env) if isinstance(project.env, str) else project.env or {}
     # The project's own variables take precedence over those that the command has taken from .env.
-    defaults = dotenv_values(".env")
+    defaults = read_env_file(ENV_FILE)
     for name, value in variables.items():
-        if value is not None and os.environ.get(name) in {None, defaults.get(name)}:
+        if os.environ.get(name) in {None, defaults.get(name)}:
             os.environ[name] = value
     sys.path += [str((file.parent / folder).resolve()) for folder in project.dependencies if folder.startswith(".")]
     return project

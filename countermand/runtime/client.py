@@ -15,7 +15,7 @@ from countermand.payloads.encryption import load_cipher
 from countermand.payloads.folder import storage_in
 from countermand.runtime.connection_problems import describe_problem
 from countermand.runtime.embedded.endpoints import Endpoints
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
@@ -24,18 +24,6 @@ from countermand.telemetry.runtimes import silent_runtime
 
 _CONNECT_DEADLINE = 5.0
 _RETRY_AFTER = 0.1
-
-
-class TemporalUnreachable(CountermandError):
-    """Temporal does not respond or rejects the connection; the message names the address.
-
-    Example::
-
-        try:
-            client = await sagas.client()
-        except TemporalUnreachable as error:
-            raise HTTPException(503) from error
-    """
 
 
 async def connect(

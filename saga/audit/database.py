@@ -1,16 +1,17 @@
-"""The audit tables, and SQLite and PostgreSQL connections that allow one writer at a time."""
+"""The tables of the audit log and of closed sagas, and connections that allow one writer at a time."""
 
 import sqlite3
 import tempfile
 from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import ClassVar
 
 from sqlalchemy import (
     BigInteger,
     Connection,
     Engine,
+    Index,
+    Integer,
     LargeBinary,
     String,
     Text,
@@ -27,16 +28,17 @@ from sqlalchemy.pool import ConnectionPoolEntry
 
 from countermand._extras import install_command
 from countermand.saga.audit.errors import AuditError
-from countermand.saga.audit.migrations import upgrade
 
 _WRITE = "countermand_write"
 _WRITERS_LOCK = 0x636F756E  # arbitrary, but the same for all writers of a database
+_SERIAL = BigInteger().with_variant(Integer, "sqlite")
 
 
 class LogTables(DeclarativeBase):
-    """The tables of the log, and of the record of closed sagas. To change them, add a revision to ``migrations``."""
+    """The tables of the log, and of the record of closed sagas.
 
-    branch: ClassVar[str] = "log"
+    Workers create missing tables when they start. Old workers run next to new ones, so a release may only add tables.
+    """
 
 
 class ReceiptRow(LogTables):
@@ -79,10 +81,74 @@ class HeadRow(LogTables):
     body: Mapped[str] = mapped_column(Text)
 
 
+# The record of closed sagas. Times are microseconds since 1970. Only what the audit log shows too is in plain text: ids
+# of sagas and users, states, times and tools' names.
+
+
+class RecordRow(LogTables):
+    """One execution of a saga, in its latest state. ``failed_tool`` is empty unless a step caused a rollback."""
+
+    __tablename__ = "saga_records"
+    __table_args__ = (
+        UniqueConstraint("saga", "execution"),
+        Index("saga_records_by_time", "tenant", "started"),
+        Index("saga_records_by_user", "tenant", "account", "started"),
+        Index("saga_records_by_state", "tenant", "state", "started"),
+        Index("saga_records_by_user_and_state", "tenant", "account", "state", "started"),
+        Index("saga_records_by_age", "decided"),
+    )
+
+    id: Mapped[int] = mapped_column(_SERIAL, primary_key=True)
+    # Pages are ordered by it, here as in Python.
+    saga: Mapped[str] = mapped_column(String(256).with_variant(String(256, collation="C"), "postgresql"))
+    execution: Mapped[str] = mapped_column(String(64))
+    tenant: Mapped[str] = mapped_column(String(64))
+    account: Mapped[str | None] = mapped_column(String(64))
+    state: Mapped[str] = mapped_column(String(32))
+    failed_tool: Mapped[str] = mapped_column(String(256))
+    started: Mapped[int] = mapped_column(BigInteger)
+    decided: Mapped[int] = mapped_column(BigInteger)
+
+
+class ClosingRow(LogTables):
+    """How one workflow left a saga: a ``SagaLine`` and a ``ClosedSaga``, each encrypted like a payload."""
+
+    __tablename__ = "saga_closings"
+
+    id: Mapped[int] = mapped_column(_SERIAL, primary_key=True)
+    record: Mapped[int] = mapped_column(BigInteger, index=True)
+    decided: Mapped[int] = mapped_column(BigInteger)
+    line: Mapped[bytes] = mapped_column(LargeBinary)
+    body: Mapped[bytes] = mapped_column(LargeBinary)
+
+
+class TermRow(LogTables):
+    """The index of tools and ids."""
+
+    __tablename__ = "saga_terms"
+    __table_args__ = (Index("saga_terms_by_time", "term", "tenant", "started"), {"sqlite_with_rowid": False})
+
+    record: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
+    term: Mapped[str] = mapped_column(String(32), primary_key=True)
+    tenant: Mapped[str] = mapped_column(String(64))
+    started: Mapped[int] = mapped_column(BigInteger)
+
+
+class CountRow(LogTables):
+    """How many records started in an hour since 1970, so that an overview need not count them."""
+
+    __tablename__ = "saga_counts"
+    __table_args__ = ({"sqlite_with_rowid": False},)
+
+    tenant: Mapped[str] = mapped_column(String(64), primary_key=True)
+    hour: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    state: Mapped[str] = mapped_column(String(32), primary_key=True)
+    failed_tool: Mapped[str] = mapped_column(String(256), primary_key=True)
+    sagas: Mapped[int]
+
+
 class SaltTables(DeclarativeBase):
     """The salts, in a separate database: a deleted salt is gone, however many copies of the log exist."""
-
-    branch: ClassVar[str] = "salts"
 
 
 class SaltRow(SaltTables):
@@ -94,7 +160,7 @@ class SaltRow(SaltTables):
 
 
 def open_database(where: str | Path, tables: type[LogTables | SaltTables], *, create: bool) -> Engine:
-    """Open a database by path (SQLite) or SQLAlchemy URL. ``create`` also brings its schema up to date.
+    """Open a database by path (SQLite) or SQLAlchemy URL. ``create`` also creates the tables that it lacks.
 
     Raises:
         AuditError: The URL is invalid, the file does not exist and ``create`` is false, or the database is unreachable.
@@ -116,7 +182,7 @@ def open_database(where: str | Path, tables: type[LogTables | SaltTables], *, cr
             event.listen(engine, "begin", _begin_sqlite)
         if create:
             with writing(engine) as connection:
-                upgrade(connection, tables.branch)
+                tables.metadata.create_all(connection)
         else:
             engine.connect().close()
     except ImportError as error:

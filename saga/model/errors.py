@@ -11,6 +11,7 @@
     ├── ToolDeclarationError         fix the tool's declaration; raised before anything runs
     ├── NoTransaction                put the call into a transaction; it was not made
     ├── ToolMissing                  load the pack of a tool that a team or a history names
+    ├── TemporalUnreachable          check the server's address, or try again later
     └── SagaFailed                   final: the saga can only be rolled back now
     SagaRolledBack                   final: the saga was rolled back; carries its report, and fails a workflow that does
                                      not catch it
@@ -147,6 +148,18 @@ class ToolMissing(CountermandError):
             "installing it, for the worker and for this command"
         )
         self.names = names
+
+
+class TemporalUnreachable(CountermandError):
+    """Temporal does not respond or rejects the connection; the message names the address.
+
+    Example::
+
+        try:
+            client = await sagas.client()
+        except TemporalUnreachable as error:
+            raise HTTPException(503) from error
+    """
 
 
 class SagaFailed(CountermandError):

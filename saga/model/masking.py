@@ -1,8 +1,11 @@
 """Detects and masks secrets and personal data: in texts, and in the models of a tool."""
 
+import logging
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import lru_cache
 from typing import Annotated
 
@@ -46,6 +49,8 @@ _NAMES_A_SECRET = re.compile(r"(?:KEY|TOKEN|SECRET|PASSWORD)$")
 _MIN_SECRET = 8
 """Shorter values of environment variables are not masked: they would match ordinary words."""
 
+_silenced = ContextVar[tuple[str, ...]]("silenced", default=())
+
 
 def masked(text: str) -> str:
     """Mask card numbers (by the Luhn check, ISO/IEC 7812-1) and API keys. Idempotent."""
@@ -65,6 +70,22 @@ def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> st
 
 
 @lru_cache(maxsize=256)
+@contextmanager
+def without_logs_of(*loggers: str) -> Generator[None]:
+    """Drop what a library logs during our own call, where that would show a secret. Its other records are untouched."""
+    for name in loggers:
+        logging.getLogger(name).addFilter(_is_not_silenced)
+    token = _silenced.set(loggers)
+    try:
+        yield
+    finally:
+        _silenced.reset(token)
+
+
+def _is_not_silenced(record: logging.LogRecord) -> bool:
+    return record.name not in _silenced.get()
+
+
 def secret_field(model: type[BaseModel]) -> str | None:
     """The first field, at any depth, that is secret by type (``SecretStr``) or by name; None if there is none."""
     return _secret_in(model.model_json_schema())

@@ -1,7 +1,6 @@
 """Sends notifications with Apprise. Their URLs contain tokens, so they never leave the worker."""
 
 import asyncio
-import logging
 import warnings
 from collections.abc import Callable, Sequence
 from typing import cast
@@ -11,7 +10,9 @@ from temporalio.exceptions import ApplicationError
 from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
 from typing_extensions import override
 
+from countermand._extras import needs_extra
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.masking import without_logs_of
 from countermand.saga.notifications.workflow import HAS_RECEIVERS, SEND, Notification
 
 _SEVERITIES = {"approval": "info", "slow_rollback": "warning"}
@@ -22,12 +23,11 @@ class Notifier(Interceptor):
 
     def __init__(self, urls: Sequence[str]) -> None:
         # It loads over a hundred plugins, which a worker without URLs does not need.
-        from apprise import Apprise  # noqa: PLC0415
+        with needs_extra("notifications", "sending notifications"):
+            from apprise import Apprise  # noqa: PLC0415
 
-        # Its messages quote parts of the URLs.
-        logging.getLogger("apprise").disabled = True
-        # Its plugins import modules that Python has deprecated.
-        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        # Its log quotes parts of the URLs, and its plugins import modules that Python has deprecated.
+        with without_logs_of("apprise"), warnings.catch_warnings(action="ignore", category=DeprecationWarning):
             self._receivers = {number: Apprise(url) for number, url in enumerate(urls, start=1)}
         for number, receiver in self._receivers.items():
             if not receiver:
@@ -47,8 +47,9 @@ class Notifier(Interceptor):
         severity = _SEVERITIES.get(notification.kind, "failure")
         for number in sorted(self._receivers.keys() - reached):
             send = cast("Callable[[str, str, str], object]", self._receivers[number].notify)
-            if await asyncio.to_thread(send, notification.body, notification.title, severity):
-                reached.add(number)
+            with without_logs_of("apprise"):
+                if await asyncio.to_thread(send, notification.body, notification.title, severity):
+                    reached.add(number)
             activity.heartbeat(*reached)
         if missed := self._receivers.keys() - reached:
             raise ApplicationError(f"the receiver of notification URL {min(missed)} is down, or refused the message")

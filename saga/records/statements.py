@@ -7,11 +7,11 @@ from typing import NamedTuple
 from sqlalchemy import ColumnElement, Connection, Select, delete, exists, func, insert, or_, select, update
 from sqlalchemy.orm import aliased
 
+from countermand.saga.audit.database import ClosingRow, CountRow, RecordRow, TermRow
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Principal
 from countermand.saga.records.lines import Search
-from countermand.saga.records.tables import ClosingRow, CountRow, RecordRow, TermRow
 
 EPOCH = datetime.fromtimestamp(0, UTC)
 HOUR = 3_600_000_000

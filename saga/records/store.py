@@ -12,7 +12,7 @@ from temporalio.client import Client
 from typing_extensions import override
 
 from countermand.saga.audit.chain import Receipt
-from countermand.saga.audit.database import ReceiptRow, reading, truncate_journal, writing
+from countermand.saga.audit.database import ClosingRow, ReceiptRow, RecordRow, reading, truncate_journal, writing
 from countermand.saga.history.closed import ClosedSaga, ClosedSagas, closed_sagas_of
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.serving import tools_of
@@ -20,7 +20,6 @@ from countermand.saga.model.types import Principal
 from countermand.saga.records import statements
 from countermand.saga.records.lines import SagaLine, Search, contents_of
 from countermand.saga.records.statements import EPOCH, Closing, microseconds, owned_by
-from countermand.saga.records.tables import ClosingRow, RecordRow
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 ColumnsT = TypeVarTuple("ColumnsT")

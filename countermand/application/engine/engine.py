@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import TypeVar
 
 from temporalio.client import Client
@@ -18,8 +19,6 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Interceptor, Worker
 
 from countermand.application.engine.activities import KeepEvidence, ToolActivities
-from countermand.runtime.approver import options_of
-from countermand.runtime.serving import serving
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
@@ -55,11 +54,20 @@ class Engine:
         task_queue: str,
         interceptors: Sequence[Interceptor],
     ) -> None:
+        # A worker needs most of our modules, SQLAlchemy and Redis: an application starts faster without them. They are
+        # loaded in this thread, because Python refuses some imports in others once the process exits.
+        from countermand.runtime.approver import options_of  # noqa: PLC0415
+        from countermand.runtime.serving import serving  # noqa: PLC0415
+
+        self._serve_tools = partial(
+            serving, settings, tools, task_queue, activities=[activities.recorded], interceptors=interceptors
+        )
+        self._read_options = partial(options_of, settings)
         self._interceptors = interceptors
         self.task_queue, self.own_queue = task_queue, f"{task_queue}-calls-{uuid.uuid4().hex[:12]}"
         self.activities, self.options = activities, SagaOptions()
         self.before_exit: dict[object, Callable[[], Awaitable[object]]] = {}
-        self._settings, self._tools, self._pid = settings, tools, os.getpid()
+        self._pid = os.getpid()
         self._loop = asyncio.new_event_loop()
         self._stop = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
@@ -131,14 +139,8 @@ class Engine:
 
     async def _serve(self) -> None:
         try:
-            async with serving(
-                self._settings,
-                self._tools,
-                self.task_queue,
-                activities=[self.activities.recorded],
-                interceptors=self._interceptors,
-            ) as client:
-                self.options = options_of(self._settings)
+            async with self._serve_tools() as client:
+                self.options = self._read_options()
                 await _check_namespace(client)
                 async with self._worker_for_calls(client):
                     self._client.set_result(client)

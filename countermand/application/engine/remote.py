@@ -13,12 +13,12 @@ from temporalio.service import RPCError
 
 from countermand.application.engine.engine import Engine
 from countermand.application.engine.handoff import Handoff
-from countermand.runtime.client import TemporalUnreachable
 from countermand.saga.driven.application import ApplicationSaga, Pause, Progress
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
 from countermand.saga.execution.late_attempts import LateResult, report_late
 from countermand.saga.history.requests import if_found
+from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.workflow_ids import RECOVER, REVOKE
 from countermand.saga.policy.session import SessionState

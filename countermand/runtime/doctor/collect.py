@@ -20,7 +20,7 @@ from countermand.agents.turn.think import queue_of_models
 from countermand.cache.redis_urls import make_client
 from countermand.payloads.encryption import KEY_FILE, key_id_of, load_cipher
 from countermand.runtime.audit_log import log_location, salts_location
-from countermand.runtime.client import TemporalUnreachable, connect, load_profile
+from countermand.runtime.client import connect, load_profile
 from countermand.runtime.doctor.facts import Facts, RedisFacts, TemporalFacts
 from countermand.runtime.doctor.variables import unknown_variables
 from countermand.runtime.embedded import Endpoints
@@ -33,6 +33,7 @@ from countermand.saga.audit.keys import load_signer
 from countermand.saga.drills.proofs import last_proofs
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
+from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.serving import tools_of
 from countermand.saga.recovery.backlog import Backlog, read_backlog
 from countermand.saga.recovery.janitor_schedule import JANITOR, clock_ahead, janitor_health

@@ -2,11 +2,10 @@
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 from collections.abc import Callable
-
-import structlog
 
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import Endpoints, SupervisorReply
@@ -34,7 +33,7 @@ _MAX_RESTART_DELAY = 10.0
 _STABLE_AFTER = 30.0
 """... and starts again at zero after a server has run for this many seconds."""
 
-log = structlog.get_logger()
+log = logging.getLogger(__name__)
 
 
 class Supervisor:
@@ -157,7 +156,7 @@ class Supervisor:
             code = await server.process.wait()
             if loop.time() - started > _STABLE_AFTER:
                 delay = 0.0
-            log.warning("server exited, restarting", server=server.name, exit_code=code, delay_s=delay)
+            log.warning("%s exited with code %s, restarting in %g s", server.name, code, delay)
             await asyncio.sleep(delay)
             delay = min(delay * 2 + 0.25, _MAX_RESTART_DELAY)
             await server.start(group)

@@ -2,9 +2,9 @@
 
 import hashlib
 import pickle
+import zlib
 
 import pytest
-import zstandard
 from redis.asyncio import Redis
 
 from countermand.cache.connection import Connection
@@ -19,7 +19,7 @@ MIB = 2**20
 
 def stored(plain: bytes, *, version: int = 1, digest: bytes | None = None, marker: bytes = b"j") -> bytes:
     body = (digest or hashlib.sha256(plain).digest()) + plain
-    return b"%d\n%s" % (version, marker + (zstandard.compress(body) if marker == b"s" else body))
+    return b"%d\n%s" % (version, marker + (zlib.compress(body) if marker == b"z" else body))
 
 
 POISON = {
@@ -36,11 +36,9 @@ POISON = {
     "no version": b"j" + GOOD.canonical,
     "a version in other digits": "\N{ARABIC-INDIC DIGIT ONE}\n".encode() + stored(GOOD.canonical)[2:],
     "an unknown marker": stored(GOOD.canonical, marker=b"q"),
-    "truncated zstd": stored(GOOD.canonical, marker=b"s")[:-5],
-    "not zstd": b"1\nssssss",
-    "a zstd bomb": stored(b" " * (16 * MIB), marker=b"s"),
-    "a zstd frame of unknown size": b"1\ns"
-    + zstandard.ZstdCompressor(write_content_size=False).compress(GOOD.canonical),
+    "truncated zlib": stored(GOOD.canonical, marker=b"z")[:-5],
+    "not zlib": b"1\nzzzzzz",
+    "a zlib bomb": stored(b" " * (16 * MIB), marker=b"z"),
     "only a version": b"1\n",
 }
 

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
-from countermand.runtime.client import TemporalUnreachable, connect
+from countermand import TemporalUnreachable
+from countermand.runtime.client import connect
 from countermand.runtime.embedded import Endpoints
 from tests.support.servers.certificates import write_certificate
 from tests.support.servers.tcp_proxy import tcp_proxy

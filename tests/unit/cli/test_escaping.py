@@ -9,7 +9,6 @@ import unicodedata
 from datetime import UTC, datetime
 
 import pytest
-import structlog
 from hypothesis import given
 from hypothesis import strategies as st
 from rich.console import ConsoleDimensions
@@ -148,15 +147,13 @@ def test_logs_are_escaped(monkeypatch: pytest.MonkeyPatch, screen: type[io.Strin
     monkeypatch.setattr(logging, "root", logging.RootLogger(logging.WARNING))
     monkeypatch.setenv("NO_COLOR", "1")
     log_to_stderr()
-    try:
-        structlog.get_logger().warning(HOSTILE, field=HOSTILE)
-        logging.root.warning("foreign: %s", HOSTILE)
-        logging.root.warning("failed", exc_info=ValueError(HOSTILE))
-    finally:
-        structlog.reset_defaults()
+
+    logging.root.warning(HOSTILE, extra={"field": HOSTILE})
+    logging.root.warning("with arguments: %s", HOSTILE)
+    logging.root.warning("failed", exc_info=ValueError(HOSTILE))
 
     printed = written.getvalue()
-    assert printed.count("evil") >= 4
+    assert printed.count("evil") >= 3
     for raw in ("\x1b]", "\x07", "\x9b", "\u202e", "\u2066", "\ud800"):
         assert raw not in printed
 

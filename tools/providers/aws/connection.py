@@ -9,7 +9,6 @@ Throttling has many names; AWS sends no delay with it. Source: ``botocore/retrie
 """
 
 import asyncio
-import logging
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
@@ -29,6 +28,7 @@ from pydantic import BaseModel, ConfigDict, SecretStr
 from pydantic.alias_generators import to_pascal
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.masking import without_logs_of
 from countermand.saga.model.scope import bound
 
 ResponseT = TypeVar("ResponseT", bound="Response")
@@ -76,8 +76,8 @@ class Refused(ToolRefused):
 
 _account: ContextVar[Callable[[], AwsAccount]] = ContextVar("account", default=AwsAccount)
 
-# Its debug messages contain the session token of temporary credentials.
-logging.getLogger("botocore").setLevel(logging.INFO)
+_LOGGERS_OF_HEADERS = ("botocore.auth", "botocore.endpoint")
+"""Their debug messages contain the session token of temporary credentials."""
 
 
 def use_account(account: Callable[[], AwsAccount]) -> AbstractContextManager[None]:
@@ -116,7 +116,8 @@ async def call_all(service: str, operation: str, model: type[ResponseT], **param
 async def _answered(operation: str, send: Callable[[], object]) -> object:
     try:
         # boto3 has no asynchronous interface. A cancelled call ends in its thread, by the client's timeouts.
-        return await asyncio.to_thread(send)
+        with without_logs_of(*_LOGGERS_OF_HEADERS):
+            return await asyncio.to_thread(send)
     except ClientError as error:
         raise _refused_or_unavailable(operation, error) from None
     except (NoCredentialsError, NoRegionError) as error:

@@ -6,15 +6,12 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from alembic.autogenerate import compare_metadata
-from alembic.migration import MigrationContext
 from sqlalchemy import Engine, select
 from temporalio.client import Client
 
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcm
 from countermand.saga.audit.database import LogTables, open_database, writing
-from countermand.saga.audit.migrations import VERSION_TABLE
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.reports import SagaState
@@ -57,12 +54,6 @@ async def records_with(client: Client, engine: Engine, *sagas: ClosedSaga) -> Re
         with writing(engine) as connection:
             write(closing, connection)
     return Records(lambda: engine, timedelta(days=180))
-
-
-def test_the_migrations_create_the_tables_that_the_code_uses(engine: Engine) -> None:
-    with engine.connect() as connection:
-        database = MigrationContext.configure(connection, opts={"version_table": VERSION_TABLE})
-        assert compare_metadata(database, LogTables.metadata) == []
 
 
 async def test_sagas_are_found_by_user_tool_state_date_and_provider_id(client: Client, engine: Engine) -> None:
