@@ -68,8 +68,8 @@ def _sentinel(scheme: str, parts: SplitResult, socket_timeout: float) -> RedisCl
     redis = sentinel.master_for(unquote(service), **options)
 
     async def close() -> None:
-        await redis.aclose()
-        await sentinel.aclose()
+        for client in (redis, *sentinel.sentinels):
+            await client.aclose()
 
     return RedisClient(redis, close)
 
@@ -95,9 +95,8 @@ def _options(url: str, socket_timeout: float) -> dict[str, Any]:
     if connection_class is SSLConnection:
         parsed["ssl"] = True
     return {
-        # RESP2 and no client info: a new connection then needs no handshake round trip.
+        # Every server speaks RESP2, and a new connection needs no HELLO.
         "protocol": 2,
-        "driver_info": None,
         # The circuit breaker decides about retries.
         "retry": Retry(NoBackoff(), 0),
         "socket_timeout": socket_timeout,

@@ -1,19 +1,22 @@
 # pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
-"""Everything that Countermand uses of LangGraph beyond its public API, and a check that it is still there."""
+"""Everything that Countermand uses of LangGraph beyond the public API of all its releases, and a check of it."""
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from contextvars import Context
 from dataclasses import dataclass, replace
 from importlib.metadata import version
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from langchain_core.runnables import RunnableConfig
+from langgraph import errors
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 from langgraph.types import Command, interrupt
 from langsmith import tracing_context
+from pydantic import BaseModel, ValidationError
 
 from countermand.saga.model.errors import CountermandError
 
@@ -21,6 +24,24 @@ _UNHANDLED = vars(ToolNode([])).get("_handle_tool_errors")
 _SCRATCHPAD = "__pregel_scratchpad"
 
 Stream = Callable[..., Any]
+AnswerT = TypeVar("AnswerT", bound=BaseModel)
+
+VALIDATES_ANSWERS = hasattr(errors, "is_invalid_resume")
+"""Whether ``interrupt()`` can reject a resume value and keep its question open, as from LangGraph 1.2.15."""
+
+
+def ask(question: object, schema: type[AnswerT]) -> AnswerT:
+    """Interrupt the run until it is resumed with a valid answer. An earlier LangGraph can only ask again."""
+    if VALIDATES_ANSWERS:
+        return interrupt(question, response_schema=schema)
+    while True:
+        with suppress(ValidationError):
+            return schema.model_validate(interrupt(question))
+
+
+def is_invalid_answer(error: BaseException) -> bool:
+    """Whether ``interrupt()`` has rejected a resume value."""
+    return VALIDATES_ANSWERS and errors.is_invalid_resume(error)
 
 
 @dataclass(frozen=True)

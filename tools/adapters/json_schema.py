@@ -8,6 +8,8 @@ import json
 import re
 from collections.abc import Iterator
 from itertools import islice
+from typing import NoReturn
+from urllib.parse import quote
 
 from jsonschema_rs import ReferencingError, Registry, ValidationError, ValidationErrorKind, Validator, validator_for
 from pydantic import JsonValue
@@ -46,7 +48,7 @@ def compile_validator(schema: JsonObject, of: str) -> Validator:
         raise ToolDeclarationError(f"{of}: invalid schema at {_pointer(path)}: {reason}")
     try:
         # In 2020-12 "format" is only an annotation. Treat it so in every dialect: some servers use it loosely.
-        return validator_for(schema, offline=True, validate_formats=False)
+        return validator_for(schema, retriever=_refuse_to_fetch, validate_formats=False)
     except ValidationError as error:
         where = _pointer(tuple(error.instance_path))
         raise ToolDeclarationError(f"{of}: invalid schema at {where}: {_shortened(error.message)}") from error
@@ -163,16 +165,21 @@ def _unresolved(schema: JsonObject) -> Iterator[tuple[Path, str]]:
     """Every ``$ref`` that does not resolve, unused ones included, with its path and the reason."""
     own = schema.get("$id")
     base = own if isinstance(own, str) else "urn:countermand:schema"
-    bases: dict[Path, str] = {}
     for path, part in _subschemas(schema):
-        inherited = next((bases[path[:end]] for end in range(len(path) - 1, -1, -1) if path[:end] in bases), base)
-        ref, identity = part.get("$ref"), part.get("$id")
-        bases[path] = identity if path and isinstance(identity, str) else inherited
-        if isinstance(ref, str):
+        if isinstance(ref := part.get("$ref"), str):
+            # A validator resolves only the references that it uses, so one is compiled for each place.
+            place = {"$ref": f"{base.removesuffix('#')}#{quote(_pointer(path)) if path else ''}"}
             try:
-                Registry([(base, schema)]).resolver(bases[path]).lookup(ref)
+                registry = Registry([(base, schema)], retriever=_refuse_to_fetch)
+                validator_for(place, registry=registry, retriever=_refuse_to_fetch)
             except (ReferencingError, ValueError) as error:
-                yield (*path, "$ref"), f"{ref!r} does not resolve within the schema ({_shortened(str(error))})"
+                if not isinstance(error, ValidationError) or isinstance(error.kind, ValidationErrorKind.Referencing):
+                    reason = _shortened(str(error).partition("\n")[0])
+                    yield (*path, "$ref"), f"{ref!r} does not resolve within the schema ({reason})"
+
+
+def _refuse_to_fetch(_uri: str) -> NoReturn:
+    raise LookupError("schemas are never fetched")
 
 
 def _error_details(error: ValidationError) -> InitErrorDetails:

@@ -5,10 +5,10 @@ from typing import Annotated, Literal
 
 from langchain.agents.middleware.human_in_the_loop import HITLRequest
 from langgraph.errors import GraphInterrupt
-from langgraph.types import interrupt
 from pydantic import BaseModel, Field
 
 from countermand.application.calls.ledger import Entry, Ledger
+from countermand.application.langgraph_internals import ask
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import JsonObject
 
@@ -77,7 +77,7 @@ class Questions:
                 raise self._unanswered
             try:
                 request = _as_request(self._asked(entry)[len(self._answers)])
-                self._answers += interrupt(request, response_schema=Response).decisions
+                self._answers += ask(request, Response).decisions
             except (GraphInterrupt, ValueError) as unanswered:
                 self._unanswered = unanswered
                 raise

@@ -5,12 +5,13 @@ import inspect
 from concurrent.futures import Future
 from contextvars import ContextVar
 
-from langgraph.errors import GraphInterrupt, is_invalid_resume
+from langgraph.errors import GraphInterrupt
 
 from countermand.application.calls.tool_interrupts import Answers, possible_effect_before
 from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.handoff import Attempt, Handoff
 from countermand.application.engine.waiting import Mode, run_sync
+from countermand.application.langgraph_internals import is_invalid_answer
 from countermand.saga.driven.messages import CallRequest, Reply
 from countermand.saga.model.errors import ToolDeclarationError, ToolError, ToolRefused
 from countermand.saga.model.scope import bound
@@ -29,7 +30,7 @@ running_tool: ContextVar[tuple[Transaction, str] | None] = ContextVar("running_t
 
 def interrupts(error: BaseException | None) -> bool:
     """Whether an error only pauses the run: an interrupt, or an invalid answer to one, which can be given again."""
-    return isinstance(error, GraphInterrupt) or (error is not None and is_invalid_resume(error))
+    return isinstance(error, GraphInterrupt) or (error is not None and is_invalid_answer(error))
 
 
 class Attempts:

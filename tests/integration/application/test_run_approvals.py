@@ -13,6 +13,7 @@ from pydantic import ValidationError
 from temporalio.client import Client
 
 from countermand import Countermand, Policy, Principal, SagaRolledBack, Trust, read_only
+from countermand.application.langgraph_internals import VALIDATES_ANSWERS
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Desk, chain
@@ -39,8 +40,11 @@ def test_a_person_approves_edits_or_rejects(sagas: Countermand, answer: Any, boo
     desk = Desk(approval="always")
     agent = desk.agent("book:seat", middleware=[sagas.middleware(on_refusal="continue")], checkpointer=InMemorySaver())
     assert (_asked(agent.invoke(GO, THREAD)), desk.made) == ("seat", [])
-    with pytest.raises(ValidationError):
-        agent.invoke(Command(resume="maybe"), THREAD)
+    if VALIDATES_ANSWERS:
+        with pytest.raises(ValidationError):
+            agent.invoke(Command(resume="maybe"), THREAD)
+    else:
+        assert (_asked(agent.invoke(Command(resume="maybe"), THREAD)), desk.made) == ("seat", [])
 
     messages = agent.invoke(answer, THREAD)["messages"]
 
