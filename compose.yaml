@@ -171,7 +171,7 @@ services:
     command: [worker, --queues, swarms, --metrics, "0.0.0.0:9464"]
     cpu_shares: 256 # a quarter of a worker's, so that batches don't slow down chats
 
-  # The page, its API and callbacks, AG-UI, A2A and /v1/responses.
+  # The page, its API and callbacks, and AG-UI.
   web:
     <<: *countermand
     command: [web, --host, 0.0.0.0, --port, "8720", --url, "${WEB_URL:-http://localhost:8720}", --users, /run/secrets/users, --json]
@@ -189,21 +189,6 @@ services:
     ports: ["127.0.0.1:8720:8720"]
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8720/api/login', timeout=5)"]
-      interval: 30s
-      timeout: 10s
-      start_period: 60s
-      start_interval: 2s
-
-  # It starts its own worker, which calls the MCP servers of deploy/gateway.yaml.
-  gateway:
-    <<: *worker
-    profiles: [gateway]
-    command: [gateway, /etc/countermand/gateway.yaml, --transport, http, --host, 0.0.0.0, --port, "8730", --users, /run/secrets/users, --json]
-    secrets: [users, COUNTERMAND_AUDIT_DATABASE, COUNTERMAND_AUDIT_KEY, COUNTERMAND_AUDIT_SALTS, COUNTERMAND_PAYLOAD_KEY]
-    volumes: ["countermand:/var/lib/countermand", "./deploy/gateway.yaml:/etc/countermand/gateway.yaml:ro"]
-    ports: ["127.0.0.1:8730:8730"]
-    healthcheck:
-      test: [CMD, python, -c, "import socket; socket.create_connection(('127.0.0.1', 8730), timeout=5)"]
       interval: 30s
       timeout: 10s
       start_period: 60s

@@ -45,7 +45,6 @@ nav:
       - docs/guides/write-a-tool.md
       - docs/guides/sql-tools.md
       - docs/guides/real-providers.md
-      - docs/guides/gateway.md
       - docs/guides/long-transactions.md
       - docs/guides/agents.md
       - docs/guides/python.md

@@ -37,7 +37,7 @@ from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.door import Door
-from countermand.servers.access.mcp import McpRules, http_config
+from countermand.servers.access.mcp import http_config
 from countermand.servers.access.quotas import Quotas
 from countermand.servers.access.tokens import token_hash
 from countermand.servers.access.users import Permission, Role, User
@@ -181,7 +181,7 @@ def serve(redis_url: str, listener: socket.socket) -> None:
             server.tool(empty)
             door = Door({token_hash(TOKEN): User(name="benchmark", role=Role.VIEWER)}, Quotas(per_minute=10**6))
             async with serve_app(
-                http_config(server, door, McpRules(Permission.INSPECT, {**TOOL_RULES, "empty": Permission.INSPECT})),
+                http_config(server, door, {**TOOL_RULES, "empty": Permission.INSPECT}),
                 listener,
             ):
                 await asyncio.Event().wait()

@@ -81,7 +81,6 @@ from countermand.saga.transaction import transaction as transaction
 from countermand.settings import Settings as Settings
 from countermand.tools.adapters.external_tools import ExternalResult as ExternalResult
 from countermand.tools.adapters.mcp import from_mcp as from_mcp
-from countermand.tools.agent_sdks import tool_for as tool_for
 from countermand.tools.decorator import Decorator as Decorator
 from countermand.tools.decorator import compensable as compensable
 from countermand.tools.decorator import irreversible as irreversible

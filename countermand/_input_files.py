@@ -1,4 +1,4 @@
-"""One-line errors for the files that users write: teams, scripts, prices and a gateway's configuration."""
+"""One-line errors for the files that users write: teams, scripts and prices."""
 
 from collections.abc import Callable, Generator
 from contextlib import contextmanager

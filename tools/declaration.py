@@ -4,10 +4,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
-from countermand.saga.drills.plan import drill_calls
-from countermand.saga.model.errors import SagaFailed, ToolDeclarationError
+from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.lock_names import FIELD
-from countermand.saga.model.plan import validate_plan
 from countermand.saga.model.retries import UNDO_ATTEMPTS, UNDO_POLICY, CallPolicy
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, JsonObject
@@ -44,10 +42,7 @@ def with_options(
         **vars(guarantees),
         **vars(monitoring),
     )
-    tool = with_trust(tool, trust)
-    if tool.canary is not None:
-        _check_canary(tool)
-    return tool
+    return with_trust(tool, trust)
 
 
 def _undo_policy(execution: Execution) -> CallPolicy:
@@ -88,12 +83,12 @@ def _lock_templates(tool: AnyTool, locks: str | Sequence[str]) -> tuple[str, ...
         raise ToolDeclarationError(f"{name} only reads, and reads take no locks: remove locks=")
     for template in templates:
         schema = tool.args.model_json_schema(by_alias=False)
-        if problem := lock_problem(template, schema):
+        if problem := _lock_problem(template, schema):
             raise ToolDeclarationError(f"{name}: {problem}")
     return templates
 
 
-def lock_problem(template: str, schema: JsonObject) -> str:
+def _lock_problem(template: str, schema: JsonObject) -> str:
     """Why the template of a lock does not fit the schema of the arguments; empty if it does."""
     arguments, nested = schema.get("properties"), set(field_names(schema))
     for path in FIELD.findall(template):
@@ -101,15 +96,3 @@ def lock_problem(template: str, schema: JsonObject) -> str:
         if first not in (arguments if isinstance(arguments, dict) else nested) or not nested.issuperset(below):
             return f"the lock {template!r} names {path!r}, which is not one of its arguments"
     return f"the lock {template!r} has an unmatched brace" if {"{", "}"} & set(FIELD.sub("", template)) else ""
-
-
-def _check_canary(tool: AnyTool) -> None:
-    """Reject a canary that could not be called and undone."""
-    if tool.effect is Effect.IRREVERSIBLE:
-        raise ToolDeclarationError(f"tool {tool.name!r} can't be undone, so no drill may call it: remove canary=")
-    if tool.effect is Effect.COMPENSABLE and tool.probe is None:
-        raise ToolDeclarationError(f"tool {tool.name!r}: a drill proves the undo by a probe: pass probe=")
-    try:
-        validate_plan([[call] for call in drill_calls(tool)])
-    except SagaFailed as error:
-        raise ToolDeclarationError(f"tool {tool.name!r}: its canary can't be called: {error}") from error

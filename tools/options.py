@@ -10,7 +10,7 @@ from countermand.saga.model.listed_effects import ListedEffect
 from countermand.saga.model.money import Money
 from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT
 from countermand.saga.model.sizes import MAX_BYTES
-from countermand.saga.model.tool import Approval, Canary, MoneyMove, OnFailure
+from countermand.saga.model.tool import Approval, MoneyMove, OnFailure
 
 
 @dataclass(frozen=True)
@@ -153,8 +153,6 @@ class Monitoring:
     """What operators' checks and reports need to know about a tool.
 
     Args:
-        canary: The arguments of a harmless call, which ``countermand drill`` makes and undoes. An argument can be a
-            field of another tool's result, if that tool has a canary too.
         list_effects: Lists this tool's effects that are still in effect, for ``countermand reconcile``.
         money: What a call does with the ``Money`` in its result, for swarm reports and the list of orders.
         summary: What a call adds to its order's line in that list, as a template over the fields of its arguments and
@@ -162,10 +160,9 @@ class Monitoring:
 
     Example::
 
-        Monitoring(canary={"quote_id": (quote_order, "quote_id")}, list_effects=list_holds, money="hold")
+        Monitoring(list_effects=list_holds, money="hold")
     """
 
-    canary: Canary | None = None
     list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None = None
     money: MoneyMove | None = None
     summary: str = ""
@@ -181,7 +178,7 @@ class ToolOptions(TypedDict, total=False):
         outbox: For an irreversible tool: its call is queued, and runs only if the saga commits.
         execution: Timeouts, retries and concurrency.
         trust: Ids, their owners, and untrusted text.
-        monitoring: What drills, reconciliation and reports need.
+        monitoring: What reconciliation and reports need.
 
     Example::
 

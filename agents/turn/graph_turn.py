@@ -82,7 +82,7 @@ class GraphTurn(ApplicationSaga):
     @override
     async def run(self, turn: TurnInput) -> TurnResult:  # pyright: ignore[reportIncompatibleMethodOverride] - only Temporal calls it
         report_waits(self._saga)
-        await super().run(self._start)
+        await self._keep_open()
         if self._running is not None:
             if self._end is None:
                 self._running.cancel()

@@ -50,9 +50,9 @@ Example: countermand chat --graph app:agent""",
 _GROUPS = {
     name: group
     for title, names in (
-        ("Run agents", "chat swarm web gateway"),
+        ("Run agents", "chat swarm web"),
         ("Inspect and decide", "saga approvals audit recover reconcile forget"),
-        ("Develop and test", "replay tool drill agents new-pack"),
+        ("Develop and test", "replay tool agents"),
         ("Run servers", "up down worker setup doctor upgrade token cache codec"),
     )
     for group in [Group.create_ordered(title)]
@@ -179,15 +179,6 @@ for _place, _help in (
         """,
     ),
     (
-        "drill:drill",
-        """Prove that the tools' undos work: make the harmless call that each tool declares, undo it, and probe both.
-
-        Exit codes: 0 proven; 4 an undo failed, or with --status, one was not proven for 7 days; 1 error; 2 usage.
-
-        Example: countermand drill --every 1d
-        """,
-    ),
-    (
         "setup:setup",
         """Prepare your own Temporal server: create the search attributes and the janitor's schedule.
 
@@ -229,24 +220,10 @@ for _place, _help in (
         """,
     ),
     (
-        "new_pack:new_pack",
-        """Create a folder with a tool pack of your own: SQL and HTTP tools, a team, a batch record, and their tests.
-
-        Example: countermand new-pack bookshop
-        """,
-    ),
-    (
         "cache:cache",
         """Serve sessions, facts and feeds to other agents over MCP.
 
         Example: countermand cache serve
-        """,
-    ),
-    (
-        "gateway:gateway",
-        """Put MCP servers behind a gateway, so that agents can undo what they did with their tools.
-
-        Example: countermand gateway gateway.yaml
         """,
     ),
 ):

@@ -7,7 +7,7 @@ from pydantic import Field
 
 from countermand.demo import client
 from countermand.demo.fields import Identifier
-from countermand.demo.inventory import find_quote, quote_order, quote_total
+from countermand.demo.inventory import find_quote, quote_total
 from countermand.demo.world.models import cloud as wire
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.errors import ToolUnavailable
@@ -76,9 +76,7 @@ async def _list_clusters() -> list[ListedEffect]:
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(quote_total, purchase="quote_id", paid_by="authorize_payment"),
     execution=Execution(timeout=timedelta(minutes=2)),
-    monitoring=Monitoring(
-        canary={"quote_id": (quote_order, "quote_id")}, list_effects=_list_clusters, summary="{region}"
-    ),
+    monitoring=Monitoring(list_effects=_list_clusters, summary="{region}"),
 )
 async def provision_cluster(call: StepContext, args: ProvisionCluster) -> Cluster:
     """Provision the cluster of a quote, after its payment is authorized. Returns when the cluster is ready."""
@@ -115,7 +113,7 @@ async def _list_load_balancers() -> list[ListedEffect]:
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
     execution=Execution(parallel=True),
-    monitoring=Monitoring(canary={"cluster_id": (provision_cluster, "cluster_id")}, list_effects=_list_load_balancers),
+    monitoring=Monitoring(list_effects=_list_load_balancers),
 )
 async def create_load_balancer(call: StepContext, args: CreateLoadBalancer) -> LoadBalancer:
     """Create one load balancer in front of a cluster. Call it once for each load balancer ordered."""

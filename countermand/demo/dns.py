@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from pydantic import Field
 
 from countermand.demo import client
-from countermand.demo.cloud import create_load_balancer, find_load_balancer
+from countermand.demo.cloud import find_load_balancer
 from countermand.demo.fields import HostName, Identifier
 from countermand.demo.world.models import dns as wire
 from countermand.demo.world.models.cloud import LoadBalancer
@@ -88,10 +88,6 @@ async def _list_routes() -> list[ListedEffect]:
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
     monitoring=Monitoring(
-        canary={
-            "hostname": "drill.example.com",
-            "load_balancer_ids": [(create_load_balancer, "load_balancer_id")],
-        },
         list_effects=_list_routes,
         summary="{hostname}",
     ),

@@ -71,9 +71,6 @@ class Reservation(Frozen):
 
 @read_only(
     execution=Execution(parallel=True),
-    monitoring=Monitoring(
-        canary={"plan": "small", "region": "eu-west", "email": "drill@example.com", "hostname": "drill.example.com"}
-    ),
 )
 async def quote_order(_call: StepContext, args: QuoteOrder) -> Quote:
     """Quote a price for an order. Free of charge, and nothing is reserved. The other tools take the quote's id."""
@@ -122,7 +119,6 @@ async def _list_reservations() -> list[ListedEffect]:
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
     monitoring=Monitoring(
-        canary={"quote_id": (quote_order, "quote_id")},
         list_effects=_list_reservations,
         summary="{quantity} x {plan} environment",
     ),

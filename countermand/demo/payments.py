@@ -4,7 +4,7 @@ from pydantic import Field
 
 from countermand.demo import client
 from countermand.demo.fields import Identifier
-from countermand.demo.inventory import find_quote, quote_order, quote_total
+from countermand.demo.inventory import find_quote, quote_total
 from countermand.demo.world.models import payments as wire
 from countermand.demo.world.models.common import Page, UndoResult
 from countermand.saga.model.listed_effects import EffectStatus, ListedEffect
@@ -77,9 +77,7 @@ async def _list_authorizations() -> list[ListedEffect]:
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(quote_total, purchase="quote_id"),
     execution=Execution(independent_undo=True),
-    monitoring=Monitoring(
-        canary={"quote_id": (quote_order, "quote_id")}, list_effects=_list_authorizations, money="hold"
-    ),
+    monitoring=Monitoring(list_effects=_list_authorizations, money="hold"),
 )
 async def authorize_payment(call: StepContext, args: AuthorizePayment) -> Payment:
     """Authorize a quote's total on the customer's card. The card is not charged yet."""
@@ -125,9 +123,7 @@ async def _list_captures() -> list[ListedEffect]:
     probe=_find_capture,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
-    monitoring=Monitoring(
-        canary={"payment_id": (authorize_payment, "payment_id")}, list_effects=_list_captures, money="capture"
-    ),
+    monitoring=Monitoring(list_effects=_list_captures, money="capture"),
 )
 async def capture_payment(call: StepContext, args: CapturePayment) -> Payment:
     """Capture a payment that authorize_payment authorized. This charges the card."""

@@ -33,9 +33,7 @@ from countermand.runtime.blocked_loop import BlockedLoopWatch
 from countermand.runtime.deployment import upgrading_runner
 from countermand.runtime.initial_state import InitialState
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.drills.workflows import UndoDrill, UndoDrills
 from countermand.saga.driven.application import ApplicationSaga
-from countermand.saga.driven.workflow import DrivenSaga
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
@@ -109,7 +107,6 @@ class CountermandPlugin(SimplePlugin):
             data_converter=partial(data_converter, cipher),
             workflows=[
                 PlannedSaga,
-                DrivenSaga,
                 ApplicationSaga,
                 AgentSaga,
                 RelayedTurn,
@@ -128,8 +125,6 @@ class CountermandPlugin(SimplePlugin):
                 AuditSaga,
                 Notify,
                 Janitor,
-                UndoDrill,
-                UndoDrills,
             ],
             activities=[
                 *activities_of(served.values(), step_watcher(feed) if feed else None).values(),

@@ -32,7 +32,7 @@ def providers_of(tools: Iterable[AnyTool]) -> list[str]:
 
 
 class ProviderQueues(Interceptor):
-    """Sends each call to a provider to that provider's queue, whatever workflow makes it: also recoveries and drills.
+    """Sends each call to a provider to that provider's queue, whatever workflow makes it: also recoveries.
 
     Replays don't depend on it, because Temporal compares an activity's type and id, but not its queue.
 

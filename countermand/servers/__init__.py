@@ -1,1 +1,1 @@
-"""What others connect to: the web page, the MCP gateway and the codec server."""
+"""What others connect to: the web page, the cache's MCP server and the codec server."""

@@ -48,7 +48,6 @@ _WITHOUT_SPAN = frozenset(
         "LimitsWorkflow",
         "AuditSaga",
         "Janitor",
-        "UndoDrills",
     }
 )
 """Workflows that live long, or are not about one saga."""

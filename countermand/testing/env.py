@@ -24,7 +24,6 @@ from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Principal, SagaOptions
 from countermand.saga.planned import PlannedSaga
-from countermand.servers.gateway.transaction import GatewaySaga
 from countermand.testing.proofs.history import check_history
 
 Steps = PlannedStep | tuple[PlannedStep, ...]
@@ -244,7 +243,7 @@ async def _replay(histories: AsyncIterator[WorkflowHistory], client: Client, wor
             yield history
 
     # One replayer for all: it starts a worker, which loads every workflow.
-    replayer = Replayer(workflows=[GatewaySaga, *workflows], plugins=[_replay_plugin(client)])
+    replayer = Replayer(workflows=workflows, plugins=[_replay_plugin(client)])
     # A stopped worker leaves its running workflows to the garbage collector. If that ran within a replayed workflow,
     # LangGraph's cleanup would start tasks there, and the replay would wait for them forever.
     gc.disable()

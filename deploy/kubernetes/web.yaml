@@ -1,4 +1,4 @@
-# The page, its API and callbacks, AG-UI, A2A and /v1/responses. Put an ingress with TLS in front of the service.
+# The page, its API and callbacks, and AG-UI. Put an ingress with TLS in front of the service.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

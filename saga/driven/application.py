@@ -92,9 +92,9 @@ class ApplicationSaga(DrivenSaga):
         self._unanswered: dict[str, _Unanswered] = {}
 
     @workflow.run
-    @override
-    async def run(self, start: OpenTransaction) -> Ended:
-        return await super().run(start)
+    async def run(self, _start: OpenTransaction) -> Ended:
+        """Run the transaction to its end."""
+        return await self._keep_open()
 
     @override
     async def _answer(self, request: CallRequest) -> Reply:

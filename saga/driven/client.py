@@ -1,7 +1,6 @@
-"""The client's side of a ``DrivenSaga``."""
+"""The client's side of an ``ApplicationSaga``."""
 
 import asyncio
-from collections.abc import Awaitable
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -15,8 +14,9 @@ from temporalio.client import (
 from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
+from countermand.saga.driven.application import ApplicationSaga
 from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
-from countermand.saga.driven.workflow import HAS_ENDED, DrivenSaga
+from countermand.saga.driven.workflow import HAS_ENDED
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import initial_state
 from countermand.saga.model.reports import CauseKind, SagaReport
@@ -36,28 +36,19 @@ class DrivenTransaction:
         saga_id: The transaction's id. Another process continues the transaction by using the same id.
         start: How it runs.
         task_queue: The queue of the workers that serve its tools.
-        workflow: ``DrivenSaga`` or a subclass.
     """
 
-    def __init__(
-        self,
-        client: Client,
-        saga_id: str,
-        start: OpenTransaction,
-        *,
-        task_queue: str,
-        workflow: type[DrivenSaga] = DrivenSaga,
-    ) -> None:
+    def __init__(self, client: Client, saga_id: str, start: OpenTransaction, *, task_queue: str) -> None:
         self.id = saga_id
-        self._client, self._start, self._task_queue, self._workflow = client, start, task_queue, workflow
-        self.handle: WorkflowHandle[Any, Ended] = client.get_workflow_handle_for(DrivenSaga.run, saga_id)
+        self._client, self._start, self._task_queue = client, start, task_queue
+        self.handle: WorkflowHandle[Any, Ended] = client.get_workflow_handle_for(ApplicationSaga.run, saga_id)
         self._started = False
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
 
     async def begin(self) -> None:
         """Start the transaction, and with it its lease."""
         await self._client.start_workflow(
-            self._workflow.run,
+            ApplicationSaga.run,
             self._start,
             id=self.id,
             task_queue=self._task_queue,
@@ -71,16 +62,11 @@ class DrivenTransaction:
         """Run a call as a step. Cancelling this stops the call and undoes it."""
         async with self._slots:
             try:
-                return await self._reply(self._send(request))
+                return await self._reply(request)
             except (asyncio.CancelledError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
-                await asyncio.shield(if_found(self.handle.signal(DrivenSaga.cancel_call, request.id)))
+                await asyncio.shield(if_found(self.handle.signal(ApplicationSaga.cancel_call, request.id)))
                 # Temporal's client wraps the cancellation, which has to reach its sender unchanged.
                 raise error.__cause__ or error from None
-
-    async def undo_to(self, step_no: int) -> Reply:
-        """Undo the steps after one; 0 keeps none."""
-        async with self._slots:
-            return await self._reply(self.handle.execute_update("countermand.undo_to", step_no, result_type=Reply))
 
     async def end(self, *, commit: bool, reason: str = "", kind: CauseKind = CauseKind.ABORTED) -> Ended:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""
@@ -95,16 +81,12 @@ class DrivenTransaction:
 
     async def renew(self) -> None:
         """Renew the lease without a call."""
-        await if_found(self.handle.signal(DrivenSaga.renew))
-
-    async def disconnect(self) -> None:
-        """Give up the lease: the transaction is rolled back, or held for an operator."""
-        await if_found(self.handle.signal(DrivenSaga.disconnected))
+        await if_found(self.handle.signal(ApplicationSaga.renew))
 
     async def _send(self, request: CallRequest) -> Reply:
         if not self._started:
             start = WithStartWorkflowOperation(
-                self._workflow.run,
+                ApplicationSaga.run,
                 self._start,
                 id=self.id,
                 task_queue=self._task_queue,
@@ -122,7 +104,7 @@ class DrivenTransaction:
                     await start.workflow_handle()
         return await self.handle.execute_update("countermand.call", request, id=request.id, result_type=Reply)
 
-    async def _reply(self, update: Awaitable[Reply]) -> Reply:
-        reply = await if_found(update)
+    async def _reply(self, request: CallRequest) -> Reply:
+        reply = await if_found(self._send(request))
         self._started = True
         return reply or Reply(error=HAS_ENDED, ended=await self.handle.result())

@@ -15,17 +15,13 @@ class OpenTransaction(Frozen):
 
     Attributes:
         lease: How long the client may be silent until it counts as gone.
-        hold: How long an operator then has to keep the transaction; None: it is rolled back at once.
         agent: The client's name in steps and in the audit log.
-        single: Whether it commits after its first call.
         earlier: What the client's earlier transactions did.
     """
 
     lease: timedelta = Field(gt=timedelta())
-    hold: timedelta | None = Field(default=None, gt=timedelta())
     agent: str | None = Field(default=None, pattern=ID_PATTERN)
     session: str | None = None
-    single: bool = False
     policy: Policy = Field(default_factory=Policy)
     principal: Principal = Principal()
     earlier: SessionState = SessionState()
@@ -38,7 +34,7 @@ class CallRequest(Frozen):
     Attributes:
         id: Unique in the transaction: a request that is sent again gets the first reply, without a second effect.
         approved: The answer of the client's user, if the client has asked. It does not count under ``four_eyes``.
-        details: For a subclass of the workflow that prepares calls itself.
+        details: ``CallDetails``, without their defaults.
     """
 
     id: str
@@ -64,11 +60,10 @@ class Ended(Frozen):
 
 
 class Reply(Frozen):
-    """The result of a request, or why there is none. ``read``: what the rule ``taint`` knows by now."""
+    """The result of a request, or why there is none."""
 
     result: JsonObject | None = None
     error: str = ""
-    read: SessionState = SessionState()
     approval: ApprovalRequest | None = None
     pending: PendingStep | None = None
     ended: Ended | None = None

@@ -25,7 +25,6 @@ from countermand.saga.model.reports import (
     SagaState,
 )
 from countermand.saga.model.types import Effect, Outcome, Principal, SagaOptions
-from countermand.saga.model.workflow_ids import DRILL
 
 _RECORD_BYTES = 128_000
 """Of arguments and results in the append's input, which also has the entries; it reads the others from history."""
@@ -93,9 +92,7 @@ class Ledger:
         await self.journal.close(report, partial(self._record, report))
 
     def _record(self, report: SagaReport) -> ClosedSaga | None:
-        """None if the saga only read, committed no effect, or was a drill."""
-        if self.saga_id.startswith(DRILL):
-            return None
+        """None if the saga only read, or committed no effect."""
         effects = [step for step in self.steps if step.tool.effect is not Effect.READ]
         if not any(report.state is not SagaState.COMMITTED or step.may_be_in_effect for step in effects):
             return None

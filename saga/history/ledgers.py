@@ -24,7 +24,7 @@ APPLICATION_WORKFLOWS = {"ApplicationSaga", "GraphTurn"}
 """The workflows that receive their tools as data."""
 
 AGENT_SAGA = "AgentSaga"
-OWN_WORKFLOWS = {AGENT_SAGA, *APPLICATION_WORKFLOWS, "DrivenSaga", "GatewaySaga", PLANNED_SAGA}
+OWN_WORKFLOWS = {AGENT_SAGA, *APPLICATION_WORKFLOWS, PLANNED_SAGA}
 """Countermand's own workflows that run a saga. Their start input contains the saga's options."""
 
 _CACHED_SAGAS = 4

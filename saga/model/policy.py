@@ -18,7 +18,7 @@ class Limits(Frozen):
     Attributes:
         tools: By tool: its calls in one saga, and their total price.
         saga: The purchases of one saga. A purchase is a call with a price, or several that serve the same purchase.
-        session: The purchases of all sagas of a conversation, or of a gateway's client.
+        session: The purchases of all sagas of a conversation.
         day: The purchases of all sagas of a tenant in a UTC day.
 
     Example::
@@ -38,7 +38,7 @@ class Limits(Frozen):
 
 
 class Policy(Frozen):
-    """The rules for a saga's calls; the same for a team, a plan, ``transaction()`` and the gateway.
+    """The rules for a saga's calls; the same for a team, a plan, ``transaction()`` and your own graph.
 
     The default policy has no limits, but enforces everything that the tools declare.
 

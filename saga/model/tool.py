@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar
 
-from pydantic import BaseModel, JsonValue
+from pydantic import BaseModel
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.listed_effects import ListedEffect
@@ -56,8 +56,8 @@ class Tool(Generic[ArgsT, ResultT]):
         restore: Turns a recorded result into the value that the function would return; raises if it does not fit.
         owns: Asks the application whether a principal owns a ``kind/id``, given ids that the session's tools returned.
         owner_kinds: The kinds of ids that ``owns`` decides, each with the kinds of returned ids that it needs.
-        dynamic: Whether workflow and worker each build it from the same description, as the gateway does. Any other
-            tool in a workflow must be the very object that the worker serves.
+        dynamic: Whether a workflow built it from a description, as for the tools of a graph. Any other tool in a
+            workflow must be the very object that the worker serves.
         module: The module whose top-level code created it. Temporal's sandbox must not run that code again.
 
     Example::
@@ -106,7 +106,6 @@ class Tool(Generic[ArgsT, ResultT]):
     summary: str = ""
     list_effects: Callable[[], Awaitable[list[ListedEffect]]] | None = field(default=None, repr=False)
     max_bytes: int = MAX_BYTES
-    canary: "Canary | None" = field(default=None, repr=False, compare=False)
     provider: str | None = None
     dynamic: bool = False
     module: str = field(init=False, default_factory=_running_module, compare=False)
@@ -189,7 +188,3 @@ class Declared(Protocol):
     def declaration(self) -> AnyTool:
         """The tool as a saga runs it."""
         ...
-
-
-Canary: TypeAlias = Mapping[str, JsonValue | tuple[AnyTool, str] | list[tuple[AnyTool, str]]]
-"""Arguments by name: a value, or the field of another tool's result, ``(quote_order, "quote_id")``, or several."""

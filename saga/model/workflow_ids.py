@@ -24,16 +24,11 @@ NOTIFY = "notify/"
 SWARM = "swarm/"
 """``swarm/<batch>`` runs a batch."""
 
-DRILL = "drill/"
-"""``drill/<tool>/<unique id>`` proves that a tool's undo works."""
-
 LIMITS = "limits/"
 """``limits/<tenant>/<UTC day>`` counts a tenant's purchases and model calls of a day."""
 
 
-RESERVED = frozenset(
-    {"countermand", "page", *(prefix[:-1] for prefix in (RECOVER, REVOKE, RESIDUALS, AUDIT, SWARM, DRILL))}
-)
+RESERVED = frozenset({"countermand", "page", *(prefix[:-1] for prefix in (RECOVER, REVOKE, RESIDUALS, AUDIT, SWARM))})
 """No batch or conversation has one of these names: its sagas would be taken for other workflows, or take their ids."""
 
 

@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable, Generator, Mapping
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import replace
-from datetime import timedelta
 from typing import Self
 
 from pydantic import BaseModel, JsonValue
@@ -154,15 +153,12 @@ class Guard:
         self._add_verdict(call.tool.name, call.args, call.caller, "needs_approval" if asks else "allowed", rule)
         return Admitted(call, step, awaits_approval=asks is not None, consent=consent, reservation=reservation)
 
-    async def clear(
-        self, admitted: Admitted, *, withdrawn: Callable[[], bool] = lambda: False, within: timedelta | None = None
-    ) -> None:
+    async def clear(self, admitted: Admitted, *, withdrawn: Callable[[], bool] = lambda: False) -> None:
         """Wait for a step's approval and for its share of the daily limit.
 
         Args:
             admitted: The step.
             withdrawn: Whether its caller no longer waits for an approval.
-            within: Replaces the policy's time for an approval.
 
         Raises:
             PolicyRefused: The step may not run.
@@ -170,7 +166,7 @@ class Guard:
         """
         with self._refusing_step(admitted):
             if admitted.awaits_approval:
-                admitted.consent = admitted.consent or await self._ask(admitted, withdrawn, within)
+                admitted.consent = admitted.consent or await self._ask(admitted, withdrawn)
                 self._apply_consent(admitted, admitted.consent)
             if admitted.reservation is not None:
                 await self._day.take(admitted.reservation)
@@ -346,7 +342,7 @@ class Guard:
         if not paid and not any(_pays(planned, call) for planned in self.simulated or ()):
             raise PolicyRefused("unpaid", f"{tool.name} needs {tool.paid_by} for the same {tool.purchase} first")
 
-    async def _ask(self, admitted: Admitted, withdrawn: Callable[[], bool], within: timedelta | None) -> Consent:
+    async def _ask(self, admitted: Admitted, withdrawn: Callable[[], bool]) -> Consent:
         step, user = admitted.step, self.saga.principal.user
         if self.policy.four_eyes and user is None:
             raise PolicyRefused("four_eyes", "another person than the user must approve it, but the user is unknown")
@@ -354,7 +350,7 @@ class Guard:
             step,
             cost=admitted.call.price,
             origins=self.seen.untrusted_values(step.tool, step.args),
-            expires_in=within or self.policy.approval_within,
+            expires_in=self.policy.approval_within,
             requester=user if self.policy.four_eyes else None,
             stopped=lambda: self.saga.stopping or step.outcome is not None or withdrawn(),
         )

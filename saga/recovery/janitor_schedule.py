@@ -1,18 +1,23 @@
 """The janitor's schedule, which sweeps every few seconds, and its health."""
 
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from temporalio.client import (
     Client,
+    Schedule,
     ScheduleActionStartWorkflow,
+    ScheduleAlreadyRunningError,
+    ScheduleIntervalSpec,
     ScheduleOverlapPolicy,
     SchedulePolicy,
+    ScheduleSpec,
+    ScheduleUpdate,
 )
 
 from countermand.saga.history.requests import if_found
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.recovery.janitor import Janitor
-from countermand.saga.schedules import put_schedule
 
 SWEEP_EVERY = timedelta(seconds=10)
 
@@ -36,7 +41,13 @@ async def schedule_janitor(
     """Create the janitor's schedule, or update the existing one. A paused janitor stays paused."""
     action = ScheduleActionStartWorkflow(Janitor.run, options, id=JANITOR, task_queue=task_queue)
     policy = SchedulePolicy(overlap=ScheduleOverlapPolicy.SKIP, catchup_window=timedelta(minutes=1))
-    await put_schedule(client, action, every, policy)
+    schedule = Schedule(action=action, spec=ScheduleSpec(intervals=[ScheduleIntervalSpec(every=every)]), policy=policy)
+    try:
+        await client.create_schedule(JANITOR, schedule)
+    except ScheduleAlreadyRunningError:
+        await client.get_schedule_handle(JANITOR).update(
+            lambda known: ScheduleUpdate(replace(schedule, state=known.description.schedule.state))
+        )
 
 
 async def janitor_health(client: Client) -> JanitorHealth:

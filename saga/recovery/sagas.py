@@ -45,12 +45,6 @@ _ONLY_IF_NOT_CUT_OFF = QueryRejectCondition.NOT_COMPLETED_CLEANLY
 """For queries to a saga's own workflow. After a termination its recovery knows more, and a worker that replays the
 workflow for a query must not continue it: before temporalio 1.36.1, it made the next local calls for real."""
 
-
-_GATEWAY = "GatewaySaga"
-
-NOT_OF_THE_GATEWAY = f"WorkflowType != '{_GATEWAY}'"
-"""For visibility queries. Only the gateway's own worker has the tools of gateway.yaml, and it recovers their sagas."""
-
 _LISTED_AT_ONCE = 50
 
 
@@ -273,11 +267,8 @@ async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | Non
 
 
 async def list_saga_ids(client: Client) -> set[str]:
-    """The ids of all sagas within Temporal's retention, without the gateway's."""
-    listed = [execution async for execution in client.list_workflows("SagaState IS NOT NULL")]
-    # A revocation of such a saga has the type of all others.
-    of_the_gateway = {execution.id for execution in listed if execution.workflow_type == _GATEWAY}
-    return {saga_id_of(execution.id) for execution in listed} - of_the_gateway
+    """The ids of all sagas within Temporal's retention."""
+    return {saga_id_of(execution.id) async for execution in client.list_workflows("SagaState IS NOT NULL")}
 
 
 def deciding_run(

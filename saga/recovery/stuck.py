@@ -35,7 +35,6 @@ _OTHER_TYPES = (
     *_DELIVERIES,
     "LimitsWorkflow",
     "Janitor",
-    "UndoDrills",
 )
 """Countermand's workflows without the search attribute ``SagaState``."""
 

@@ -18,7 +18,6 @@ from countermand.saga.model.workflow_ids import saga_id_of, workflow_ids_of
 from countermand.saga.recovery.backlog import read_backlog
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import CUT_OFF
-from countermand.saga.recovery.sagas import NOT_OF_THE_GATEWAY
 from countermand.saga.recovery.stuck import stuck_workflows
 from countermand.saga.recovery.superseded import recover_superseded
 from countermand.saga.recovery.unaudited import resume_append
@@ -56,7 +55,7 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
     cut_off = f"SagaState IS NOT NULL AND {closed_early}"
     # A plan's workflow publishes its state with its first workflow task, and may have made local calls in it.
     in_first_task = f"WorkflowType = {quoted(PLANNED_SAGA)} AND SagaState IS NULL AND {closed_early}"
-    query = f"(({unfinished}) OR ({cut_off}) OR ({in_first_task})) AND {NOT_OF_THE_GATEWAY}"
+    query = f"(({unfinished}) OR ({cut_off}) OR ({in_first_task}))"
     if look.since is not None:
         query += f" AND CloseTime >= '{look.since.isoformat()}'"
     if look.saga_id is not None:

@@ -23,7 +23,7 @@ PUBLIC = {
         SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
         ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
         TurnResult Undone Usage Used Verdict callback_url compensable from_mcp irreversible read_only served_tools
-        tool_for transaction
+        transaction
     """,
     "countermand.operations": """
         Choice Completion Decided Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer
@@ -44,7 +44,6 @@ DOCUMENTATION = [
     *sorted((ROOT / "docs").rglob("*.md")),
     *sorted((ROOT / "examples").rglob("*.py")),
     *sorted((ROOT / "examples").rglob("*.md")),
-    *sorted((ROOT / "countermand" / "cli" / "pack_template").rglob("*.py")),
 ]
 
 

@@ -162,7 +162,7 @@ class RemoteSaga:
         client = await self._engine.client()
         start = self.start.model_copy(update={"options": self._engine.options})
         driven = self._driven = self._driven or DrivenTransaction(
-            client, self.id, start, task_queue=self._engine.task_queue, workflow=ApplicationSaga
+            client, self.id, start, task_queue=self._engine.task_queue
         )
         request, silent = asyncio.ensure_future(send(driven)), 0
         try:

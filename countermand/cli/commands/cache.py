@@ -2,7 +2,8 @@
 
 import os
 from contextlib import AsyncExitStack
-from typing import Annotated
+from pathlib import Path
+from typing import Annotated, Literal
 
 from cyclopts import App, Parameter
 
@@ -10,30 +11,22 @@ from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
-from countermand.cli.options.listening import listen_on
-from countermand.cli.options.mcp_http import (
-    LOOPBACK,
-    TOKEN_VARIABLE,
-    Host,
-    Port,
-    TokenVariable,
-    Transport,
-    mcp_door,
-    serve_mcp,
-)
-from countermand.cli.options.users import UsersFile
-from countermand.cli.terminal.console import USAGE, CommandError
+from countermand.cli.options.listening import listen_on, serve_http
+from countermand.cli.options.users import UsersFile, open_door
+from countermand.cli.terminal.console import USAGE, CommandError, print_json, stderr
 from countermand.cli.terminal.signals import on_signals
 from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
-from countermand.saga.model.types import Principal
-from countermand.servers.access.mcp import McpRules, http_config
-from countermand.servers.access.users import Permission
+from countermand.runtime.http_server import url_of
+from countermand.servers.access.door import Door
+from countermand.servers.access.mcp import http_config
+from countermand.servers.access.users import Role, User
 from countermand.servers.sessions import TOOL_RULES, TemporalSessions
 from countermand.settings import Settings
 
-PORT = 8710
+LOOPBACK, PORT = "127.0.0.1", 8710
+_TOKEN_VARIABLE = "COUNTERMAND_TOKEN"  # noqa: S105 - the variable's name, not the token
 
 _REDIS_OPTIONS = ConnectionOptions(budget=1)
 """The default is for agents, which must not wait for Redis. Clients of this server can, and miss no events then."""
@@ -44,10 +37,10 @@ cache = App(name="cache")
 @cache.command
 async def serve(
     *,
-    transport: Transport = "stdio",
-    host: Host = LOOPBACK,
-    port: Port = PORT,
-    token_env: TokenVariable = TOKEN_VARIABLE,
+    transport: Annotated[Literal["stdio", "http"], Parameter(help="The MCP transport.")] = "stdio",
+    host: Annotated[str, Parameter(help="Address to listen on; http only.")] = LOOPBACK,
+    port: Annotated[int, Parameter(help="Port to listen on, 0 for a free one; http only.")] = PORT,
+    token_env: Annotated[str, Parameter(help="Variable with the bearer token; http only.")] = _TOKEN_VARIABLE,
     users: UsersFile = None,
     tenant: Annotated[str | None, Parameter(help="Serve only this tenant. Default: each user's own.")] = None,
     json_output: Annotated[bool, Parameter(name="--json", help="Print the server's URL as JSON.")] = False,
@@ -59,19 +52,40 @@ async def serve(
     if transport == "stdio" and (host, port) != (LOOPBACK, PORT):
         raise CommandError("--host and --port require --transport http", USAGE)
     settings = Settings()
-    local = Principal(tenant=tenant or "default")
-    door = mcp_door(settings, users, token_env, local) if transport == "http" else None
+    own_tenant = tenant or "default"
+    door = _door(settings, users, token_env, own_tenant) if transport == "http" else None
     cipher = load_cipher(settings.state_folder)
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, _REDIS_OPTIONS, cipher=cipher))
-        sessions = TemporalSessions(await connect(endpoints, settings=settings), tenant=local.tenant)
+        sessions = TemporalSessions(await connect(endpoints, settings=settings), tenant=own_tenant)
         server = create_server(sessions, ContextCache(redis), Feed(redis))
         if door is None:
             # The server's thread blocks on standard input, and there is nothing to clean up.
             on_signals(lambda _number, _frame: os._exit(0))
             await server.run_stdio_async(show_banner=False)
             return 0
-        config = http_config(server, door, McpRules(Permission.INSPECT, TOOL_RULES, tenant))
-        await serve_mcp(config, listen_on(host, port), host, as_json=json_output)
+        listener = listen_on(host, port)
+        url = f"{url_of(listener, host)}/mcp"
+
+        def announce() -> None:
+            if json_output:
+                print_json({"url": url})
+            else:
+                stderr().print(f"Serving {url} (with a bearer token)")
+
+        await serve_http(http_config(server, door, TOOL_RULES, tenant), listener, announce)
     return 0
+
+
+def _door(settings: Settings, users: Path | None, token_env: str, tenant: str) -> Door:
+    """The server's users; the token in ``token_env`` is an operator's. Raises ``CommandError`` if there are none."""
+    operator = User(name="mcp", tenant=tenant, role=Role.OPERATOR)
+    door = open_door(settings, users, {os.environ.get(token_env, ""): operator})
+    if not door.users and door.provider is None:
+        raise CommandError(
+            f"--transport http requires a token: set {token_env} to a long random string, add --users, "
+            "or set COUNTERMAND_OIDC_ISSUER",
+            USAGE,
+        )
+    return door

@@ -130,8 +130,8 @@ def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str
 
 
 _WAITING = (
-    "Still waiting. This needs a process that has the saga's tools: your application, 'countermand worker app:sagas', "
-    "or for the MCP gateway 'countermand gateway worker'."
+    "Still waiting. This needs a process that has the saga's tools: your application, "
+    "or 'countermand worker app:sagas'."
 )
 
 

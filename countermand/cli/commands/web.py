@@ -13,7 +13,7 @@ from cyclopts import Parameter
 from sse_starlette.sse import AppStatus
 
 from countermand.agents.conversation.client import Chat
-from countermand.agents.team.packs import Pack, pack_of
+from countermand.agents.team.packs import pack_of
 from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.options.graphs import GraphChoice, choose_responder
@@ -30,7 +30,6 @@ from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.state_folder import access_secret, make_folder
 from countermand.runtime.http_server import url_of
 from countermand.servers.access.users import Role, User
-from countermand.servers.gateway.recorded import gateway_tools
 from countermand.servers.web import PORT
 from countermand.servers.web.app import create_app
 from countermand.servers.web.site import Site
@@ -77,7 +76,7 @@ async def web(
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
         feed = Feed(redis)
         template = Chat(
-            client=await connect(endpoints, settings=settings, tools=Pack(tools, gateway_tools(settings.state_folder))),
+            client=await connect(endpoints, settings=settings, tools=tools),
             task_queue=task_queue,
             session="",
             model=chosen,

@@ -10,7 +10,6 @@ from cyclopts import Parameter
 from temporalio.client import Client
 
 from countermand.agents.team.loading import import_named, load_tools
-from countermand.agents.team.packs import Pack
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
@@ -20,7 +19,6 @@ from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.types import ID_PATTERN
-from countermand.servers.gateway.recorded import gateway_tools
 from countermand.settings import Settings
 
 By = Annotated[str | None, Parameter(help="Who decided. Default: your account.")]
@@ -31,7 +29,7 @@ SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflo
 async def temporal_client(settings: Settings | None = None) -> AsyncGenerator[Client]:
     """A client for the configured or embedded servers. All packs are loaded, since histories refer to their tools."""
     settings = settings or Settings()
-    tools = Pack(load_tools(settings.tools), gateway_tools(settings.state_folder))
+    tools = load_tools(settings.tools)
     async with use_servers(settings, notify=print_progress) as endpoints:
         yield await connect(endpoints, settings=settings, tools=tools)
 

@@ -10,7 +10,6 @@ from countermand.agents.swarm.client import queue_of_swarms
 from countermand.runtime.doctor.facts import Facts, TemporalFacts
 from countermand.runtime.doctor.variables import VARIABLES
 from countermand.runtime.embedded.programs import OLDEST_REDIS, OLDEST_TEMPORAL
-from countermand.saga.drills.proofs import PROOF_LASTS
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import counted
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
@@ -85,7 +84,7 @@ def _temporal(facts: Facts) -> Iterator[Finding]:
     observed = f"server {temporal.version} at {temporal.host}, namespace {temporal.namespace}"
     old = _older(temporal.version, OLDEST_TEMPORAL)
     yield _error("temporal", observed, _upgrade(OLDEST_TEMPORAL)) if old else _ok("temporal", observed)
-    for check in (_tls, _search_attribute, _retention, _workers, _janitor, _clock, _stuck, _rollbacks, _undos):
+    for check in (_tls, _search_attribute, _retention, _workers, _janitor, _clock, _stuck, _rollbacks):
         yield check(temporal)
 
 
@@ -156,13 +155,6 @@ def _rollbacks(temporal: TemporalFacts) -> Finding:
     if backlog.rolling_back:
         return _ok("rollbacks", f"under way in {counted(backlog.rolling_back, 'saga')}; none is slow")
     return _ok("rollbacks", "all have finished")
-
-
-def _undos(temporal: TemporalFacts) -> Finding:
-    if not temporal.unproven_undos:
-        return _ok("undos", "no drill is due")
-    observed = f"within {PROOF_LASTS.days} days, no drill proved the undo of {', '.join(temporal.unproven_undos)}"
-    return _warning("undos", observed, "run 'countermand drill', or schedule it with 'countermand drill --every 1d'")
 
 
 def _redis(facts: Facts) -> Iterator[Finding]:

@@ -30,7 +30,6 @@ from countermand.saga.audit.database import LogTables, SaltTables, open_database
 from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
 from countermand.saga.audit.keys import load_signer
-from countermand.saga.drills.proofs import last_proofs
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
 from countermand.saga.model.serving import tools_of
@@ -93,12 +92,7 @@ async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts |
         # The search for stuck workflows needs the search attribute.
         stuck=tuple(workflow.line for workflow in await stuck_workflows(client)) if registered else (),
         backlog=await read_backlog(client) if registered else Backlog(),
-        unproven_undos=() if endpoints.embedded else await _unproven_undos(client),
     )
-
-
-async def _unproven_undos(client: Client) -> tuple[str, ...]:
-    return tuple(proof.tool for proof in await last_proofs(client, tools_of(client).values()) if proof.outdated)
 
 
 async def _janitor_key(client: Client) -> str:

@@ -25,7 +25,6 @@ class TemporalFacts(Frozen):
         unserved_queues: Task queues without a worker.
         stuck: Workflows that make no progress, each with the reason and the fix.
         backlog: What sagas have left unfinished.
-        unproven_undos: Tools that declare a canary, and whose undo was not proven lately.
     """
 
     host: str
@@ -41,7 +40,6 @@ class TemporalFacts(Frozen):
     unserved_queues: tuple[str, ...] = ()
     stuck: tuple[str, ...] = ()
     backlog: Backlog = Backlog()
-    unproven_undos: tuple[str, ...] = ()
 
 
 class RedisFacts(Frozen):

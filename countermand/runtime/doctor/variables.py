@@ -23,7 +23,7 @@ _NOT_SETTINGS = {
     "AUDIT_KEY": Variable(
         default="the state folder's `audit.key`", purpose="The key that signs the audit log, Ed25519 in PEM."
     ),
-    "TOKEN": Variable(default="", purpose="An operator's bearer token for `cache serve` and `gateway` over HTTP."),
+    "TOKEN": Variable(default="", purpose="An operator's bearer token for `cache serve` over HTTP."),
     "OIDC_CLIENT_SECRET": Variable(default="", purpose="The page's client secret at the OpenID Connect provider."),
     "SESSION_KEY": Variable(
         default="the state folder's `access.key`", purpose="Signs the page's cookies; the same for all its replicas."

@@ -1,1 +1,1 @@
-"""Who is calling, and what they may do: the same for the page, its protocols, the cache and the gateway."""
+"""Who is calling, and what they may do: the same for the page, AG-UI and the cache."""

@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 import mcp_types
 import uvicorn
@@ -14,30 +13,14 @@ from fastmcp.server.middleware import CallNext, Middleware, MiddlewareContext
 from fastmcp.tools.base import ToolResult
 from starlette.middleware import Middleware as HttpMiddleware
 from starlette.types import ASGIApp, Receive, Scope, Send
-from temporalio.exceptions import TemporalError
 from typing_extensions import override
 
 from countermand.saga.model.types import Principal
 from countermand.servers.access.door import Door
-from countermand.servers.access.failures import describe, response_to
+from countermand.servers.access.failures import response_to
 from countermand.servers.access.users import Denied, Permission, User
 
 MAX_REQUEST_BYTES = 4 * 2**20
-
-
-@dataclass(frozen=True)
-class McpRules:
-    """What the users of an MCP server need.
-
-    Attributes:
-        connect: For every request.
-        tools: In addition for each tool; one that is not listed can't be called. None: ``connect`` covers all tools.
-        tenant: The only tenant that is served; None if the server keeps tenants apart.
-    """
-
-    connect: Permission
-    tools: Mapping[str, Permission] | None = None
-    tenant: str | None = None
 
 
 def caller() -> User | None:
@@ -46,22 +29,23 @@ def caller() -> User | None:
     return User.model_validate(token.claims) if token else None
 
 
-def http_config(server: FastMCP, door: Door, rules: McpRules, *, stateless: bool = True) -> uvicorn.Config:
+def http_config(
+    server: FastMCP, door: Door, tools: Mapping[str, Permission], tenant: str | None = None
+) -> uvicorn.Config:
     """The configuration of ``serve_app`` for streamable HTTP at ``/mcp``.
 
     Args:
         server: The server.
-        door: Its users.
-        rules: What they need.
-        stateless: Whether every request is a session of its own.
+        door: Its users, who need ``INSPECT`` for every request.
+        tools: What they need in addition for each tool; one that is not listed can't be called.
+        tenant: The only tenant that is served; by default each user's own.
     """
-    if rules.tools is not None:
-        server.add_middleware(_ToolRules(rules.tools))
+    server.add_middleware(_ToolRules(tools))
     app = server.http_app(
         auth=_Verifier(door),
-        middleware=[HttpMiddleware(_admitting, door, rules)],
-        stateless_http=stateless,
-        json_response=stateless,
+        middleware=[HttpMiddleware(_admitting, door, tenant)],
+        stateless_http=True,
+        json_response=True,
         host_origin_protection="auto",
         max_request_body_size=MAX_REQUEST_BYTES,
     )
@@ -79,18 +63,17 @@ class _Verifier(TokenVerifier):
             user = await self._door.identify(token)
         except Denied:
             return None
-        # The SDK binds a session, and so its open transaction, to the client id.
         return AccessToken(token=token, client_id=f"{user.tenant}/{user.name}", scopes=[], claims=user.model_dump())
 
 
-def _admitting(app: ASGIApp, door: Door, rules: McpRules) -> ASGIApp:
+def _admitting(app: ASGIApp, door: Door, tenant: str | None) -> ASGIApp:
     async def admit(scope: Scope, receive: Receive, send: Send) -> None:
         handle = app
         # The SDK rejects a request without a user.
         if scope["type"] == "http" and (user := caller()):
             try:
-                door.admit(user, rules.connect)
-                user.check(rules.connect, Principal(tenant=rules.tenant or user.tenant), "server")
+                door.admit(user, Permission.INSPECT)
+                user.check(Permission.INSPECT, Principal(tenant=tenant or user.tenant), "server")
             except Denied as error:
                 handle = response_to(error)
         await handle(scope, receive, send)
@@ -116,20 +99,3 @@ class _ToolRules(Middleware):
         except Denied as error:
             raise ToolError(str(error), log_level=logging.INFO) from error
         return await call_next(context)
-
-
-class ReadableErrors(Middleware):
-    """Says what is wrong with Temporal or a payload's file; the server hides the text of all other errors."""
-
-    @override
-    async def on_call_tool(
-        self,
-        context: MiddlewareContext[mcp_types.CallToolRequestParams],
-        call_next: CallNext[mcp_types.CallToolRequestParams, ToolResult],
-    ) -> ToolResult:
-        try:
-            return await call_next(context)
-        except ToolError as error:
-            if isinstance(error.__cause__, TemporalError):
-                raise ToolError(describe(error.__cause__)[1]) from error
-            raise

@@ -52,7 +52,7 @@ class Permission(StrEnum):
         STOP: Roll back a running saga.
         INSPECT: Read approvals, residuals, batches, statistics, the audit log, and the agents' contexts.
         APPROVE: Grant and refuse calls.
-        OPERATE: Revoke sagas, decide residuals, run batches, store facts, and call tools through the gateway.
+        OPERATE: Revoke sagas, decide residuals, run batches, and store facts.
     """
 
     VIEW = "view"

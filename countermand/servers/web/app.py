@@ -1,6 +1,8 @@
 """The page's application: every address, with its rule."""
 
 import mimetypes
+from collections.abc import Iterator
+from importlib.util import find_spec
 from pathlib import Path
 
 from pydantic import JsonValue
@@ -16,8 +18,7 @@ from countermand.saga.model.types import ANONYMOUS, Effect
 from countermand.saga.records.lines import Search
 from countermand.servers.access.users import GRANTS, Permission
 from countermand.servers.web import actions, audit, callbacks, events, faults, orders, sign_in, uploads
-from countermand.servers.web.endpoints import OfSaga, Unread, guarded, public
-from countermand.servers.web.protocols.routes import protocol_endpoints
+from countermand.servers.web.endpoints import Endpoint, OfSaga, Unread, guarded, public
 from countermand.servers.web.same_origin import SameOrigin
 from countermand.servers.web.site import Call, Site
 
@@ -64,6 +65,14 @@ async def _me(call: Call, _given: Unread) -> JsonValue:
     }
 
 
+def _agui() -> Iterator[Endpoint]:
+    """AG-UI is served if its package is installed."""
+    if find_spec("ag_ui"):
+        from countermand.servers.web import agui  # noqa: PLC0415 - an optional package
+
+        yield guarded("POST /agui", Permission.CHAT, agui.RunAgentInput, agui.run_agent)
+
+
 ENDPOINTS = (
     guarded("GET /api/me", Permission.VIEW, Unread, _me),
     guarded("GET /api/live", Permission.VIEW, Unread, events.stream),
@@ -79,7 +88,7 @@ ENDPOINTS = (
     guarded("POST /api/batches/check", Permission.OPERATE, uploads.Upload, uploads.check, max_bytes=uploads.MAX_BYTES),
     guarded("POST /api/batches", Permission.OPERATE, uploads.Upload, uploads.start, max_bytes=uploads.MAX_BYTES),
     guarded("POST /api/faults", Permission.OPERATE, faults.Switch, faults.switch),
-    *protocol_endpoints(),
+    *_agui(),
     public(f"POST {CALLBACKS}{{token}}", callbacks.callback),
     public("POST /webhooks/stripe", callbacks.stripe_webhook),
     public("GET /api/login", sign_in.methods),
@@ -93,6 +102,6 @@ ENDPOINTS = (
 
 
 def create_app(site: Site) -> Starlette:
-    """Build the ASGI application of the page, its API and its protocols."""
+    """Build the ASGI application of the page, its API and AG-UI."""
     routes = [endpoint.route(site) for endpoint in ENDPOINTS]
     return Starlette(routes=routes, middleware=[Middleware(SameOrigin, hosts=site.hosts)])

@@ -1,4 +1,4 @@
-"""Users' conversations, for the page and all protocols.
+"""Users' conversations, for the page and AG-UI.
 
 Clients choose the names of conversations, but Temporal's ids are shared by all tenants and applications. So the id of
 a new conversation is its name and a digest of its owner: no one can take, or race for, the id of another.

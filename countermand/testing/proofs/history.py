@@ -32,7 +32,7 @@ from countermand.testing.proofs.trace import NotAPath, Trace
 
 _EARLIER = steps_of_all_runs.__name__
 _PROBE = ".probe"
-_DRIVEN = {"ApplicationSaga", "DrivenSaga", "GatewaySaga", "GraphTurn"}
+_DRIVEN = {"ApplicationSaga", "GraphTurn"}
 """In these sagas, any call can be stopped and undone by itself."""
 
 _UNDOS: Mapping[Compensation, Undo] = {

@@ -27,7 +27,6 @@ from typing_extensions import override
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen
-from countermand.servers.gateway.transaction import GatewaySaga
 from countermand.telemetry.runtimes import silent_runtime
 
 Kind = Literal["activity", "child workflow", "result"]
@@ -88,7 +87,7 @@ async def rerun_commands(
     """
     capture = _Capture()
     replayer = Replayer(
-        workflows=[GatewaySaga, *workflows],
+        workflows=workflows,
         plugins=[CountermandPlugin(tools)],
         interceptors=[capture],
         runtime=silent_runtime(),

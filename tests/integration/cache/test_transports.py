@@ -16,10 +16,10 @@ from countermand.cache.mcp_server import create_server
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.saga.model.types import JsonObject
 from countermand.servers.access.door import Door
-from countermand.servers.access.mcp import McpRules, http_config
+from countermand.servers.access.mcp import http_config
 from countermand.servers.access.quotas import Quotas
 from countermand.servers.access.tokens import token_hash
-from countermand.servers.access.users import Permission, Role, User
+from countermand.servers.access.users import Role, User
 from countermand.servers.sessions import TOOL_RULES
 from tests.support.contexts import context
 from tests.support.mcp.sessions import Sessions
@@ -49,7 +49,7 @@ READ_FEED: JsonObject = {
 @pytest.fixture
 async def url(cache: ContextCache, feed: Feed) -> AsyncGenerator[str]:
     door = Door({token_hash(TOKEN): User(name="ada", role=Role.VIEWER)}, Quotas(600))
-    config = http_config(create_server(Sessions(), cache, feed), door, McpRules(Permission.INSPECT, TOOL_RULES))
+    config = http_config(create_server(Sessions(), cache, feed), door, TOOL_RULES)
     with listen() as listener:
         async with serve_app(config, listener):
             yield f"{url_of(listener)}/mcp"

@@ -1,1 +1,1 @@
-"""MCP servers, clients and gateways."""
+"""MCP servers for tests."""

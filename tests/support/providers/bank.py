@@ -1,9 +1,7 @@
-"""A small bank as tools and as an MCP server, with one tool for each rule of the policy."""
+"""A small bank, with one tool for each rule of the policy."""
 
 from collections import defaultdict
 from dataclasses import replace
-
-from fastmcp import FastMCP
 
 from countermand import (
     Frozen,
@@ -19,7 +17,7 @@ from countermand import (
     Trust,
     Undone,
 )
-from countermand.saga.model.types import Effect, JsonObject
+from countermand.saga.model.types import Effect
 from countermand.tools.trust import with_trust
 
 DECLINED, UNANSWERED = 402, 504
@@ -103,50 +101,3 @@ cash_in = with_trust(
     replace(debit, name="cash_in"), Trust(argument_ids={"voucher": "voucher"}, owns={"voucher": _owns_voucher})
 )
 BANK = Toolset(redeem, cash_in, debit, wire, buy, deliver, get_voucher, read_letter)
-
-_PRICED: JsonObject = {"key": "key", "price": {"amount": "$.args.amount", "currency": "eur"}}
-GATEWAY_RULES: list[JsonObject] = [
-    {
-        "do": "debit",
-        "undo": {"tool": "reverse", "args": {"account": "$.args.account", "key": "$.key"}},
-        "argument_ids": {"voucher": "voucher"},
-        **_PRICED,
-    },
-    {"do": "redeem", "approval": "never", "sensitive": ["voucher"], **_PRICED},
-    {
-        "do": "cash_in",
-        "approval": "never",
-        "argument_ids": {"voucher": "voucher"},
-        "owns": {"voucher": "owns"},
-        **_PRICED,
-    },
-    {"do": "wire", "approval": "always", **_PRICED},
-    {"do": "get_voucher", "effect": "read", "result_ids": {"code": "voucher"}},
-    {"do": "read_letter", "effect": "read", "untrusted_output": True},
-]
-
-
-def mcp_bank() -> FastMCP:
-    """The same bank for the gateway."""
-
-    async def post(account: str, amount: int, key: str, voucher: str | None = None) -> str:
-        booked[account][key] = amount
-        return f"posted with {voucher}"
-
-    async def reverse(account: str, key: str) -> None:
-        booked[account].pop(key, None)
-
-    async def read(account: str) -> dict[str, str]:
-        return {"account": account, "code": "v1"}
-
-    async def owns(id: str, user: str, tenant: str) -> bool:  # noqa: A002 - the gateway's name
-        return _owns_voucher(id, Principal(user=user, tenant=tenant))
-
-    server = FastMCP("bank")
-    server.tool(owns)
-    server.tool(reverse)
-    for name in ("debit", "wire", "redeem", "cash_in"):
-        server.tool(post, name=name)
-    for name in ("get_voucher", "read_letter"):
-        server.tool(read, name=name)
-    return server

@@ -1,11 +1,11 @@
 """Every way to make calls, behind one signature. A new entry point joins ``EntryPoints.NAMES``."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import uuid
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from functools import cache
 from typing import ClassVar
 
 from temporalio import workflow
@@ -22,9 +22,9 @@ from countermand import (
     Principal,
     Saga,
     SagaReport,
+    Settings,
     Team,
     ToolRefused,
-    tool_for,
     transaction,
 )
 from countermand.agents.conversation.client import Chat
@@ -34,20 +34,18 @@ from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_store import split_into_pages
 from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.state import SwarmState
+from countermand.runtime.approver import load_approver
+from countermand.saga.driven.application import CallDetails
 from countermand.saga.driven.client import DrivenTransaction
+from countermand.saga.driven.described import describe
 from countermand.saga.driven.messages import CallRequest, OpenTransaction
-from tests.support.mcp.gateways import Gateway, call, text_of
+from countermand.saga.policy.approvals import decide_approval
+from countermand.testing.waiting import until
 from tests.support.models.chat_orders import BYE, COMMIT, calls
 from tests.support.providers.bank import BANK
 
 Groups = list[list[tuple[str, JsonObject]]]
 """Calls by tool and arguments; those of an inner list are made in parallel."""
-
-
-@cache
-def _sdk_tools() -> dict[str, Callable[..., Awaitable[str]]]:
-    """On first use, so that only the test processes that need the SDK import it."""
-    return {name: tool_for("pydantic-ai", tool).function for name, tool in BANK.items()}
 
 
 class Job(Frozen):
@@ -56,7 +54,6 @@ class Job(Frozen):
     id: str
     groups: Groups
     policy: Policy = Policy()
-    through_sdk: bool = False
     waiver: str | None = None
 
     @property
@@ -91,9 +88,6 @@ class OwnWorkflow:
         return "own approval"
 
     async def _call(self, saga: Saga, job: Job, tool: str, args: JsonObject) -> None:
-        if job.through_sdk:
-            await _sdk_tools()[tool](**args)
-            return
         with suppress(ToolRefused):
             await saga.run(BANK[tool], args, waive_approval=job.waiver)
 
@@ -102,11 +96,11 @@ class OwnWorkflow:
 class EntryPoints:
     """Each method runs a job to its end, and sets ``saga_id`` before its first call."""
 
-    NAMES: ClassVar = ("team", "script", "swarm", "plan", "transaction", "tool_for", "driven", "gateway")
+    NAMES: ClassVar = ("team", "script", "swarm", "plan", "transaction", "driven")
 
     client: Client
     queue: str
-    mcp_gateway: Gateway
+    settings: Settings
     model_of: Callable[..., str]
     saga_id: asyncio.Future[str] = field(default_factory=asyncio.Future[str])
 
@@ -135,28 +129,30 @@ class EntryPoints:
         self.saga_id.set_result(job.id)
         await self.client.execute_workflow(OwnWorkflow.run, job, id=job.id, task_queue=self.queue)
 
-    async def tool_for(self, job: Job) -> None:
-        _sdk_tools()  # The import takes longer than a workflow task may.
-        await self.transaction(job.model_copy(update={"through_sdk": True}))
-
     async def driven(self, job: Job) -> None:
         self.saga_id.set_result(job.id)
         start = OpenTransaction(lease=timedelta(minutes=5), policy=job.policy, principal=job.principal)
         driven = DrivenTransaction(self.client, job.id, start, task_queue=self.queue)
-        for turn, group in enumerate(job.groups):
-            requests = [CallRequest(id=f"{turn}.{no}", tool=tool, args=args) for no, (tool, args) in enumerate(group)]
-            await asyncio.gather(*map(driven.call, requests))
+        for group in job.groups:
+            await asyncio.gather(*(self._drive(driven, tool, args) for tool, args in group))
         await driven.end(commit=True)
 
-    async def gateway(self, job: Job) -> None:
-        policy = Policy.model_validate_json(
-            job.policy.model_dump_json().replace('"debit"', '"bank/debit"').replace('"wire"', '"bank/wire"')
-        )
-        async with self.mcp_gateway.with_policy(policy, job.principal) as gateway, gateway.connect() as mcp:
-            self.saga_id.set_result(text_of(await call(mcp, "begin")).split()[1])
-            for group in job.groups:
-                await asyncio.gather(*(call(mcp, tool, **args) for tool, args in group))
-            await call(mcp, "commit")
+    def request(self, tool: str, args: JsonObject) -> CallRequest:
+        """A new call, as a graph's process sends it."""
+        details = CallDetails(identity=uuid.uuid4().hex, tool=describe(BANK[tool]), queue=self.queue)
+        return CallRequest(id=details.identity, tool=tool, args=args, details=details.model_dump(mode="json"))
+
+    async def grant(self, approval_id: str, by: str = "ada") -> None:
+        await decide_approval(self.client, approval_id, granted=True, by=by, signer=load_approver(self.settings))
+
+    async def _drive(self, driven: DrivenTransaction, tool: str, args: JsonObject) -> None:
+        async def decided() -> bool:
+            return not (await driven.status()).approvals
+
+        request = self.request(tool, args)
+        if (await driven.call(request)).approval:
+            await until(decided)
+            await driven.call(request.model_copy(update={"id": f"{request.id}.again"}))
 
     async def _chat(self, job: Job, *messages: ScriptStep) -> None:
         self.saga_id.set_result(f"{job.id}/t1")

@@ -11,7 +11,6 @@ from pydantic import JsonValue
 
 from countermand import Policy
 from countermand.agents.conversation.state import TurnTicket
-from countermand.saga.model.types import JsonObject
 from tests.support.servers.callers import EVERYONE, bearer, door_of
 from tests.support.servers.web_servers import Served, with_policy
 
@@ -43,8 +42,7 @@ class Shop:
         for caller in sorted(EVERYONE):
             async with self.http.stream(method, path, json=body, headers=bearer(caller)) as answer:
                 assert answer.status_code in {200, 403, 404, 409}, (address, caller, await answer.aread())
-                no_such_task = path == "/a2a" and b"-32001" in await answer.aread()
-                if answer.status_code in {200, 409} and not no_such_task:
+                if answer.status_code in {200, 409}:
                     admitted.add(caller)
         return admitted
 
@@ -66,10 +64,6 @@ async def shop(served: Served) -> AsyncGenerator[Shop]:
     tenant = f"acme-{uuid.uuid4().hex[:8]}"
     async with (
         with_policy(served, Policy(approvals={"authorize_payment": "always"}), door_of(tenant)) as strict,
-        httpx2.AsyncClient(base_url=strict.url, timeout=120, headers={"a2a-version": "1.0"}) as http,
+        httpx2.AsyncClient(base_url=strict.url, timeout=120) as http,
     ):
         yield Shop(strict, http, tenant)
-
-
-def rpc(method: str, params: JsonObject) -> JsonObject:
-    return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}

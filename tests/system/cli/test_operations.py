@@ -8,7 +8,6 @@ from tempfile import TemporaryDirectory
 from pydantic import JsonValue
 from temporalio.client import Client
 
-from countermand.demo.client import providers_at
 from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.reconcile import Reconciliation
@@ -93,30 +92,3 @@ async def test_reconcile_lists_an_orphan_and_with_repair_holds_it_for_an_operato
     assert found.pop("repairs") is None
     assert [one.key for one in Reconciliation.model_validate(found).findings] == ["nobody:2"]
     assert "held for an operator: countermand saga show nobody" in report
-
-
-async def test_drills_run_on_demand_and_on_a_schedule(temporal_local: Client, world: WorldUnderTest) -> None:
-    client = await new_namespace(temporal_local, retention=timedelta(days=7))
-    await countermand(client, world.url, "setup")
-
-    async with providers_at(world.url), build_worker(client, task_queue=client.namespace):
-        code, out, _ = await countermand(client, world.url, "drill", "reserve_stock", "--json")
-        due, table, _ = await countermand(client, world.url, "drill", "--status")
-        scheduled, _, _ = await countermand(client, world.url, "drill", "capture_payment", "--every", "1d")
-        await client.get_schedule_handle("drills").trigger()
-
-        async def proven() -> bool:
-            return (await countermand(client, world.url, "drill", "--status", "capture_payment"))[0] == 0
-
-        await until(proven)
-    (proof,) = json.loads(out)
-    assert (code, due, scheduled) == (0, 4, 0)
-    assert (proof["tool"], proof["problem"], proof["proven"] is not None) == ("reserve_stock", "", True)
-    assert "never" in table
-
-
-async def test_a_tool_without_a_canary_cannot_be_drilled(temporal_local: Client, world: WorldUnderTest) -> None:
-    code, _, error = await countermand(temporal_local, world.url, "drill", "send_confirmation")
-
-    assert code == 2
-    assert "'send_confirmation' can't be drilled: choose one of authorize_payment, " in error

@@ -47,12 +47,10 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
         yield "audit", "show", HOSTILE, *more
         yield "audit", "check-history", HOSTILE, *more
         yield "agents", "show", "--team", HOSTILE, *more
-        yield "drill", HOSTILE, *more
         yield "replay", "record", saga, "-o", bundle, *more
         yield "replay", "check", bundle, *more
         yield "world", "fault", "add", "--operation", HOSTILE, "--kind", "decline", *more
-    for command in (("new-pack",), ("tool", "check"), ("gateway", "suggest"), ("gateway", "worker")):
-        yield *command, HOSTILE
+    yield "tool", "check", HOSTILE
     yield "replay", "run", bundle
     for form in ("json", "html", "csv"):
         yield "swarm", "report", name, "--format", form

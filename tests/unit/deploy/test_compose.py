@@ -10,7 +10,6 @@ from jsonschema import Draft202012Validator
 
 from countermand.cli.main import app
 from countermand.runtime.embedded.servers import LOW_LATENCY
-from countermand.servers.gateway.config import load_config
 from tests.support.servers.compose_services import ROOT, read_composition
 
 COMPOSITION = read_composition()
@@ -50,10 +49,6 @@ def test_no_build_overwrites_the_users_image() -> None:
     services = yaml.safe_load((ROOT / "compose.yaml").read_text("utf-8"))["services"].values()
 
     assert [service["image"] for service in services if "build" in service] == ["countermand:latest"]
-
-
-def test_the_gateways_example_is_valid() -> None:
-    assert load_config(ROOT / "deploy" / "gateway.yaml").servers
 
 
 def test_every_mounted_file_exists() -> None:

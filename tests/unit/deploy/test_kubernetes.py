@@ -32,8 +32,8 @@ Resource = dict[str, JsonValue]
 
 
 def resources() -> Iterator[Resource]:
-    """The resources that ``kubectl apply -k`` creates, with the optional gateway."""
-    for file in (*yaml.safe_load((FOLDER / "kustomization.yaml").read_text("utf-8"))["resources"], "gateway.yaml"):
+    """The resources that ``kubectl apply -k`` creates."""
+    for file in yaml.safe_load((FOLDER / "kustomization.yaml").read_text("utf-8"))["resources"]:
         yield from yaml.safe_load_all((FOLDER / file).read_text("utf-8"))
 
 
@@ -57,7 +57,7 @@ def test_the_manifests_follow_the_schemas(version: str) -> None:
 def test_the_containers_run_commands_that_exist() -> None:
     found = list(commands(list(resources())))
 
-    assert sorted(arguments[0] for arguments in found) == ["cache", "gateway", "setup", "web", "worker"]
+    assert sorted(arguments[0] for arguments in found) == ["cache", "setup", "web", "worker"]
     for arguments in found:
         app.parse_args(arguments, exit_on_error=False, print_error=False)
 

@@ -365,7 +365,7 @@ async def test_an_unknown_batch_is_reported(saga_env: DemoEnv) -> None:
         await swarms.cancel(saga_env.client, "nobody", "why not")
 
 
-@pytest.mark.parametrize("name", ["recover", "residuals", "swarm", "page", "drill"])
+@pytest.mark.parametrize("name", ["recover", "residuals", "swarm", "page"])
 def test_a_batch_can_not_have_a_reserved_id(name: str) -> None:
     with pytest.raises(SwarmConflict, match="is reserved"):
         swarms.check_batch_id(name)

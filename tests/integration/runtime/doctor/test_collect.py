@@ -47,7 +47,7 @@ async def test_a_new_namespace_lacks_what_setup_and_a_worker_add(temporal_local:
             after = await problems(settings)
 
     assert before.keys() == {
-        "search attribute", "retention", "workers", "janitor", "redis", "encryption", "keys", "audit log", "undos"
+        "search attribute", "retention", "workers", "janitor", "redis", "encryption", "keys", "audit log"
     }  # fmt: skip
     assert after.keys() == before.keys() - {"search attribute", "workers", "janitor"}
 

@@ -6,13 +6,12 @@ from datetime import timedelta
 
 import pytest
 
-from countermand import Limit, Limits, Policy, Principal, SagaState
+from countermand import Policy, Principal, SagaState
 from countermand.saga.driven.client import DrivenTransaction
-from countermand.saga.driven.messages import CallRequest, OpenTransaction
+from countermand.saga.driven.messages import OpenTransaction
 from countermand.testing.env import replay_workflows
-from tests.support.mcp.gateways import Gateway, call
-from tests.support.providers.bank import booked
-from tests.support.sagas.approvals import wait_for_approvals
+from countermand.testing.waiting import until
+from tests.support.providers.bank import UNANSWERED, booked
 from tests.support.sagas.entry_points import EntryPoints
 
 Open = Callable[..., DrivenTransaction]
@@ -28,40 +27,14 @@ async def opened(entry_points: EntryPoints, account: str) -> AsyncGenerator[Open
     await replay_workflows(entry_points.client, [account])
 
 
-def debit(account: str, amount: int) -> CallRequest:
-    return CallRequest(id=str(amount), tool="debit", args={"account": account, "amount": amount})
-
-
-async def test_overlapping_undos_undo_each_step_once(opened: Open, account: str) -> None:
-    driven = opened()
-    for amount in (1, 2, 3):
-        await driven.call(debit(account, amount))
-
-    replies = await asyncio.gather(*map(driven.undo_to, (1, 2, 1)))
-    kept = [*booked[account].values()]
-    _, ended = await asyncio.gather(driven.undo_to(0), driven.end(commit=False))
-
-    assert ([reply.error for reply in replies], kept, booked[account]) == (["", "", ""], [1], {})
-    assert [(step.compensation, step.undo_no) for step in ended.report.steps] == [("done", 3), ("done", 2), ("done", 1)]
-
-
-async def test_an_undo_to_an_unknown_step_is_refused_with_the_steps_that_exist(opened: Open, account: str) -> None:
-    driven = opened()
-    await driven.call(debit(account, 1))
-
-    reply = await driven.undo_to(999)
-
-    assert reply.error == "there is no step 999: name the last step to keep: 0 (none), 1 (debit)"
-    assert (await driven.end(commit=True)).report.state is SagaState.COMMITTED
-
-
 async def test_a_repeated_request_has_one_effect_and_an_ended_transaction_never_starts_again(
-    opened: Open, account: str
+    opened: Open, entry_points: EntryPoints, account: str
 ) -> None:
-    first, again = [await opened().call(debit(account, 1)) for _ in range(2)]
+    request = entry_points.request("debit", {"account": account, "amount": 1})
+    first, again = [await opened().call(request) for _ in range(2)]
     await opened().end(commit=True)
 
-    late = await opened().call(debit(account, 2))
+    late = await opened().call(entry_points.request("debit", {"account": account, "amount": 2}))
 
     assert (first, late.error) == (again, "the transaction has ended")
     assert [*booked[account].values()] == [1]
@@ -71,7 +44,7 @@ async def test_a_transaction_is_rolled_back_when_its_lease_runs_out(
     opened: Open, entry_points: EntryPoints, account: str
 ) -> None:
     driven = opened(lease=timedelta(milliseconds=200))
-    reply = await driven.call(debit(account, 1))
+    reply = await driven.call(entry_points.request("debit", {"account": account, "amount": 1}))
     await driven.renew()
 
     await entry_points.client.get_workflow_handle(account).result()
@@ -80,26 +53,34 @@ async def test_a_transaction_is_rolled_back_when_its_lease_runs_out(
     assert ((await driven.end(commit=True)).report.state, booked[account]) == (SagaState.COMPENSATED, {})
 
 
-async def test_a_user_cannot_approve_under_four_eyes_and_an_undo_withdraws_the_request(
-    opened: Open, entry_points: EntryPoints, account: str
-) -> None:
+async def test_a_user_cannot_approve_under_four_eyes(opened: Open, entry_points: EntryPoints, account: str) -> None:
     driven = opened(policy=Policy(four_eyes=True), principal=Principal(user="ada"))
-    wiring = asyncio.create_task(
-        driven.call(CallRequest(id="1", tool="wire", args={"account": account}, approved=True))
-    )
-    await wait_for_approvals(entry_points.client.get_workflow_handle(account))
 
-    await driven.undo_to(0)
-
-    assert (await wiring).error == "not run: the approval was withdrawn"
+    reply = await driven.call(entry_points.request("wire", {"account": account}).model_copy(update={"approved": True}))
     await driven.end(commit=True)
+
+    assert reply.approval is not None
     assert booked[account] == {}
 
 
-async def test_the_single_calls_of_a_gateways_client_are_one_session(bank_gateway: Gateway, account: str) -> None:
-    once = Policy(limits=Limits(session=Limit(count=1)))
-    async with bank_gateway.with_policy(once, Principal()) as gateway, gateway.connect() as mcp:
-        await call(mcp, "get_voucher", account=account)
-        await asyncio.gather(*(call(mcp, "debit", account=account, amount=1, voucher="v1") for _ in range(3)))
+async def test_a_cancelled_call_is_undone_and_the_transaction_stays_open(
+    opened: Open, entry_points: EntryPoints, account: str
+) -> None:
+    async def landed() -> bool:
+        return UNANSWERED in booked[account].values()
 
-    assert len(booked[account]) == 1
+    async def undone() -> bool:
+        return not await landed()
+
+    driven = opened()
+    await driven.call(entry_points.request("debit", {"account": account, "amount": 1}))
+    call = asyncio.create_task(driven.call(entry_points.request("debit", {"account": account, "amount": UNANSWERED})))
+    await until(landed)
+
+    call.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await call
+    await until(undone)
+
+    assert (await driven.end(commit=True)).report.state is SagaState.COMMITTED
+    assert [*booked[account].values()] == [1]

@@ -41,7 +41,7 @@ async def test_a_waiver_is_in_the_audit_log(entry_points: EntryPoints, account: 
         Job(id=account, groups=in_turn(account, "debit", "wire"), waiver="payroll")
     )
 
-    entries = await in_the_log(entry_points.mcp_gateway.settings.state_folder, account)
+    entries = await in_the_log(entry_points.settings.state_folder, account)
     assert [(entry.step_no, entry.actor) for entry in entries if entry.kind == "approval" and entry.reason] == [
         (2, "waiver")
     ]
@@ -53,7 +53,7 @@ async def test_an_approval_that_the_policy_lifts_is_in_the_audit_log(entry_point
         Job(id=account, groups=in_turn(account, "wire"), policy=Policy(approvals={"wire": "never"}))
     )
 
-    entries = await in_the_log(entry_points.mcp_gateway.settings.state_folder, account)
+    entries = await in_the_log(entry_points.settings.state_folder, account)
     assert [entry.rule for entry in entries if entry.kind == "verdict"] == ["approval.lifted"]
 
 
@@ -108,7 +108,7 @@ async def test_a_workflow_keeps_its_own_handlers_and_its_request_is_in_the_inbox
     await until(listed)
     assert (await handle.query("status"), await handle.execute_update("approve")) == ("own status", "own approval")
     assert booked[account] == {}
-    await entry_points.mcp_gateway.grant(request.id)
+    await entry_points.grant(request.id)
     assert (await handle.result()).state is SagaState.COMMITTED
 
 

@@ -17,8 +17,7 @@ from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.saga.model.types import JsonObject
-from countermand.servers.access.mcp import McpRules, http_config
-from countermand.servers.access.users import Permission
+from countermand.servers.access.mcp import http_config
 from countermand.servers.sessions import TOOL_RULES, TemporalSessions
 from countermand.servers.web.app import PAGES, create_app
 from countermand.servers.web.events import TOPICS
@@ -26,7 +25,7 @@ from countermand.testing.waiting import until
 from tests.support.servers.callers import EVERYONE, bearer, callers, door_of
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 from tests.support.servers.web_servers import Served, with_policy
-from tests.support.servers.web_shop import Shop, rpc
+from tests.support.servers.web_shop import Shop
 
 OWNER = callers("customer operator", "own")
 STAFF = callers("viewer approver operator")
@@ -36,9 +35,13 @@ ALL_OPERATORS = OPERATORS | {"operator-foreign"}
 PUBLIC = {
     *("POST /callbacks/{token}", "POST /webhooks/stripe"),
     *(f"GET {page}" for page in PAGES),
-    *("GET /static/{file}", "GET /.well-known/agent-card.json"),
+    "GET /static/{file}",
     *("GET /api/login", "POST /api/login", "POST /api/logout", "GET /auth/login", "GET /auth/callback"),
 }
+
+
+def rpc(method: str, params: JsonObject) -> JsonObject:
+    return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
 
 
 async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
@@ -49,7 +52,6 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
     # The messages repeat the first turn's id, so that those who are admitted start nothing new.
     run: JsonObject = {"threadId": session, "runId": "t5", "messages": [{"id": "1", "role": "user", "content": "hi"}]}
     resume: JsonObject = {"interruptId": f"{saga}:1@digest", "status": "resolved", "payload": {"approved": True}}
-    message: JsonObject = {"messageId": "t5", "contextId": session, "role": "ROLE_USER", "parts": [{"text": "hi"}]}
     cases: list[tuple[str, JsonValue, frozenset[str]]] = [
         ("GET /api/me", None, EVERYONE),
         ("GET /api/sagas", None, EVERYONE),
@@ -67,12 +69,8 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
         ("POST /api/batches/check", file, ALL_OPERATORS),
         ("POST /api/batches", {**file, "content": ""}, ALL_OPERATORS),
         ("POST /api/faults", {"fault": "dns", "on": True}, frozenset()),
-        ("POST /v1/responses", {"input": "yes", "previous_response_id": f"resp_{saga}"}, OWNER),
         ("POST /agui", run, OWNER),
         ("POST /agui", {**run, "resume": [resume]}, callers("operator", "own")),
-        ("POST /a2a", rpc("SendMessage", {"message": message}), OWNER),
-        ("POST /a2a", rpc("SendStreamingMessage", {"message": message}), OWNER),
-        *(("POST /a2a", rpc(method, {"id": saga}), OWNER) for method in ("GetTask", "SubscribeToTask", "CancelTask")),
     ]
 
     routes = {route.name if isinstance(route, Route) else repr(route) for route in create_app(shop.served.site).routes}
@@ -131,7 +129,7 @@ async def test_every_tool_of_the_cache_admits_exactly_its_callers(shop: Shop, pa
         server = create_server(TemporalSessions(shop.served.client), ContextCache(redis), Feed(redis))
         assert {tool.name for tool in await server.list_tools()} == TOOL_RULES.keys() == cases.keys()
         listener = stack.enter_context(listen())
-        config = http_config(server, shop.served.site.door, McpRules(Permission.INSPECT, TOOL_RULES))
+        config = http_config(server, shop.served.site.door, TOOL_RULES)
         await stack.enter_async_context(serve_app(config, listener))
         await until(TemporalSessions(shop.served.client, tenant=shop.tenant).list_sessions)
 
@@ -173,7 +171,7 @@ async def test_cookies_sizes_and_rates(shop: Shop, served: Served) -> None:
     for other in ('prefs={"a": 1, "b": [2]}', "a b=c d", 'quote="', "=;;"):
         answer = await shop.http.get("/api/me", headers={"cookie": f"{other}; countermand=viewer-own"})
         assert answer.json()["name"] == "ada"
-    assert (await shop.post("/v1/responses", {"input": "a" * 2**20})).status_code == 413
+    assert (await shop.post("/api/plan", {"text": "a" * 2**20})).status_code == 413
 
     async with with_policy(served, Policy(), door_of(shop.tenant, per_minute=1)) as tight:
         order = ("viewer-own", "viewer-own", "viewer-other")

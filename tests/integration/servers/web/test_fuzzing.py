@@ -11,7 +11,7 @@ from countermand.saga.records.lines import Search
 from countermand.servers.web.app import ENDPOINTS
 from countermand.servers.web.events import TOPICS
 from tests.support.servers.callers import bearer
-from tests.support.servers.web_shop import Shop, rpc
+from tests.support.servers.web_shop import Shop
 
 TEXTS = ("", " ", "\x00", "\ud800", "é/../..", "' OR '1'='1", "a/t²", "a/t" + "9" * 5000, ":", "0001-01-01T00:00+23:00")
 VALUES: tuple[JsonValue, ...] = (None, True, -1, 10**30, float("nan"), [], [[]], {}, {"": None}, *TEXTS)
@@ -35,7 +35,6 @@ async def test_damaged_requests(shop: Shop, full: bool) -> None:
     await shop.say(session, shop.served.order())
     thread: JsonValue = {"threadId": session, "runId": "t5", "messages": [{"id": "1", "role": "user", "content": "hi"}]}
     resume: JsonValue = {"interruptId": f"{saga}:1@d", "status": "resolved", "payload": {"approved": True}}
-    message: JsonValue = {"messageId": "t5", "contextId": session, "role": "ROLE_USER", "parts": [{"text": "hi"}]}
     valid: dict[str, list[JsonValue]] = {
         "/api/say": [{"session": session, "turn_id": "new", "text": "hi"}],
         "/api/plan": [{"text": "hi"}],
@@ -47,9 +46,7 @@ async def test_damaged_requests(shop: Shop, full: bool) -> None:
         "/api/batches/check": [{"name": "a.csv", "content": "text\nhi"}],
         "/api/batches": [{"name": "a.csv", "content": "text"}],
         "/api/faults": [{"fault": "dns", "on": False}],
-        "/v1/responses": [{"input": [{"role": "user", "content": "hi"}], "previous_response_id": f"resp_{saga}"}],
         "/agui": [thread, {**thread, "resume": [resume]}],
-        "/a2a": [rpc("SendMessage", {"message": message}), rpc("CancelTask", {"id": saga})],
     }
     requests: list[tuple[str, str, bytes]] = []
     texts = [quote(text, safe="", errors="surrogatepass") for text in TEXTS]

@@ -19,14 +19,13 @@ from countermand.testing.waiting import until
 from tests.support.models.travel import PACK, TRAVEL
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 from tests.support.servers.web_servers import serve
-from tests.support.servers.web_shop import Shop, rpc
+from tests.support.servers.web_shop import Shop
 
 SERVED = PACK
 
 
-@pytest.mark.parametrize("door", ["page", "a2a"])
 async def test_an_open_order_is_approved_and_stopped(
-    shop: Shop, saga_env: SagaEnv, page_valkey: RedisServer, tmp_path: Path, door: str
+    shop: Shop, saga_env: SagaEnv, page_valkey: RedisServer, tmp_path: Path
 ) -> None:
     client, site = saga_env.client, shop.served.site
     team = TRAVEL.model_copy(update={"policy": Policy(approvals={"book_item": "always"})})
@@ -45,14 +44,10 @@ async def test_an_open_order_is_approved_and_stopped(
             run: JsonObject = {"threadId": "trip", "runId": item, "messages": []}
             run["resume"] = [{**grant, "interruptId": f"{request.id}@{request.digest}"}]
             assert f"{turn}:saga" in (await desk.post("/agui", run, "operator-own")).text
-        assert "INPUT_REQUIRED" in (await desk.post("/a2a", rpc("GetTask", {"id": turn}))).text
         with closing(Salts(tmp_path / SALTS_FILE)) as salts, pytest.raises(NotErased):
             await forget(client, redis, salts, user="ada", tenant=shop.tenant)
 
-        if door == "page":
-            assert (await desk.post("/api/stop", {"saga": turn})).is_success
-        else:
-            assert "TASK_STATE_CANCELED" in (await desk.post("/a2a", rpc("CancelTask", {"id": turn}))).text
+        assert (await desk.post("/api/stop", {"saga": turn})).is_success
 
     ended = await client.get_workflow_handle_for(AgentSaga.run, turn.replace("/t2", "/s1")).result()
     assert (ended.saga.state, len(ended.saga.steps)) == (SagaState.COMPENSATED, 2)

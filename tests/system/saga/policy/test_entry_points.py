@@ -68,13 +68,21 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("entry_point", EntryPoints.NAMES)
-@pytest.mark.parametrize("case", CASES.values(), ids=CASES)
+# A driven saga has no schemas: the graph's process checks them before it sends a call.
+MATRIX = [
+    pytest.param(case, entry_point, id=f"{name}-{entry_point}")
+    for name, case in CASES.items()
+    for entry_point in EntryPoints.NAMES
+    if (name, entry_point) != ("schema", "driven")
+]
+
+
+@pytest.mark.parametrize(("case", "entry_point"), MATRIX)
 async def test_a_rule_holds_at_an_entry_point(
     entry_points: EntryPoints, account: str, entry_point: str, case: Case
 ) -> None:
     groups: Groups = [[(tool, {"account": account, **args}) for tool, args in group] for group in case.groups]
-    job, gateway = Job(id=account, groups=groups, policy=case.policy), entry_points.mcp_gateway
+    job = Job(id=account, groups=groups, policy=case.policy)
 
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(getattr(entry_points, entry_point)(job))
@@ -82,11 +90,11 @@ async def test_a_rule_holds_at_an_entry_point(
         if case.policy.four_eyes:
             (request,) = await wait_for_approvals(entry_points.client.get_workflow_handle(saga_id))
             with pytest.raises(NotApprovable, match="another person must approve"):
-                await gateway.grant(request.id, by="ada")
+                await entry_points.grant(request.id, by="ada")
             assert booked[account] == {}
-            await gateway.grant(request.id, by="grace")
+            await entry_points.grant(request.id, by="grace")
 
-    entries = await in_the_log(gateway.settings.state_folder, saga_id)
+    entries = await in_the_log(entry_points.settings.state_folder, saga_id)
     verdicts = [entry for entry in entries if entry.kind == "verdict"]
     assert {entry.rule for entry in verdicts if entry.verdict == "needs_approval"} == {case.asks} - {None}
     assert {entry.rule for entry in verdicts if entry.verdict == "refused"} == {case.refuses} - {None}

@@ -64,7 +64,6 @@ def test_a_good_installation_has_no_problem() -> None:
         (temporal(clock_ahead=timedelta(seconds=90)), "error", "90 s ahead of Temporal's", "NTP"),
         (temporal(clock_ahead=timedelta(seconds=-31)), "error", "31 s behind Temporal's", "NTP"),
         (temporal(stuck=("a/t1: it fails",)), "error", "without progress: 1 workflow, such as a/t1", "--status"),
-        (temporal(unproven_undos=("reserve_stock",)), "warning", "the undo of reserve_stock", "countermand drill"),
         ({"redis": "redis://r can't be used"}, "warning", "redis://r can't be used", "COUNTERMAND_REDIS_URL"),
         (redis(version="6.0.16"), "error", "server 6.0.16 at", "upgrade it to 6.2"),
         (redis(policy="noeviction"), "warning", "rejects writes when its memory is full", "allkeys-lru"),

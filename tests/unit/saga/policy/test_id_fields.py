@@ -1,14 +1,11 @@
 """An id is recognized by its field's name or alias, and no declaration is silently ignored."""
 
-import mcp_types
 import pytest
 from pydantic import BaseModel, Field
 
 from countermand import StepContext, Trust, read_only
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.policy.ownership import foreign_id
-from countermand.servers.gateway.catalogue import join
-from countermand.servers.gateway.config import GatewayConfig
 
 
 class Refund(BaseModel):
@@ -49,12 +46,3 @@ def test_the_keys_of_a_mapping_of_ids_must_be_owned() -> None:
 def test_a_misspelled_argument_is_rejected() -> None:
     with pytest.raises(ToolDeclarationError, match="argument_ids names 'form'"):
         read_only(trust=Trust(argument_ids={"form": "account"}))(look_up)
-
-
-def test_the_gateway_checks_the_kinds_of_ids_that_its_rules_return() -> None:
-    server = {"url": "http://127.0.0.1/mcp", "tools": [{"do": "charge", "result_ids": {"id": "payment"}}]}
-    refund = mcp_types.Tool(name="refund", input_schema=Refund.model_json_schema())
-
-    (served,) = join(GatewayConfig.model_validate({"servers": {"bank": server}}), {"bank": [refund]}).tools
-
-    assert served.rule.argument_ids == {"payment_id": "payment"}

@@ -1,6 +1,7 @@
 """AG-UI 1.0 (docs.ag-ui.com): a run is a turn, an approval is an interrupt, and a saga with its undos an activity."""
 
 import json
+import re
 from collections.abc import AsyncGenerator, Iterator
 from dataclasses import dataclass, field
 
@@ -33,14 +34,15 @@ from pydantic import BaseModel, StrictBool
 from sse_starlette.sse import EventSourceResponse
 from starlette.responses import Response
 
-from countermand.agents.conversation.state import TurnTicket
+from countermand.agents.conversation.state import TurnState, TurnTicket
+from countermand.agents.conversation.workflow import ChatSession
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.servers.access.failures import EXPECTED, describe
-from countermand.servers.access.users import Permission
+from countermand.servers.access.users import NotFound, Permission
 from countermand.servers.web import conversations
 from countermand.servers.web.actions import Approval, approve
-from countermand.servers.web.protocols.turns import follow, own_turn_of, waiting
+from countermand.servers.web.events import open_topic
 from countermand.servers.web.site import Call
 from countermand.servers.web.views import SagaView, StepView, as_json
 
@@ -98,7 +100,7 @@ class Run:
             elif isinstance(message, ToolMessage):
                 self._answered.add(message.tool_call_id)
         try:
-            async for update in follow(self.call, ticket):
+            async for update in _follow(self.call, ticket):
                 if isinstance(update, str):
                     for event in self._speak(ticket, update):
                         yield event
@@ -106,7 +108,8 @@ class Run:
                 for event in self._show(update):
                     yield event
                 # The first view may be older than the decisions that resumed this run.
-                requests = [request for request in waiting(update) if request.id not in self._decided]
+                waiting = (step.approval for step in update.steps if step.approval)
+                requests = [request for request in waiting if request.id not in self._decided]
                 if not update.running or requests:
                     outcome = _outcome(update, requests)
                     yield RunFinishedEvent(thread_id=thread, run_id=run, outcome=outcome, usage=_usage(update))
@@ -124,7 +127,7 @@ class Run:
         decisions = [_decision(entry) for entry in entries]
         for decision in decisions:
             await decision.check(self.call, Permission.APPROVE)
-        tickets = [await own_turn_of(self.call, decision.saga) for decision in decisions]
+        tickets = [await _own_turn(self.call, decision.saga) for decision in decisions]
         for decision in decisions:
             await approve(self.call, decision)
             self._decided.add(decision.id)
@@ -158,6 +161,50 @@ class Run:
             self._answered.add(call)
             content = json.dumps(step.result) if step.result else f"{step.outcome}: {step.message}"
             yield ToolCallResultEvent(message_id=f"{call}:result", tool_call_id=call, content=content)
+
+
+async def _follow(call: Call, ticket: TurnTicket) -> AsyncGenerator[SagaView | str]:
+    """Yield the turn's saga whenever it changes, and the words of its answer. The last item is the ended saga."""
+    said, announced, session = "", set[str](), ticket.saga_id.rpartition("/")[0]
+    async for change in call.site.topics.follow({"turns": await open_topic(call, f"session:{session}")}):
+        value = json.loads(change.value)
+        if change.key == f"words/{ticket.saga_id}":
+            # After a reconnection to Redis, the words begin again.
+            if value.startswith(said):
+                yield value[len(said) :]
+                said = value
+        elif change.key == f"turn/{ticket.turn}":
+            view = SagaView.model_validate(value)
+            for action in {str(step.pending) for step in view.steps if step.pending and step.pending.url} - announced:
+                announced.add(action)
+                yield f"{action}\n\n"
+            if not view.running and (rest := _rest(view.text, said)):
+                yield rest
+            yield view
+            if not view.running:
+                return
+
+
+def _rest(text: str, said: str) -> str:
+    """The part of an answer that was not streamed; a report of a rollback never is."""
+    overlap = next(length for length in range(len(text), -1, -1) if said.endswith(text[:length]))
+    return ("\n\n" if said and not overlap else "") + text[overlap:]
+
+
+async def _own_turn(call: Call, saga_id: str) -> TurnTicket:
+    """The turn that runs a saga now. Raises ``NotFound`` unless it is in one of the user's conversations."""
+    found = re.fullmatch(r"([A-Za-z0-9._-]{1,64})/([st])([0-9]{1,4})", saga_id)
+    if found is None:
+        raise NotFound(f"turn {saga_id!r}")
+    session, kind, number = found.groups()
+    await conversations.find(call, session, Permission.CHAT, must_exist=True)
+    turn_id = f"{session}/t{number}"
+    first = TurnTicket(turn=int(number), saga_id=turn_id, turn_id=turn_id, state=TurnState.RUNNING)
+    if kind == "t":
+        return first
+    # The saga spans several messages.
+    status = await call.site.client.get_workflow_handle(session).query(ChatSession.status)
+    return next((turn for turn in status.turns if turn.state is TurnState.RUNNING), first)
 
 
 def _decision(entry: ResumeEntry) -> Approval:

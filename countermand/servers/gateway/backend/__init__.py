@@ -1,1 +1,0 @@
-"""The worker process: it calls the servers behind the gateway, and outlives its clients to undo what they left."""

@@ -1,0 +1,69 @@
+"""AG-UI, checked by the protocol's own packages."""
+
+import uuid
+
+import httpx2
+from ag_ui.core import (
+    Event,
+    RunFinishedEvent,
+    RunFinishedInterruptOutcome,
+    RunFinishedOutcome,
+    RunFinishedSuccessOutcome,
+    TextMessageContentEvent,
+    ToolCallStartEvent,
+)
+from ag_ui_validate.pytest_plugin import assert_valid_agui
+from pydantic import JsonValue, TypeAdapter
+
+from countermand import Policy
+from tests.support.servers.web_servers import HEADERS, Served, with_policy
+
+_EVENT: TypeAdapter[Event] = TypeAdapter(Event)
+
+
+async def run_agent(served: Served, thread: str, given: dict[str, JsonValue]) -> list[Event]:
+    """One run of AG-UI, whose events are valid by the protocol's models and its validator."""
+    run: dict[str, JsonValue] = {"threadId": thread, "runId": uuid.uuid4().hex, "messages": [], **given}
+    async with httpx2.AsyncClient(timeout=60, headers=HEADERS) as client:
+        answer = await client.post(f"{served.url}/agui", json=run)
+    # As @ag-ui/client splits the stream.
+    events = [event for event in answer.text.split("\n\n") if event.startswith("data: ")]
+    lines = [event.removeprefix("data: ") for event in events]
+    assert_valid_agui([*lines])
+    return [_EVENT.validate_json(line) for line in lines]
+
+
+def say(text: str) -> dict[str, JsonValue]:
+    return {"messages": [{"id": uuid.uuid4().hex, "role": "user", "content": text}]}
+
+
+def outcome_of(events: list[Event]) -> RunFinishedOutcome | None:
+    last = events[-1]
+    assert isinstance(last, RunFinishedEvent)
+    return last.outcome
+
+
+async def test_agui_streams_an_answer_and_its_steps(served: Served) -> None:
+    events = await run_agent(served, f"agui-{uuid.uuid4().hex[:8]}", say(served.order()))
+    text = "".join(event.delta for event in events if isinstance(event, TextMessageContentEvent))
+    assert "Say yes to place the order" in text
+    assert [event.tool_call_name for event in events if isinstance(event, ToolCallStartEvent)] == ["quote_order"]
+    assert isinstance(outcome_of(events), RunFinishedSuccessOutcome)
+
+
+async def test_agui_asks_for_an_approval_and_resumes(served: Served) -> None:
+    async with with_policy(served, Policy(approvals={"capture_payment": "always"})) as strict:
+        await approve_and_resume(strict, str(uuid.uuid4()))
+
+
+async def approve_and_resume(served: Served, session: str) -> None:
+    await run_agent(served, session, say(served.order()))
+    outcome = outcome_of(await run_agent(served, session, say("yes")))
+    assert isinstance(outcome, RunFinishedInterruptOutcome)
+    (interrupt,) = outcome.interrupts
+    assert "capture_payment" in (interrupt.message or "")
+    assert "payments.capture" not in await served.world.operations()
+    answer: JsonValue = {"interruptId": interrupt.id, "status": "resolved", "payload": {"approved": True}}
+    resumed = await run_agent(served, session, {"resume": [answer]})
+    assert isinstance(outcome_of(resumed), RunFinishedSuccessOutcome)
+    assert "payments.capture" in await served.world.operations()
