@@ -93,7 +93,7 @@ class CountermandPlugin(SimplePlugin):
     ) -> None:
         served = Pack(BUILTIN, tools)
         self._locks = LockService()
-        self._serving = ToolsetInterceptor(served)
+        self._tools, serving = served, ToolsetInterceptor(served)
         # Now, and not in the first turn: importing LangGraph takes longer than a workflow task may.
         import_module("countermand.agents.turn.graph")
         thinker = Thinker(ContextReader(cache), feed, prices, served=served)
@@ -143,7 +143,15 @@ class CountermandPlugin(SimplePlugin):
                 *(writer.append for writer in audit_writers),
                 *(notifier.send for notifier in notifiers),
             ],
-            interceptors=[self._serving, InitialState(), self._watch, *records, *audit_writers, *notifiers, *tracers],
+            interceptors=[
+                ToolsetInterceptor(served),
+                InitialState(),
+                self._watch,
+                *records,
+                *audit_writers,
+                *notifiers,
+                *tracers,
+            ],
             workflow_runner=partial(_pass_through, served),
         )
 
@@ -169,7 +177,7 @@ class CountermandPlugin(SimplePlugin):
         # Not as ``run_context``, which would also connect a replayer.
         async with AsyncExitStack() as stack, self._locks.in_use():
             try:
-                await stack.enter_async_context(self._serving.tools.connected())
+                await stack.enter_async_context(self._tools.connected())
             except BaseException:
                 # Otherwise ``async with worker`` waits forever for the shutdown of a worker that never started.
                 worker._shutdown_complete_event.set()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]

@@ -22,8 +22,8 @@ PUBLIC = {
         Queued Residual ResidualStatus Saga SagaFailed SagaMiddleware SagaOptions SagaReport SagaRolledBack SagaState
         SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
         ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
-        TurnResult Undone Usage Used Verdict callback_url compensable from_mcp irreversible read_only served_tools
-        transaction
+        TurnResult Undone Usage Used Verdict callback_url compensable for_graph from_mcp irreversible read_only
+        served_tools transaction
     """,
     "countermand.operations": """
         Choice Completion Decided Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer

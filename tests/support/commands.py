@@ -160,11 +160,6 @@ def alive(processes: dict[int, str]) -> dict[int, str]:
     return {pid: command for pid, _, command in _processes() if pid in processes}
 
 
-def pids_of(*texts: str) -> list[int]:
-    """The processes whose command line contains all these texts."""
-    return [pid for pid, _, command in _processes() if all(text in command for text in texts)]
-
-
 def _processes() -> list[tuple[int, int, str]]:
     """Process id, parent id and command line of all processes except zombies."""
     listing = subprocess.run(

@@ -94,8 +94,21 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     )
 
 
-def from_declaration(tool: AnyTool) -> SagaTool:
-    """A pack's tool for a graph. It runs on the worker, where the connections of its toolset are open."""
+def for_graph(tool: AnyTool) -> SagaTool:
+    """A typed ``Tool`` as LangChain accepts it: a pack's tool, a SQL tool or an MCP tool.
+
+    It runs on the worker, where the connections of its toolset are open. So pass that toolset to ``Countermand``.
+
+    Args:
+        tool: The tool.
+
+    Returns:
+        A tool for ``create_agent``, ``ToolNode`` or ``bind_tools``.
+
+    Example::
+
+        agent = create_agent(model, [for_graph(order_item)], middleware=[sagas.middleware()])
+    """
     schema = tool.args.model_json_schema() | {"title": tool.name}
     shown = StructuredTool(name=tool.name, description=tool.description, args_schema=schema)
     catalog.add_served(tool)

@@ -39,6 +39,7 @@ from countermand.saga.driven.application import CallDetails
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.described import describe
 from countermand.saga.driven.messages import CallRequest, OpenTransaction
+from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.waiting import until
 from tests.support.models.chat_orders import BYE, COMMIT, calls
@@ -137,10 +138,10 @@ class EntryPoints:
             await asyncio.gather(*(self._drive(driven, tool, args) for tool, args in group))
         await driven.end(commit=True)
 
-    def request(self, tool: str, args: JsonObject) -> CallRequest:
+    def request(self, tool: AnyTool, args: JsonObject) -> CallRequest:
         """A new call, as a graph's process sends it."""
-        details = CallDetails(identity=uuid.uuid4().hex, tool=describe(BANK[tool]), queue=self.queue)
-        return CallRequest(id=details.identity, tool=tool, args=args, details=details.model_dump(mode="json"))
+        details = CallDetails(identity=uuid.uuid4().hex, tool=describe(tool), queue=self.queue)
+        return CallRequest(id=details.identity, tool=tool.name, args=args, details=details.model_dump(mode="json"))
 
     async def grant(self, approval_id: str, by: str = "ada") -> None:
         await decide_approval(self.client, approval_id, granted=True, by=by, signer=load_approver(self.settings))
@@ -149,7 +150,7 @@ class EntryPoints:
         async def decided() -> bool:
             return not (await driven.status()).approvals
 
-        request = self.request(tool, args)
+        request = self.request(BANK[tool], args)
         if (await driven.call(request)).approval:
             await until(decided)
             await driven.call(request.model_copy(update={"id": f"{request.id}.again"}))

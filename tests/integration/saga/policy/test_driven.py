@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable
+from dataclasses import replace
 from datetime import timedelta
 
 import pytest
@@ -11,7 +12,7 @@ from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.messages import OpenTransaction
 from countermand.testing.env import replay_workflows
 from countermand.testing.waiting import until
-from tests.support.providers.bank import UNANSWERED, booked
+from tests.support.providers.bank import UNANSWERED, booked, debit, wire
 from tests.support.sagas.entry_points import EntryPoints
 
 Open = Callable[..., DrivenTransaction]
@@ -30,11 +31,11 @@ async def opened(entry_points: EntryPoints, account: str) -> AsyncGenerator[Open
 async def test_a_repeated_request_has_one_effect_and_an_ended_transaction_never_starts_again(
     opened: Open, entry_points: EntryPoints, account: str
 ) -> None:
-    request = entry_points.request("debit", {"account": account, "amount": 1})
+    request = entry_points.request(debit, {"account": account, "amount": 1})
     first, again = [await opened().call(request) for _ in range(2)]
     await opened().end(commit=True)
 
-    late = await opened().call(entry_points.request("debit", {"account": account, "amount": 2}))
+    late = await opened().call(entry_points.request(debit, {"account": account, "amount": 2}))
 
     assert (first, late.error) == (again, "the transaction has ended")
     assert [*booked[account].values()] == [1]
@@ -44,7 +45,7 @@ async def test_a_transaction_is_rolled_back_when_its_lease_runs_out(
     opened: Open, entry_points: EntryPoints, account: str
 ) -> None:
     driven = opened(lease=timedelta(milliseconds=200))
-    reply = await driven.call(entry_points.request("debit", {"account": account, "amount": 1}))
+    reply = await driven.call(entry_points.request(debit, {"account": account, "amount": 1}))
     await driven.renew()
 
     await entry_points.client.get_workflow_handle(account).result()
@@ -56,7 +57,7 @@ async def test_a_transaction_is_rolled_back_when_its_lease_runs_out(
 async def test_a_user_cannot_approve_under_four_eyes(opened: Open, entry_points: EntryPoints, account: str) -> None:
     driven = opened(policy=Policy(four_eyes=True), principal=Principal(user="ada"))
 
-    reply = await driven.call(entry_points.request("wire", {"account": account}).model_copy(update={"approved": True}))
+    reply = await driven.call(entry_points.request(wire, {"account": account}).model_copy(update={"approved": True}))
     await driven.end(commit=True)
 
     assert reply.approval is not None
@@ -72,9 +73,9 @@ async def test_a_cancelled_call_is_undone_and_the_transaction_stays_open(
     async def undone() -> bool:
         return not await landed()
 
-    driven = opened()
-    await driven.call(entry_points.request("debit", {"account": account, "amount": 1}))
-    call = asyncio.create_task(driven.call(entry_points.request("debit", {"account": account, "amount": UNANSWERED})))
+    driven, unprobed = opened(), replace(debit, probe=None)
+    await driven.call(entry_points.request(debit, {"account": account, "amount": 1}))
+    call = asyncio.create_task(driven.call(entry_points.request(unprobed, {"account": account, "amount": UNANSWERED})))
     await until(landed)
 
     call.cancel()

@@ -42,7 +42,7 @@ def test_a_good_installation_has_no_problem() -> None:
     findings = diagnose(GOOD)
 
     assert {finding.status for finding in findings} == {Status.OK}
-    assert len(findings) == 16
+    assert len(findings) == 15
 
 
 @pytest.mark.parametrize(
