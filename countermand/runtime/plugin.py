@@ -93,7 +93,7 @@ class CountermandPlugin(SimplePlugin):
     ) -> None:
         served = Pack(BUILTIN, tools)
         self._locks = LockService()
-        self._tools, serving = served, ToolsetInterceptor(served)
+        self._tools = served
         # Now, and not in the first turn: importing LangGraph takes longer than a workflow task may.
         import_module("countermand.agents.turn.graph")
         thinker = Thinker(ContextReader(cache), feed, prices, served=served)
