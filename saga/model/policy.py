@@ -50,7 +50,6 @@ class Policy(Frozen):
         four_eyes: Whether approvals must come from another person than the saga's user.
         check_ownership: Whether calls may only use ids that a tool returned in the same session. Switch it off only
             if trusted code, and no model, chooses the arguments.
-        check_payment: Whether a tool with ``paid_by`` may only run after its payment in the same saga.
         taint: What needs an approval once the session has read third parties' text. ``values``: a call with a sensitive
             value that comes neither from the user nor from a trusted tool, and any effect whose tool does not declare
             what is sensitive. ``strict``: also every other effect.
@@ -68,7 +67,6 @@ class Policy(Frozen):
     approval_within: timedelta = Field(default=timedelta(hours=1), gt=timedelta(), le=timedelta(days=7))
     four_eyes: bool = False
     check_ownership: bool = True
-    check_payment: bool = True
     taint: Literal["values", "strict"] = "values"
     all_or_none: tuple[tuple[str, ...], ...] = ()
 

@@ -336,7 +336,7 @@ class Guard:
 
     def _check_paid(self, call: Call, *, done: bool = False) -> None:
         tool = call.tool
-        if tool.paid_by is None or not self.policy.check_payment:
+        if tool.paid_by is None:
             return
         paid = any(step.outcome is Outcome.DONE or not done for step in self._payments(call))
         if not paid and not any(_pays(planned, call) for planned in self.simulated or ()):
