@@ -33,9 +33,7 @@ from countermand.runtime.blocked_loop import BlockedLoopWatch
 from countermand.runtime.deployment import upgrading_runner
 from countermand.runtime.initial_state import InitialState
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.drills.workflows import UndoDrill, UndoDrills
 from countermand.saga.driven.application import ApplicationSaga
-from countermand.saga.driven.workflow import DrivenSaga
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
@@ -95,7 +93,7 @@ class CountermandPlugin(SimplePlugin):
     ) -> None:
         served = Pack(BUILTIN, tools)
         self._locks = LockService()
-        self._serving = ToolsetInterceptor(served)
+        self._tools = served
         # Now, and not in the first turn: importing LangGraph takes longer than a workflow task may.
         import_module("countermand.agents.turn.graph")
         thinker = Thinker(ContextReader(cache), feed, prices, served=served)
@@ -109,7 +107,6 @@ class CountermandPlugin(SimplePlugin):
             data_converter=partial(data_converter, cipher),
             workflows=[
                 PlannedSaga,
-                DrivenSaga,
                 ApplicationSaga,
                 AgentSaga,
                 RelayedTurn,
@@ -128,8 +125,6 @@ class CountermandPlugin(SimplePlugin):
                 AuditSaga,
                 Notify,
                 Janitor,
-                UndoDrill,
-                UndoDrills,
             ],
             activities=[
                 *activities_of(served.values(), step_watcher(feed) if feed else None).values(),
@@ -148,7 +143,15 @@ class CountermandPlugin(SimplePlugin):
                 *(writer.append for writer in audit_writers),
                 *(notifier.send for notifier in notifiers),
             ],
-            interceptors=[self._serving, InitialState(), self._watch, *records, *audit_writers, *notifiers, *tracers],
+            interceptors=[
+                ToolsetInterceptor(served),
+                InitialState(),
+                self._watch,
+                *records,
+                *audit_writers,
+                *notifiers,
+                *tracers,
+            ],
             workflow_runner=partial(_pass_through, served),
         )
 
@@ -174,7 +177,7 @@ class CountermandPlugin(SimplePlugin):
         # Not as ``run_context``, which would also connect a replayer.
         async with AsyncExitStack() as stack, self._locks.in_use():
             try:
-                await stack.enter_async_context(self._serving.tools.connected())
+                await stack.enter_async_context(self._tools.connected())
             except BaseException:
                 # Otherwise ``async with worker`` waits forever for the shutdown of a worker that never started.
                 worker._shutdown_complete_event.set()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]

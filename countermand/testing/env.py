@@ -24,7 +24,6 @@ from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Principal, SagaOptions
 from countermand.saga.planned import PlannedSaga
-from countermand.servers.gateway.transaction import GatewaySaga
 
 Steps = PlannedStep | tuple[PlannedStep, ...]
 
@@ -233,7 +232,7 @@ async def _replay(histories: Sequence[WorkflowHistory], client: Client, workflow
     if not histories:
         return
     # One replayer for all: it starts a worker, which loads every workflow.
-    replayer = Replayer(workflows=[GatewaySaga, *workflows], plugins=[_replay_plugin(client)])
+    replayer = Replayer(workflows=workflows, plugins=[_replay_plugin(client)])
     # A stopped worker leaves its running workflows to the garbage collector. If that ran within a replayed workflow,
     # LangGraph's cleanup would start tasks there, and the replay would wait for them forever.
     gc.disable()

@@ -18,7 +18,7 @@ class Limits(Frozen):
     Attributes:
         tools: By tool: its calls in one saga, and their total price.
         saga: The purchases of one saga. A purchase is a call with a price, or several that serve the same purchase.
-        session: The purchases of all sagas of a conversation, or of a gateway's client.
+        session: The purchases of all sagas of a conversation.
         day: The purchases of all sagas of a tenant in a UTC day.
 
     Example::
@@ -38,7 +38,7 @@ class Limits(Frozen):
 
 
 class Policy(Frozen):
-    """The rules for a saga's calls; the same for a team, a plan, ``transaction()`` and the gateway.
+    """The rules for a saga's calls; the same for a team, a plan, ``transaction()`` and your own graph.
 
     The default policy has no limits, but enforces everything that the tools declare.
 
@@ -50,7 +50,6 @@ class Policy(Frozen):
         four_eyes: Whether approvals must come from another person than the saga's user.
         check_ownership: Whether calls may only use ids that a tool returned in the same session. Switch it off only
             if trusted code, and no model, chooses the arguments.
-        check_payment: Whether a tool with ``paid_by`` may only run after its payment in the same saga.
         taint: What needs an approval once the session has read third parties' text. ``values``: a call with a sensitive
             value that comes neither from the user nor from a trusted tool, and any effect whose tool does not declare
             what is sensitive. ``strict``: also every other effect.
@@ -68,7 +67,6 @@ class Policy(Frozen):
     approval_within: timedelta = Field(default=timedelta(hours=1), gt=timedelta(), le=timedelta(days=7))
     four_eyes: bool = False
     check_ownership: bool = True
-    check_payment: bool = True
     taint: Literal["values", "strict"] = "values"
     all_or_none: tuple[tuple[str, ...], ...] = ()
 

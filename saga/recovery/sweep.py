@@ -17,7 +17,6 @@ from countermand.saga.model.workflow_ids import saga_id_of, workflow_ids_of
 from countermand.saga.recovery.backlog import read_backlog
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import CUT_OFF
-from countermand.saga.recovery.sagas import NOT_OF_THE_GATEWAY
 from countermand.saga.recovery.stuck import stuck_workflows
 from countermand.saga.recovery.superseded import recover_superseded
 from countermand.saga.recovery.unaudited import resume_append
@@ -52,7 +51,7 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
     began = datetime.now(UTC)
     unfinished = f"SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))}) AND ExecutionStatus != 'Running'"
     cut_off = "SagaState IS NOT NULL AND ExecutionStatus IN ('Terminated', 'TimedOut')"
-    query = f"(({unfinished}) OR ({cut_off})) AND {NOT_OF_THE_GATEWAY}"
+    query = f"(({unfinished}) OR ({cut_off}))"
     if look.since is not None:
         query += f" AND CloseTime >= '{look.since.isoformat()}'"
     if look.saga_id is not None:

@@ -160,12 +160,13 @@ class SagaTool(BaseTool):
         """The name, as the function that it decorates has one."""
         return self.name
 
+    @property
     @override
-    def get_input_jsonschema(self, config: RunnableConfig | None = None) -> dict[str, Any]:
+    def input_schema(self) -> Any:
         # ``@tool`` asks a Runnable for this. Its wrapper would lose the description, refusals and invalid calls.
         if any(frame.f_globals is convert.__dict__ for frame, _ in traceback.walk_stack(inspect.currentframe())):
             raise ToolDeclarationError(f"tool {self.name!r}: put Countermand's decorator above @tool, or drop @tool")
-        return super().get_input_jsonschema(config)
+        return super().input_schema
 
     def __call__(self, *args: object, **kwargs: object) -> Any:  # noqa: ANN401 - what the function returns
         """Call it like the function that it decorates; await the result if that is async."""
