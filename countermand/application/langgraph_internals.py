@@ -10,6 +10,7 @@ from typing import Any, Self, TypeVar
 
 from langchain_core.runnables import RunnableConfig
 from langgraph import errors
+from langgraph._internal._config import ensure_config
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
@@ -22,6 +23,7 @@ from countermand.saga.model.errors import CountermandError
 
 _UNHANDLED = vars(ToolNode([])).get("_handle_tool_errors")
 _SCRATCHPAD = "__pregel_scratchpad"
+_MERGES_CONFIGS = "a" in ensure_config({"metadata": {"a": 1}}, {"metadata": {"b": 1}}).get("metadata", {})
 
 Stream = Callable[..., Any]
 AnswerT = TypeVar("AnswerT", bound=BaseModel)
@@ -86,6 +88,21 @@ class PregelTask:
     def numbering_questions(self, counter: Callable[[], int]) -> dict[str, Any]:
         """Its ``configurable``, with ``counter`` in place of ``next_question``."""
         return {**self.settings, _SCRATCHPAD: replace(self.settings[_SCRATCHPAD], interrupt_counter=counter)}
+
+
+def with_inherited(graph: Pregel[Any, Any, Any, Any], config: RunnableConfig) -> RunnableConfig:
+    """A run's config, to which we can add keys and handlers without hiding those of the graph or of its parent.
+
+    Before 1.2.4, LangGraph replaces the inherited ``configurable``, ``metadata`` and ``callbacks`` with a run's own.
+    """
+    if _MERGES_CONFIGS:
+        return config
+    effective = ensure_config(graph.config, config)
+    return config | {
+        "configurable": effective.get("configurable", {}),
+        "metadata": effective.get("metadata", {}),
+        "callbacks": effective.get("callbacks"),
+    }
 
 
 def checkpointer_in(settings: Mapping[str, Any], default: object = None) -> object:

@@ -25,7 +25,7 @@ from countermand.application.graphs.notices import Graph
 from countermand.application.graphs.root_run import RootRun
 from countermand.application.graphs.run import GraphRun
 from countermand.application.graphs.stray_resume import StrayResume
-from countermand.application.langgraph_internals import PregelTask, wrap_streams
+from countermand.application.langgraph_internals import PregelTask, with_inherited, wrap_streams
 from countermand.tools.langchain.saga_tool import current_scope
 
 _instrumenting = threading.Lock()
@@ -50,7 +50,7 @@ def _wrapped(original: Callable[..., Any], follow: Callable[..., Any]) -> Callab
         if isinstance(run, GraphRun) and self.cache is not None:
             graph = self.copy({"cache": CacheWithoutSteps(self.cache, run.transaction.ledger)})
         start = partial(original, graph, **options)
-        return start(input, config) if run is None else follow(run, start, input, config or {})
+        return start(input, config) if run is None else follow(run, start, input, with_inherited(self, config or {}))
 
     return stream
 

@@ -10,7 +10,9 @@ from typing import Any
 import httpx
 import pytest
 from fastapi import Depends, FastAPI
+from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import tool
+from langchain_core.tracers.run_collector import RunCollectorCallbackHandler
 from langgraph.checkpoint.memory import InMemorySaver
 
 from countermand import (
@@ -170,3 +172,19 @@ def test_a_job_that_outlives_its_tool_has_sagas_of_its_own(sagas: Countermand, d
         ended.set()
 
     assert desk.booked == ["room"]
+
+
+def test_a_run_keeps_the_config_that_its_graph_is_bound_to(sagas: Countermand, desk: Desk) -> None:
+    seen: list[object] = []
+
+    def node(_state: object, config: RunnableConfig) -> None:
+        seen.extend([config.get("configurable", {}).get("shop"), config.get("metadata", {}).get("release")])
+        desk.book("seat")
+
+    collector = RunCollectorCallbackHandler()
+    graph = chain(node).with_config(configurable={"shop": "oslo"}, metadata={"release": 7}, callbacks=[collector])
+
+    with sagas.transaction():
+        graph.invoke(GO)
+
+    assert (seen, len(collector.traced_runs), desk.booked) == (["oslo", 7], 1, ["seat"])

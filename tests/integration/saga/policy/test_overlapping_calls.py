@@ -122,4 +122,4 @@ async def test_overlapping_undos_withdraw_an_approval_and_undo_each_step_once(
     ]
     assert [(step.compensation, step.undo_no) for step in report.steps[:3]] == [("done", 3), ("done", 2), ("done", 1)]
     assert booked[account] == {}
-    await replay_workflows(client, [account], [GoesBack])
+    await check_workflows(client, [account], [GoesBack])
