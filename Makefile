@@ -57,7 +57,7 @@ web: $(RUN) ## open sagas, chats and approvals in a browser (starts its own serv
 
 # Servers of its own, because running ones have a worker without these packs.
 chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the world simulates them
-	@COUNTERMAND_TOOLS=countermand.demo.order_real:PACK,countermand.demo.simulated_accounts:ACCOUNTS \
+	@COUNTERMAND_TOOLS=order_desk.order_real:PACK,order_desk.simulated_accounts:ACCOUNTS \
 	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat --team order-real
 
 # Each test file runs in one process. Four keep two cores busy, because tests often wait for their servers.

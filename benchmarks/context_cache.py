@@ -30,7 +30,6 @@ from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
 from countermand.cache.values import Context, Facts, PutFact
-from countermand.demo.teams import ORDER_TEAM
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import run_servers
 from countermand.runtime.http_server import listen, serve_app, url_of
@@ -44,6 +43,7 @@ from countermand.servers.access.users import Permission, Role, User
 from countermand.servers.sessions import TOOL_RULES
 from countermand.settings import Settings
 from countermand.testing.servers import temporal_local
+from order_desk.teams import ORDER_TEAM
 
 TOKEN = "benchmark-token"  # noqa: S105 - opens nothing but this run
 KIB = 1024

@@ -9,8 +9,8 @@ from temporalio import activity, workflow
 from temporalio.common import RetryPolicy
 from temporalio.langgraph import graph
 
-from countermand.demo.pack import DEMO
 from countermand.saga.model.serving import served_tools
+from order_desk.pack import DEMO
 
 with workflow.unsafe.imports_passed_through():
     from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolMessage
@@ -22,10 +22,10 @@ with workflow.unsafe.imports_passed_through():
     from countermand.agents.models.resolve import resolve_model
     from countermand.agents.team.definition import CONFIRMED
     from countermand.agents.turn.thinker import tool_schemas
-    from countermand.demo.teams import ORDER_TEAM
     from countermand.saga.execution.activities import heartbeats
     from countermand.saga.model.retries import FORWARD_POLICY, HEARTBEAT_TIMEOUT
     from countermand.saga.model.types import JsonObject, StepContext
+    from order_desk.teams import ORDER_TEAM
 
 PLAIN_GRAPH = "plain-agent"
 

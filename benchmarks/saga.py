@@ -35,7 +35,6 @@ from temporalio.testing import WorkflowEnvironment
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner, SandboxRestrictions
 
 from countermand import AuditLog, PlannedSaga
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.process import run_servers
@@ -45,6 +44,7 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings
+from order_desk.testing import WorldUnderTest
 
 ROUNDS = 5
 CONCURRENCY = 50

@@ -37,10 +37,6 @@ from countermand.agents.swarm.batch_store import split_into_pages
 from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.state import SwarmState
 from countermand.agents.turn.think import THINK
-from countermand.demo.client import providers_at
-from countermand.demo.pack import DEMO
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import Server, run_servers
 from countermand.runtime.embedded.servers import READY_PREFIX, Ports
@@ -50,6 +46,10 @@ from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.settings import Settings
+from order_desk.client import providers_at
+from order_desk.pack import DEMO
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import WorldUnderTest
 
 QUEUE, PLAIN_QUEUE = "bench", "bench-plain"
 ORDER = "a small environment in eu-west for ada@example.com at"

@@ -25,8 +25,6 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client, WorkflowHandle
 
 from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions
-from countermand.demo.pack import DEMO
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import Server, run_servers
 from countermand.runtime.embedded.servers import Ports
@@ -36,6 +34,8 @@ from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.settings import Settings
 from countermand.testing.waiting import until
+from order_desk.pack import DEMO
+from order_desk.testing import WorldUnderTest
 
 HELD_AT = {2: "inventory.reserve", 3: "payments.authorize", 4: "cloud.create_cluster", 5: "payments.capture"}
 LOCAL = (3, 5)

@@ -36,13 +36,13 @@ from countermand import (
 )
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
-from countermand.demo.pack import DEMO
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import Server, run_servers
 from countermand.runtime.embedded.servers import Ports
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.history.requests import bounded_gather
 from countermand.settings import Settings
+from order_desk.pack import DEMO
 
 WAIT = timedelta(days=3)
 ROUNDS = 3

@@ -20,10 +20,10 @@ import httpx2
 from countermand import SagaOptions
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say
-from countermand.demo.pack import DEMO
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.settings import Settings
+from order_desk.pack import DEMO
 
 ORDER = "a small environment in eu-west for ada@example.com at {}.example.dev"
 

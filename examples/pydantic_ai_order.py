@@ -23,10 +23,10 @@ from temporalio.client import Client
 from temporalio.worker import Worker
 
 from countermand import CountermandPlugin, JsonObject, SagaOptions, SagaRolledBack, tool_for, transaction
-from countermand.demo.client import providers_at
-from countermand.demo.testing import WorldUnderTest
-from countermand.demo.world.server import serve_world
 from countermand.testing import temporal_skipping
+from order_desk.client import providers_at
+from order_desk.testing import WorldUnderTest
+from order_desk.world.server import serve_world
 
 ORDER = "ord_9901"
 

@@ -26,13 +26,13 @@ from countermand import (
     compensable,
     transaction,
 )
-from countermand.demo import client
-from countermand.demo.client import providers_at
-from countermand.demo.testing import WorldUnderTest
-from countermand.demo.world.models import cloud, dns, payments
-from countermand.demo.world.models.common import UndoResult
-from countermand.demo.world.server import serve_world
 from countermand.testing import temporal_skipping
+from order_desk import client
+from order_desk.client import providers_at
+from order_desk.testing import WorldUnderTest
+from order_desk.world.models import cloud, dns, payments
+from order_desk.world.models.common import UndoResult
+from order_desk.world.server import serve_world
 
 
 class ChargePayment(Frozen):

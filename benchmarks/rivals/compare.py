@@ -20,11 +20,11 @@ from results import Result, tables, write_page
 from speed import Speed, measure_speed
 from verdict import Verdict, judge
 
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import run_servers
 from countermand.runtime.embedded.servers import Ports
 from countermand.settings import Settings
+from order_desk.testing import WorldUnderTest
 
 CONTENDERS = {
     name: Path(__file__).with_name("contenders") / f"{name}.py"

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 import httpx2
 from processes import Desk
 
-from countermand.demo.testing import WorldUnderTest
 from countermand.testing.waiting import until
+from order_desk.testing import WorldUnderTest
 
 HELD_S = 3.0
 """How long a held call is on its way before it has its effect."""

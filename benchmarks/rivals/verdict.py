@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from countermand.demo.world.ledger import LedgerEntry
+from order_desk.world.ledger import LedgerEntry
 
 STEPS = {"inventory": "stock", "payments": "payment", "cloud": "cluster", "dns": "route"}
 """What each provider has in effect after its step."""

@@ -169,6 +169,6 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 def test_documentation_and_examples_import_only_public_names(path: Path) -> None:
     # Examples also call the demo's client and use its wire models.
     found = re.findall(r"^\s*(?:from|import) (countermand[\w.]*)", path.read_text("utf-8"), re.MULTILINE)
-    internal = [module for module in found if module not in PUBLIC and not module.startswith("countermand.demo")]
+    internal = [module for module in found if module not in PUBLIC and not module.startswith("order_desk")]
 
     assert not internal, "import it from countermand, countermand.testing or countermand.operations"

@@ -59,7 +59,7 @@ EXECUTOR = {
         f"{_EXECUTION}/test_outcomes.py::test_a_call_that_arrives_after_its_undo_is_refused",
         (
             Change(
-                "countermand/demo/world/idempotency.py",
+                "examples/order_desk/src/order_desk/world/idempotency.py",
                 "    known = _known(call, body.original_key)\n",
                 "    return\n",
             ),

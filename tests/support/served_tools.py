@@ -7,14 +7,14 @@ from contextlib import asynccontextmanager
 from temporalio.client import Client
 
 from countermand.agents.team.packs import Pack
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.testing.env import replay_all
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
 
 
 @asynccontextmanager

@@ -1,8 +1,8 @@
 """The tools that the tests' workers serve: the demo's, and those of ``tests.support``."""
 
 from countermand.agents.team.packs import Pack
-from countermand.demo.pack import DEMO
 from countermand.tools.builtin.toolset import BUILTIN
+from order_desk.pack import DEMO
 from tests.support.models import cashier
 from tests.support.providers import account_payments, bulky_tools, custom_pack, faulty_tools, row_tools, unfenced_tools
 from tests.support.sql import shop as sql_shop

@@ -26,8 +26,8 @@ def test_a_worker_with_its_own_tools_does_not_import_the_demo() -> None:
     program = (
         "import sys, countermand.cli.main, countermand.cli.commands.worker as worker;"
         "countermand.CountermandPlugin(worker.load_tools('countermand.tools.builtin.toolset:BUILTIN'));"
-        "print(*sorted(name for name in sys.modules if name.startswith('countermand.demo.')))"
+        "print(*sorted(name for name in sys.modules if name.startswith('order_desk.')))"
     )
     loaded = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout.split()
 
-    assert loaded == ["countermand.demo.cli"], "only the entry point with the help texts of its commands"
+    assert loaded == ["order_desk.cli"], "only the entry point with the help texts of its commands"

@@ -13,13 +13,13 @@ from countermand.agents.swarm.report import SwarmReport
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.demo.pack import DEMO
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
 from countermand.testing.waiting import until
+from order_desk.pack import DEMO
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.sagas.planned_orders import EFFECTS
 from tests.support.servers.redis_servers import RedisServer, valkey_program

@@ -7,8 +7,8 @@ from rich.console import Console
 
 from countermand import CountermandError
 from countermand.cli.commands.chat.slash_commands import run_command
-from countermand.demo.simulator import WorldSimulator
-from countermand.demo.testing import WorldUnderTest
+from order_desk.simulator import WorldSimulator
+from order_desk.testing import WorldUnderTest
 
 
 async def test_faults_are_switched_on_once_and_off(world: WorldUnderTest) -> None:

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 import pytest
 
 from countermand.cli import main
-from countermand.demo.world.server import serve_world
+from order_desk.world.server import serve_world
 
 
 @pytest.fixture(scope="module")

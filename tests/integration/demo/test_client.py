@@ -7,10 +7,10 @@ from datetime import timedelta
 
 import pytest
 
-from countermand.demo import client
-from countermand.demo.testing import WorldUnderTest
-from countermand.demo.world.models.inventory import Catalogue, Quote
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from order_desk import client
+from order_desk.testing import WorldUnderTest
+from order_desk.world.models.inventory import Catalogue, Quote
 
 
 async def ask() -> Quote:

@@ -6,14 +6,14 @@ from datetime import timedelta
 import pytest
 from pydantic import ValidationError
 
-from countermand.demo.cloud import ProvisionCluster, provision_cluster
-from countermand.demo.dns import register_domain_route
-from countermand.demo.inventory import ReserveStock, quote_order, reserve_stock
-from countermand.demo.mail import SendConfirmation, send_confirmation
-from countermand.demo.payments import AuthorizePayment, CapturePayment, authorize_payment, capture_payment
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import ProbeAnswer
+from order_desk.cloud import ProvisionCluster, provision_cluster
+from order_desk.dns import register_domain_route
+from order_desk.inventory import ReserveStock, quote_order, reserve_stock
+from order_desk.mail import SendConfirmation, send_confirmation
+from order_desk.payments import AuthorizePayment, CapturePayment, authorize_payment, capture_payment
+from order_desk.testing import WorldUnderTest
 from tests.support.providers.demo_packs import (
     ORDER,
     authorization_args,

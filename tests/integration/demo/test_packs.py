@@ -2,12 +2,12 @@
 
 import pytest
 
-from countermand.demo.inventory import quote_order
-from countermand.demo.pack import DEMO
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, ProbeAnswer, Probed
+from order_desk.inventory import quote_order
+from order_desk.pack import DEMO
+from order_desk.testing import WorldUnderTest
 from tests.support.providers.demo_packs import (
     COMPENSABLE,
     IRREVERSIBLE,

@@ -14,8 +14,6 @@ from temporalio.client import Client
 from temporalio.converter import DataConverter
 
 from countermand import SagaState
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.payloads.encryption import (
     KEY_FILE,
     KEY_VARIABLE,
@@ -30,6 +28,8 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.replay.bundle import record
 from countermand.testing.replay.check import check
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED

@@ -7,8 +7,8 @@ import pytest
 from temporalio.client import Client
 
 from countermand import Frozen, Guarantees, PlannedStep, SagaState, StepContext, Undone, compensable
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
+from order_desk.testing import WorldUnderTest
 from tests.support.served_tools import served
 
 

@@ -11,8 +11,8 @@ from temporalio.langgraph import LangGraphPlugin, graph
 from temporalio.worker import Worker
 
 from countermand import CountermandPlugin, SagaState
-from countermand.demo.pack import DEMO
-from countermand.demo.testing import DemoEnv
+from order_desk.pack import DEMO
+from order_desk.testing import DemoEnv
 
 
 class Greeting(TypedDict):

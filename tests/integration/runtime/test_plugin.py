@@ -14,13 +14,13 @@ from temporalio.worker import Worker
 from typing_extensions import override
 
 from countermand import SagaReport, SagaState, transaction
-from countermand.demo.client import providers_at
-from countermand.demo.inventory import QuoteOrder, ReserveStock, quote_order, reserve_stock
-from countermand.demo.payments import AuthorizePayment, authorize_payment
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.reports import Compensation
 from countermand.saga.recovery.namespace import register_search_attributes
+from order_desk.client import providers_at
+from order_desk.inventory import QuoteOrder, ReserveStock, quote_order, reserve_stock
+from order_desk.payments import AuthorizePayment, authorize_payment
+from order_desk.testing import WorldUnderTest
 from tests.support.servers.namespaces import new_namespace
 from tests.support.toolset import SHARED
 

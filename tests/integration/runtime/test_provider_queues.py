@@ -10,9 +10,6 @@ from temporalio.client import Client, WorkflowHandle
 
 from countermand import Plan, PlannedSaga, PlannedStep, SagaReport
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.demo.client import providers_at
-from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.provider_queues import queue_of_provider
 from countermand.runtime.worker import run_workers
@@ -22,6 +19,9 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.revoke import revoke
 from countermand.testing.env import replay_all
+from order_desk.client import providers_at
+from order_desk.inventory import Reservation, ReserveStock, reserve_stock
+from order_desk.testing import DemoEnv, WorldUnderTest
 
 RATE = 5
 ORDER: dict[str, JsonValue] = {

@@ -5,7 +5,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from countermand import CountermandPlugin, Frozen, PlannedStep, StepContext, Toolset, irreversible
-from countermand.demo.testing import DemoEnv
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.entries import RevokeEntry, SagaEntries
 from countermand.saga.model.errors import CountermandError
@@ -15,6 +14,7 @@ from countermand.saga.recovery.stuck import StuckCause, stuck_workflows
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 from tests.support.servers.webhooks import webhook
 
 ENTRIES = SagaEntries(saga_id="order-7", entries=(RevokeEntry(seq=1, time=datetime.now(UTC), actor="user"),))

@@ -17,11 +17,11 @@ from countermand import (
     Toolset,
     irreversible,
 )
-from countermand.demo.testing import DemoEnv
 from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
 from countermand.testing.env import Steps
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import CAPTURE, ORDER_PLAN, QUOTE
 
 FIRST = ORDER_PLAN[:3]

@@ -8,8 +8,8 @@ from datetime import timedelta
 from typing import Literal, TypeVar
 
 from countermand import ToolRefused, ToolUnavailable
-from countermand.demo.world.control import State
-from countermand.demo.world.ledger import ActiveEffect, Direction, LedgerEntry
+from order_desk.world.control import State
+from order_desk.world.ledger import ActiveEffect, Direction, LedgerEntry
 from tests.integration.simulation.faults import Faults
 
 T = TypeVar("T")

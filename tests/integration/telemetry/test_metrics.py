@@ -9,8 +9,6 @@ import pytest
 from temporalio.client import Client
 
 from countermand import SagaState
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.http_server import listen
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
@@ -18,6 +16,8 @@ from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor import Janitor
 from countermand.saga.recovery.janitor_schedule import JANITOR
 from countermand.telemetry.runtimes import MetricsUnavailable, create_runtime
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.toolset import SHARED
 
 ROOT = Path(__file__).parents[3]

@@ -12,12 +12,12 @@ from temporalio.client import Client
 from temporalio.contrib.opentelemetry import create_tracer_provider
 
 from countermand import SagaState
-from countermand.demo.client import providers_at
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.telemetry.tracing import TracingPlugin
+from order_desk.client import providers_at
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.toolset import SHARED
 
 ORDER = "a small environment in eu-west for ada@example.com at ada.example.dev"

@@ -6,17 +6,17 @@ from collections.abc import Awaitable, Callable
 import pytest
 from pydantic import BaseModel
 
-from countermand.demo.client import providers_at
-from countermand.demo.cloud import CreateLoadBalancer, ProvisionCluster, create_load_balancer, provision_cluster
-from countermand.demo.dns import LookUpDomain, RegisterDomainRoute
-from countermand.demo.inventory import QuoteOrder, ReserveStock, quote_order
-from countermand.demo.mail import ReadMail, SendConfirmation
-from countermand.demo.pack import DEMO
-from countermand.demo.payments import AuthorizePayment, CapturePayment, authorize_payment
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import StepContext
 from countermand.testing.contract import check_tool
+from order_desk.client import providers_at
+from order_desk.cloud import CreateLoadBalancer, ProvisionCluster, create_load_balancer, provision_cluster
+from order_desk.dns import LookUpDomain, RegisterDomainRoute
+from order_desk.inventory import QuoteOrder, ReserveStock, quote_order
+from order_desk.mail import ReadMail, SendConfirmation
+from order_desk.pack import DEMO
+from order_desk.payments import AuthorizePayment, CapturePayment, authorize_payment
+from order_desk.testing import WorldUnderTest
 
 HOST = "shop.example.com"
 

@@ -7,8 +7,6 @@ from pathlib import Path
 from temporalio.client import Client
 
 from countermand import SagaState
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.entries import Entry
@@ -17,6 +15,8 @@ from countermand.saga.audit.log import LOG_FILE, AuditLog
 from countermand.saga.audit.reader import read_log
 from countermand.saga.model.serving import tools_of
 from countermand.testing.waiting import until
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
 
 
 @asynccontextmanager

@@ -12,8 +12,8 @@ from fastapi.responses import JSONResponse, Response, StreamingResponse
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
 
-from countermand.demo.stub.model import StubModel
 from countermand.runtime.http_server import listen, serve_app, url_of
+from order_desk.stub.model import StubModel
 from tests.support.model_server.anthropic import ANTHROPIC
 from tests.support.model_server.ollama import OLLAMA
 from tests.support.model_server.openai import OPENAI

@@ -6,10 +6,10 @@ from typing_extensions import override
 
 from countermand.agents.team.definition import Team
 from countermand.agents.team.packs import Pack
-from countermand.demo.stub.desk import read_conversation
-from countermand.demo.stub.model import StubModel
-from countermand.demo.stub.order_steps import STEPS
-from countermand.demo.teams import ORDER_TEAM
+from order_desk.stub.desk import read_conversation
+from order_desk.stub.model import StubModel
+from order_desk.stub.order_steps import STEPS
+from order_desk.teams import ORDER_TEAM
 
 
 class Cashier(StubModel):

@@ -8,9 +8,9 @@ from temporalio.client import Client
 
 from countermand import Agent, CountermandPlugin, Pack, Team
 from countermand.agents.team.definition import ChatModel
-from countermand.demo.pack import DEMO
 from countermand.runtime.worker import build_worker
 from countermand.testing.env import SagaEnv, Talk
+from order_desk.pack import DEMO
 
 
 @asynccontextmanager

@@ -11,18 +11,18 @@ from countermand.agents.context.messages import Notice, as_notice, refusal_messa
 from countermand.agents.team.builtin_tools import BUILTINS
 from countermand.agents.team.definition import CONFIRMED
 from countermand.agents.team.loading import load_tools
-from countermand.demo.cloud import Cluster, LoadBalancer, ProvisionCluster
-from countermand.demo.dns import DomainRoute, RegisterDomainRoute
-from countermand.demo.inventory import Quote, QuoteLine, QuoteOrder, Reservation, ReserveStock
-from countermand.demo.mail import SendConfirmation, SentMail
-from countermand.demo.payments import AuthorizePayment, CapturePayment, Payment
-from countermand.demo.stub.model import StubModel
-from countermand.demo.teams import ORDER_TEAM
 from countermand.saga.model.money import Money
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.arguments import describe_invalid_arguments
 from countermand.tools.builtin.revoke_transaction import Revoked, RevokeTransaction
+from order_desk.cloud import Cluster, LoadBalancer, ProvisionCluster
+from order_desk.dns import DomainRoute, RegisterDomainRoute
+from order_desk.inventory import Quote, QuoteLine, QuoteOrder, Reservation, ReserveStock
+from order_desk.mail import SendConfirmation, SentMail
+from order_desk.payments import AuthorizePayment, CapturePayment, Payment
+from order_desk.stub.model import StubModel
+from order_desk.teams import ORDER_TEAM
 
 Call = tuple[str, dict[str, JsonValue]]
 

@@ -4,13 +4,13 @@ from collections.abc import Awaitable, Callable
 
 from pydantic import BaseModel
 
-from countermand.demo.cloud import CreateLoadBalancer, ProvisionCluster, create_load_balancer, provision_cluster
-from countermand.demo.dns import RegisterDomainRoute, register_domain_route
-from countermand.demo.inventory import Quote, QuoteOrder, ReserveStock, quote_order, reserve_stock
-from countermand.demo.mail import SendConfirmation, send_confirmation
-from countermand.demo.payments import AuthorizePayment, CapturePayment, authorize_payment, capture_payment
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Probed, StepContext, Undone
+from order_desk.cloud import CreateLoadBalancer, ProvisionCluster, create_load_balancer, provision_cluster
+from order_desk.dns import RegisterDomainRoute, register_domain_route
+from order_desk.inventory import Quote, QuoteOrder, ReserveStock, quote_order, reserve_stock
+from order_desk.mail import SendConfirmation, send_confirmation
+from order_desk.payments import AuthorizePayment, CapturePayment, authorize_payment, capture_payment
 
 ORDER = QuoteOrder(
     plan="medium", region="eu-west", email="ada@example.com", hostname="ada.example.dev", load_balancers=2, quantity=3

@@ -10,13 +10,13 @@ from typing import Generic, Literal, TypeVar
 from pydantic import BaseModel
 
 from countermand import Probed, StepContext, ToolRefused, ToolUnavailable, Undone
-from countermand.demo import client
-from countermand.demo.world.models import cloud, dns, inventory, mail, payments
-from countermand.demo.world.models.common import UndoResult
 from countermand.saga.model.retries import CallPolicy
 from countermand.saga.model.tool import OnFailure, Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen
+from order_desk import client
+from order_desk.world.models import cloud, dns, inventory, mail, payments
+from order_desk.world.models.common import UndoResult
 from tests.support.sagas.moments import moments_of
 
 WireT = TypeVar("WireT", bound=BaseModel)

@@ -4,10 +4,10 @@ from collections.abc import AsyncGenerator
 
 import pytest
 
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
-from countermand.demo.world.server import serve_world
 from countermand.testing.env import SagaEnv
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.world.server import serve_world
 
 
 @pytest.fixture(scope="session")

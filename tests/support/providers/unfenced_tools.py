@@ -3,13 +3,13 @@
 from datetime import timedelta
 
 from countermand import ProbeAnswer, Probed, StepContext, Undone
-from countermand.demo import client
-from countermand.demo.world.models import inventory
-from countermand.demo.world.models.common import Page, Undo, UndoResult
 from countermand.saga.model.retries import CallPolicy
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect
+from order_desk import client
+from order_desk.world.models import inventory
+from order_desk.world.models.common import Page, Undo, UndoResult
 from tests.support.providers.faulty_tools import STOCK, CallFaults, Made
 from tests.support.sagas.moments import moments_of
 

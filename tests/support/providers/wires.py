@@ -4,9 +4,9 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from countermand.demo.testing import WorldUnderTest
-from countermand.demo.world.wires import routes
 from countermand.testing.contract import Happened
+from order_desk.testing import WorldUnderTest
+from order_desk.world.wires import routes
 
 
 @dataclass(frozen=True)

@@ -7,11 +7,11 @@ from typing import TypeVar
 import httpx2
 from pydantic import BaseModel, JsonValue
 
-from countermand.demo.world.control import State
-from countermand.demo.world.errors import ErrorBody, ErrorDetail
-from countermand.demo.world.faults import Fault
-from countermand.demo.world.ledger import ActiveEffect
-from countermand.demo.world.models.common import ProbeResult
+from order_desk.world.control import State
+from order_desk.world.errors import ErrorBody, ErrorDetail
+from order_desk.world.faults import Fault
+from order_desk.world.ledger import ActiveEffect
+from order_desk.world.models.common import ProbeResult
 
 ModelT = TypeVar("ModelT", bound=BaseModel)
 

@@ -6,10 +6,10 @@ from datetime import timedelta
 import pytest
 from temporalio.client import Client
 
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.namespace import register_search_attributes
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.sagas.runner import SagaRunner, saga_runner
 from tests.support.servers.namespaces import new_namespace
 

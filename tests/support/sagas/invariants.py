@@ -3,14 +3,14 @@
 from dataclasses import dataclass
 
 from countermand import SagaReport, SagaState
-from countermand.demo.world.control import State
-from countermand.demo.world.ledger import LedgerEntry
 from countermand.saga.model.idempotency_keys import parse_key
 from countermand.saga.model.reports import Compensation, StepReport
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Outcome
 from countermand.testing.waiting import DEADLINE
+from order_desk.world.control import State
+from order_desk.world.ledger import LedgerEntry
 from tests.support.sagas.scripted_saga import Script, UndoTo
 
 ENDS_WITHIN = DEADLINE

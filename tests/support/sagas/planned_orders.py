@@ -1,9 +1,9 @@
 """The stub's order as a fixed plan, for tests without a model."""
 
 from countermand import PlannedStep
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.types import JsonObject
 from countermand.testing.env import Steps
+from order_desk.testing import DemoEnv
 
 QUOTE, RESERVE, AUTHORIZE, CLUSTER, BALANCER, BALANCER_2, ROUTE, CAPTURE, MAIL = range(1, 10)
 EFFECTS = ["reservation", "payment", "cluster", "load_balancer", "load_balancer", "route", "message"]

@@ -12,12 +12,12 @@ from temporalio.client import Client, WorkflowHandle
 from temporalio.worker import Worker
 
 from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport
-from countermand.demo.client import providers_at
-from countermand.demo.testing import WorldUnderTest
 from countermand.operations import settled
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Frozen
 from countermand.testing.env import replay_workflows
+from order_desk.client import providers_at
+from order_desk.testing import WorldUnderTest
 from tests.support.providers.faulty_tools import CallFault, CallFaults
 from tests.support.sagas import hand_written
 from tests.support.sagas.invariants import ENDS_WITHIN, Judge

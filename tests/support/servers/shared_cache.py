@@ -9,12 +9,12 @@ from temporalio.client import Client
 from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.serving import tools_of
 from countermand.tools.builtin.facts import publish_facts_to
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.servers.redis_servers import PATIENT
 
 

@@ -17,10 +17,6 @@ from countermand.agents.team.definition import Team
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
-from countermand.demo.client import providers_at
-from countermand.demo.pack import DEMO
-from countermand.demo.simulator import WorldSimulator
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import run_workers
@@ -32,6 +28,10 @@ from countermand.servers.access.tokens import token_hash
 from countermand.servers.access.users import Role, User
 from countermand.servers.web.app import create_app
 from countermand.servers.web.site import Site
+from order_desk.client import providers_at
+from order_desk.pack import DEMO
+from order_desk.simulator import WorldSimulator
+from order_desk.testing import WorldUnderTest
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 from tests.support.toolset import SHARED
 

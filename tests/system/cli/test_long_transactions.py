@@ -12,12 +12,12 @@ import httpx2
 from temporalio.client import Client
 
 from countermand import PendingStep
-from countermand.demo.testing import WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.own_graphs import settings_for
 from tests.system.cli.trip_files import booked
 
-REAL = "countermand.demo.order_real:PACK,countermand.demo.simulated_accounts:ACCOUNTS"
+REAL = "order_desk.order_real:PACK,order_desk.simulated_accounts:ACCOUNTS"
 ORDER = "a small environment in eu-west for ada@example.com at {}.example.dev, pay with pm_card_threeDSecure2Required"
 
 

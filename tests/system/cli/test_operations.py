@@ -8,11 +8,11 @@ from tempfile import TemporaryDirectory
 from pydantic import JsonValue
 from temporalio.client import Client
 
-from countermand.demo.client import providers_at
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.reconcile import Reconciliation
 from countermand.testing.waiting import until
+from order_desk.client import providers_at
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.servers.namespaces import new_namespace
 

@@ -9,8 +9,6 @@ import pytest
 from temporalio.client import Client
 
 from countermand import PlannedStep, SagaState
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.idempotency_keys import without_execution
@@ -18,6 +16,8 @@ from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.testing.replay import bundle as bundles
 from countermand.testing.waiting import until
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.commands import CommandResult, Commands
 from tests.support.providers import custom_pack
 from tests.support.servers.namespaces import new_namespace
@@ -112,7 +112,7 @@ async def test_with_the_pack_in_countermand_tools_each_command_works(sagas: Saga
     bundle = str(tmp_path / "bundle.json")
 
     async def run(*command: str) -> CommandResult:
-        return await sagas.run(*command, COUNTERMAND_TOOLS=f"countermand.demo.pack:DEMO,{PACK}")
+        return await sagas.run(*command, COUNTERMAND_TOOLS=f"order_desk.pack:DEMO,{PACK}")
 
     recorded = await run("replay", "record", sagas.committed, "-o", bundle)
     checked = await run("replay", "check", bundle)

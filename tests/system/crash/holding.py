@@ -12,10 +12,10 @@ from temporalio.service import RPCError, RPCStatusCode
 from countermand import Plan, PlannedSaga
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.world.faults import Fault
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.testing.waiting import DEADLINE, until
+from order_desk.teams import ORDER_TEAM
+from order_desk.world.faults import Fault
 from tests.support.sagas.planned_orders import order_plan
 from tests.system.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Order, Phase
 from tests.system.crash.testbed import CrashTestbed

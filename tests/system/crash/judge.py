@@ -2,13 +2,13 @@
 
 from temporalio.client import WorkflowExecutionStatus
 
-from countermand.demo.pack import DEMO
-from countermand.demo.world.control import State
-from countermand.demo.world.ledger import LedgerEntry
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.sagas import read_saga
+from order_desk.pack import DEMO
+from order_desk.world.control import State
+from order_desk.world.ledger import LedgerEntry
 from tests.support.sagas.planned_orders import EFFECTS
 from tests.system.crash.cases import Disruption, Phase
 from tests.system.crash.holding import Held, described

@@ -12,7 +12,6 @@ from pathlib import Path
 from temporalio.client import Client
 from temporalio.contrib.pydantic import pydantic_data_converter
 
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.process import Server, run_servers
@@ -22,6 +21,7 @@ from countermand.saga.model.types import SagaOptions
 from countermand.saga.recovery.janitor_schedule import schedule_janitor
 from countermand.settings import Settings
 from countermand.testing.waiting import until
+from order_desk.testing import WorldUnderTest
 from tests.support.servers.tcp_proxy import TcpProxy, tcp_proxy
 from tests.support.toolset import SHARED
 

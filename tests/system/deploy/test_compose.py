@@ -16,8 +16,8 @@ import pytest
 from psycopg import sql
 from temporalio.client import Client
 
-from countermand.demo.testing import WorldUnderTest
 from countermand.testing.waiting import until
+from order_desk.testing import WorldUnderTest
 from tests.support.servers.compose_services import METRICS_PORT, ROOT, Machine
 from tests.support.servers.postgres import USER, dsn, postgresql_program, serve_postgresql
 from tests.support.servers.redis_servers import RedisServer, free_port, valkey_program

@@ -4,7 +4,7 @@ from collections.abc import AsyncGenerator
 import pytest
 
 from countermand.agents.models.names import ALLOW_REQUESTS
-from countermand.demo.testing import WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands, Running
 from tests.support.model_server import Provider, serve_provider
 

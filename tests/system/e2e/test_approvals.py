@@ -7,10 +7,10 @@ import pytest
 
 from countermand import Policy
 from countermand.cli import main
-from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.testing.waiting import until
+from order_desk.teams import FOUR_AGENTS, ORDER_TEAM
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.sagas.planned_orders import EFFECTS
 from tests.system.e2e.test_chat import ORDER, kinds

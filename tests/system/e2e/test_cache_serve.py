@@ -12,9 +12,9 @@ from fastmcp.client.transports import ClientTransport, StdioTransport
 
 from countermand.cache.mcp_server import FeedPage
 from countermand.cache.values import FeedEvent
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.types import JsonObject
 from countermand.testing.waiting import until
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"

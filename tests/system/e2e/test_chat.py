@@ -18,9 +18,9 @@ from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import TurnResult
 from countermand.cli import main
-from countermand.demo.testing import WorldUnderTest
-from countermand.demo.world.control import State
 from countermand.testing.waiting import until
+from order_desk.testing import WorldUnderTest
+from order_desk.world.control import State
 from tests.support.commands import CommandResult, Commands, Running
 from tests.support.sagas.planned_orders import EFFECTS
 

@@ -6,7 +6,7 @@ import pytest
 
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.cli import main
-from countermand.demo.testing import WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 from tests.support.model_server import Provider
 from tests.support.sagas.planned_orders import EFFECTS

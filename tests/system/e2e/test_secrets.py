@@ -17,13 +17,13 @@ from redis.asyncio import Redis
 from temporalio.client import Client
 
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
-from countermand.demo.teams import ORDER_TEAM
 from countermand.payloads.converter import decode_payloads
 from countermand.payloads.encryption import KEY_FILE, load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.testing.waiting import until
+from order_desk.teams import ORDER_TEAM
 from tests.support.commands import CommandResult, Commands, Running
 from tests.support.model_server import Provider, serve_provider
 from tests.support.toolset import SHARED
@@ -58,7 +58,7 @@ def seeded(tmp_path_factory: pytest.TempPathFactory, provider: Provider) -> Comm
     (folder / KEY_FILE).write_bytes(base64.b64encode(os.urandom(32)))
     environment = {
         "PYTHONPATH": str(Path(__file__).parents[3]),
-        "COUNTERMAND_TOOLS": "countermand.demo.pack:DEMO,tests.system.e2e.leaky:TOOLS",
+        "COUNTERMAND_TOOLS": "order_desk.pack:DEMO,tests.system.e2e.leaky:TOOLS",
         "COUNTERMAND_TOKEN": MCP_TOKEN,
         "COUNTERMAND_ALLOW_MODEL_REQUESTS": "1",
         "TEMPORAL_API_KEY": TEMPORAL_KEY,

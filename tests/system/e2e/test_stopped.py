@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from countermand.demo.testing import WorldUnderTest
 from countermand.testing.waiting import DEADLINE, until
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import CommandResult, Commands, Process, Running
 from tests.support.sagas.planned_orders import EFFECTS
 

@@ -8,8 +8,8 @@ import pytest
 from countermand import SagaState
 from countermand.agents.swarm.report import LineReport, SwarmReport
 from countermand.agents.turn.ending import Ending
-from countermand.demo.testing import WorldUnderTest
 from countermand.testing.waiting import until
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands
 
 BAD = '{"id": "x", "plan": "huge"}\n'

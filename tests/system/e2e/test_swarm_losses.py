@@ -11,10 +11,10 @@ from countermand import SagaState
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.client import NoSuchSwarm, SwarmUnresponsive
 from countermand.agents.swarm.report import LineReport
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.client import connect
 from countermand.saga.model.idempotency_keys import without_execution
 from countermand.testing.waiting import until
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands, Running
 from tests.support.toolset import SHARED
 

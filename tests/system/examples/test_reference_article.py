@@ -14,8 +14,6 @@ from temporalio.testing import WorkflowEnvironment
 from temporalio.worker import Replayer, Worker
 
 from countermand import SagaOptions
-from countermand.demo.client import providers_at
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
@@ -30,6 +28,8 @@ from examples.reference_article import (
     provision_server,
     register_domain,
 )
+from order_desk.client import providers_at
+from order_desk.testing import WorldUnderTest
 
 SERVED = reference_article.TOOLS
 ORDER = "ord_9901"

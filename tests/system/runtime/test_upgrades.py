@@ -11,9 +11,6 @@ from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Worker
 
 from countermand import SagaReport, SagaState
-from countermand.demo.client import providers_at
-from countermand.demo.payments import CapturePayment
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.deployment import NotActivated, activate, deployment_of
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker, run_workers
@@ -21,6 +18,9 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.stranded import stranded_steps
 from countermand.testing.waiting import until
+from order_desk.client import providers_at
+from order_desk.payments import CapturePayment
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.sagas.versioned_order import PayFirst, ReserveFirst
 from tests.support.servers.namespaces import new_namespace

@@ -14,9 +14,9 @@ TURN = """
 import asyncio, os
 from langsmith.run_trees import get_cached_client
 from temporalio.worker import Worker
-from countermand.demo.client import providers_at
-from countermand.demo.testing import WorldUnderTest
-from countermand.demo.world.server import serve_world
+from order_desk.client import providers_at
+from order_desk.testing import WorldUnderTest
+from order_desk.world.server import serve_world
 from countermand.testing import SagaEnv, temporal_local
 from tests.support.models.chat_orders import TEXT
 

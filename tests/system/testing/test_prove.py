@@ -6,14 +6,14 @@ from itertools import count
 import pytest
 
 from countermand import Plan, PlannedStep
-from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.testing import Moment, prove_rollback
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees
+from order_desk.inventory import Reservation, ReserveStock, reserve_stock
+from order_desk.testing import DemoEnv
 
 QUOTE = PlannedStep(
     tool="quote_order",

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.rivals.verdict import Verdict, judge
-from countermand.demo.world.ledger import LedgerEntry
+from order_desk.world.ledger import LedgerEntry
 
 ALL = "+inventory +payments +cloud +dns"
 

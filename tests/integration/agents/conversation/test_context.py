@@ -17,7 +17,7 @@ from countermand.agents.turn.workflow import TurnResult
 from countermand.cache.connection import ConnectionOptions
 from countermand.cache.feed import BEGINNING
 from countermand.cache.values import FeedEvent
-from countermand.demo.testing import WorldUnderTest
+from order_desk.testing import WorldUnderTest
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 from tests.support.servers.redis_servers import RedisServer, valkey_program
 from tests.support.servers.shared_cache import worker

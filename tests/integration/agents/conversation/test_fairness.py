@@ -2,8 +2,8 @@
 
 import dataclasses
 
-from countermand.demo.testing import DemoEnv
 from countermand.testing.env import Talk
+from order_desk.testing import DemoEnv
 
 
 async def test_a_turn_has_its_tenant_as_fairness_key(saga_env: DemoEnv) -> None:

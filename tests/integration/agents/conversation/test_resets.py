@@ -11,8 +11,8 @@ from countermand.agents.context.messages import as_json
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.demo.testing import DemoEnv
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, TEXT, calls
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 from tests.support.sagas.resetting import reset, reset_points

@@ -14,8 +14,8 @@ from pydantic import Field
 from temporalio.client import Client
 from typing_extensions import override
 
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.types import JsonObject
+from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import ORDER
 from tests.support.models.own_team import chat_with
 

@@ -14,11 +14,11 @@ from countermand.agents.conversation.client import Chat, SessionClosed
 from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.errors import CountermandError
 from countermand.testing.env import Talk
 from countermand.testing.waiting import until
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"

@@ -17,8 +17,8 @@ from countermand.agents.models.finish_reasons import Finish, finish_of
 from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
-from countermand.demo.pack import DEMO
-from countermand.demo.testing import DemoEnv
+from order_desk.pack import DEMO
+from order_desk.testing import DemoEnv
 from tests.support import served_tools
 from tests.support.model_server import serve_provider
 from tests.support.models.chat_orders import TEXT

@@ -10,8 +10,8 @@ from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.files import MODEL_FOLDER, check_model_files, grant_model, model_grants_in
 from countermand.agents.models.scripted import load_script
 from countermand.agents.swarm.batch_file import read_batch
-from countermand.demo.pack import DEMO
-from countermand.demo.testing import DemoEnv
+from order_desk.pack import DEMO
+from order_desk.testing import DemoEnv
 
 PRIVATE = "password: [hunter2\n\tuser: root\n"
 

@@ -17,9 +17,9 @@ from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
 from countermand.agents.models.usage import ModelCost, Usage
 from countermand.agents.turn.thinker import tool_schemas
-from countermand.demo.pack import DEMO
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import DemoEnv
+from order_desk.pack import DEMO
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import DemoEnv
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.chat_orders import KINDS, TEXT
 from tests.support.models.model_providers import model_at, use_provider

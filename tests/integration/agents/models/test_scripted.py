@@ -12,8 +12,8 @@ from countermand.agents.context.messages import Notice, as_notice
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import Expect, RawCall, ScriptCall, ScriptedModel, ScriptMismatch, ScriptStep
-from countermand.demo.pack import DEMO
-from countermand.demo.testing import DemoEnv
+from order_desk.pack import DEMO
+from order_desk.testing import DemoEnv
 
 ORDER = {"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}
 

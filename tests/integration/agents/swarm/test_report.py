@@ -19,11 +19,11 @@ from countermand.agents.swarm.state import SwarmState
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import TurnResult
 from countermand.cli.commands.swarm.report_files import as_csv, as_html
-from countermand.demo.payments import authorize_payment, capture_payment
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.reports import Compensation, Residual, StepReport
 from countermand.saga.model.types import Outcome
+from order_desk.payments import authorize_payment, capture_payment
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import DemoEnv
 from tests.support.toolset import SHARED
 
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev"

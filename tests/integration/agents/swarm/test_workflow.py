@@ -23,11 +23,11 @@ from countermand.agents.swarm.state import MAX_ATTEMPTS, StopAfter, SwarmState, 
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.workflow_ids import SWARM
 from countermand.testing.waiting import until
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.models.cashier import PARTIAL_ORDERS
 
 

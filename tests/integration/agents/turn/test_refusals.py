@@ -4,8 +4,8 @@ from collections.abc import Callable
 from datetime import timedelta
 
 from countermand import Agent, Policy, SagaState, Team
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import DemoEnv
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, calls
 from tests.support.providers.bank import BANK, DECLINED, booked
 

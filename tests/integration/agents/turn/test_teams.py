@@ -9,10 +9,10 @@ from countermand import SagaState
 from countermand.agents.models.scripted import Expect, ScriptCall, ScriptStep
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.workflow import TurnResult
-from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import decide_approval
+from order_desk.teams import FOUR_AGENTS, ORDER_TEAM
+from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, KINDS, QUOTE, TEXT, calls
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.planned_orders import active_kinds

@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator
 import httpx2
 import pytest
 
-from countermand.demo.world.server import World, serve_world
+from order_desk.world.server import World, serve_world
 from tests.support.providers.world_caller import Caller
 
 TLS = httpx2.create_ssl_context()

@@ -3,8 +3,8 @@
 import httpx2
 import pytest
 
-from countermand.demo.testing import WorldUnderTest
-from countermand.demo.world.server import serve_world
+from order_desk.testing import WorldUnderTest
+from order_desk.world.server import serve_world
 from tests.support.providers.world_caller import Caller, error
 
 

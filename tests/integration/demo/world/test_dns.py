@@ -2,7 +2,7 @@
 
 from pydantic import JsonValue
 
-from countermand.demo.world.models.dns import Record, Registered, Resolved
+from order_desk.world.models.dns import Record, Registered, Resolved
 from tests.support.providers.world_caller import Caller, error, outcome, parsed
 
 NAME: dict[str, str | int] = {"name": "app.example.com", "type": "A"}

@@ -6,7 +6,7 @@ import httpx2
 import pytest
 from pydantic import JsonValue
 
-from countermand.demo.world.server import serve_world
+from order_desk.world.server import serve_world
 from tests.support.providers.world_caller import Caller, error
 
 BODY: dict[str, JsonValue] = {"plan": "small"}

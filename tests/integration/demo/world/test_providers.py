@@ -3,10 +3,10 @@
 import pytest
 from pydantic import JsonValue
 
-from countermand.demo.world.models.cloud import Cluster, LoadBalancer
-from countermand.demo.world.models.common import Page
-from countermand.demo.world.models.inventory import Catalogue, Quote, Reservation
-from countermand.demo.world.models.mail import Message
+from order_desk.world.models.cloud import Cluster, LoadBalancer
+from order_desk.world.models.common import Page
+from order_desk.world.models.inventory import Catalogue, Quote, Reservation
+from order_desk.world.models.mail import Message
 from tests.support.providers.world_caller import Caller, error, outcome, parsed
 
 ORDER: dict[str, JsonValue] = {

@@ -7,7 +7,7 @@ from pathlib import Path
 import httpx2
 import pytest
 
-from countermand.demo.world.server import serve_world
+from order_desk.world.server import serve_world
 from tests.support.providers.world_caller import Caller, outcome
 
 

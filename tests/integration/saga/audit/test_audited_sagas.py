@@ -13,7 +13,6 @@ from typing_extensions import override
 
 from countermand import Policy, SagaState
 from countermand.agents.conversation.client import Chat
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import KEYRING_FILE, create_development_key, read_keyring
 from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE
@@ -32,6 +31,7 @@ from countermand.saga.recovery.sagas import final_states
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.testing.env import Talk, replay_workflows
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, entries_of, in_the_log
 from tests.support.models.cashier import PARTIAL_ORDERS
 from tests.support.models.chat_orders import BYE, QUOTE, calls

@@ -2,10 +2,6 @@
 
 import dataclasses
 
-from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
-from countermand.demo.pack import DEMO
-from countermand.demo.payments import authorize_payment, capture_payment
-from countermand.demo.testing import DemoEnv
 from countermand.saga.drills.plan import drill_of
 from countermand.saga.drills.proofs import last_proofs, run_drills
 from countermand.saga.drills.workflows import UndoDrill
@@ -16,6 +12,10 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.env import replay_all
 from countermand.testing.waiting import until
+from order_desk.inventory import Reservation, ReserveStock, reserve_stock
+from order_desk.pack import DEMO
+from order_desk.payments import authorize_payment, capture_payment
+from order_desk.testing import DemoEnv
 
 UNDOABLE = [tool for tool in DEMO.values() if tool.undo is not None]
 

@@ -31,7 +31,6 @@ from countermand import (
 )
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.team.definition import Agent, Team
-from countermand.demo.testing import WorldUnderTest
 from countermand.operations import Choice, Decision, decide, settled
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.alerts import SLOW
@@ -41,6 +40,7 @@ from countermand.saga.recovery.recover import recover
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
+from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import calls
 from tests.support.served_tools import served
 from tests.support.servers.webhooks import webhook

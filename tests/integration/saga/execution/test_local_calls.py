@@ -6,7 +6,6 @@ from temporalio.client import Client
 from temporalio.worker import Replayer
 
 from countermand import CountermandPlugin, Plan, PlannedSaga, SagaOptions, SagaState
-from countermand.demo.testing import DemoEnv
 from countermand.saga.execution.activity_calls import STEP
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.reports import Compensation
@@ -16,6 +15,7 @@ from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 from tests.support.sagas.moments import recorded_moments
 from tests.support.sagas.planned_orders import CLUSTER, MAIL, ORDER_PLAN, RESERVE, ROUTE
 from tests.support.sagas.runner import Call, FinishedSaga, SagaRunner, call, local_plan

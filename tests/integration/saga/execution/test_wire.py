@@ -1,8 +1,8 @@
 """Sagas over HTTP faults, and over a chat's session."""
 
 from countermand import SagaState
-from countermand.demo.testing import DemoEnv
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
 from tests.support.sagas.runner import SagaRunner, call
 

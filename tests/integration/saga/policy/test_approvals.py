@@ -14,13 +14,13 @@ from countermand import Policy, Principal, SagaState
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
-from countermand.demo.client import providers_at
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import ApprovalStatus, NotApprovable, decide_approval, pending_approvals
+from order_desk.client import providers_at
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.models.chat_orders import (
     BYE,
     CHARGE,

@@ -4,10 +4,10 @@ from countermand import Policy
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.demo.teams import FOUR_AGENTS
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.types import Frozen
 from countermand.saga.policy.simulated_values import simulated_result
+from order_desk.teams import FOUR_AGENTS
+from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import TEXT
 
 

@@ -9,8 +9,6 @@ import pytest
 from countermand import Limits, Policy, SagaState
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.ending import Ending
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.money import Limit, Money
 from countermand.saga.model.types import JsonObject, Outcome
 from countermand.saga.model.workflow_ids import LIMITS, RECOVER
@@ -19,6 +17,8 @@ from countermand.saga.policy.daily_limits import LimitsInput, LimitsWorkflow, Re
 from countermand.saga.policy.limits import Expense, purchases_in
 from countermand.saga.recovery.recover import recover
 from countermand.testing.waiting import until
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, KINDS, QUOTE, QUOTED, RESERVE, TEXT, calls
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.planned_orders import active_kinds

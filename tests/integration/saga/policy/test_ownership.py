@@ -14,15 +14,15 @@ from pydantic import JsonValue
 from countermand import SagaReport, SagaState, ToolRefused
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.loading import load_tools
-from countermand.demo.cloud import CreateLoadBalancer, create_load_balancer
-from countermand.demo.payments import CapturePayment, capture_payment
-from countermand.demo.testing import DemoEnv
-from countermand.demo.world import catalogue
-from countermand.demo.world.control import State
-from countermand.demo.world.models.inventory import QuoteRequest
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.saga.policy.ownership import foreign_id, kind_of, owned_ids
 from countermand.testing.env import Talk
+from order_desk.cloud import CreateLoadBalancer, create_load_balancer
+from order_desk.payments import CapturePayment, capture_payment
+from order_desk.testing import DemoEnv
+from order_desk.world import catalogue
+from order_desk.world.control import State
+from order_desk.world.models.inventory import QuoteRequest
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, ORDER, QUOTE, RESERVE, calls
 
 Script = Callable[..., str]

@@ -11,7 +11,6 @@ from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client
 
 from countermand import PlannedStep, SagaState, StepContext, Toolset, compensable
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.audit_log import open_records
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.keys import create_development_key
@@ -24,6 +23,7 @@ from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.servers.web.sagas import read_view
 from countermand.settings import Settings
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, in_the_log
 from tests.support.sagas.planned_orders import ORDER_PLAN, active_kinds
 from tests.support.servers.namespaces import new_namespace

@@ -2,7 +2,6 @@ from collections.abc import Awaitable, Callable
 from itertools import cycle, islice
 
 from countermand import Plan, PlannedSaga, PlannedStep, SagaState
-from countermand.demo.testing import DemoEnv
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.model.workflow_ids import RECOVER
@@ -13,6 +12,7 @@ from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
 
 PlantOrphan = Callable[[DemoEnv, str, str], Awaitable[None]]

@@ -5,13 +5,13 @@ import pytest
 from temporalio.client import WorkflowFailureError, WorkflowHandle
 
 from countermand import PlannedSaga, SagaReport, SagaState
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
 from tests.support.sagas.resetting import reset, reset_points
 

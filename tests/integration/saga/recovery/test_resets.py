@@ -15,12 +15,12 @@ from temporalio.client import (
 from typing_extensions import override
 
 from countermand import PlannedSaga, SagaReport, SagaState, ToolRefused
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 from tests.support.sagas.hand_written import ChangesItsMind
 from tests.support.sagas.moments import Act, recorded_moments
 from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN

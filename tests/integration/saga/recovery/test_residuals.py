@@ -7,8 +7,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from temporalio.client import Client
 
 from countermand import Plan, PlannedSaga, SagaReport, SagaState
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.execution.residuals import Choice, Decision, ResidualsWorkflow
@@ -20,6 +18,8 @@ from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import list_sagas, read_residuals, read_saga
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.testing.waiting import until
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.sagas.planned_orders import AUTHORIZE, ORDER_PLAN, ROUTE, active_kinds
 
 WAITING = (2, 4, 5, 6)

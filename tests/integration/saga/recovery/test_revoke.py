@@ -5,10 +5,10 @@ import pytest
 from temporalio.client import Client
 
 from countermand import CountermandError, SagaState
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import NotRevocable, revoke
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.integration.saga.execution.test_healing import TRANSFER, Bank
 from tests.integration.saga.recovery.test_recovery import recovered, terminated_at
 from tests.support.sagas.planned_orders import MAIL, ORDER_PLAN

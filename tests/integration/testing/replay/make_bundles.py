@@ -12,10 +12,6 @@ from temporalio.client import Client
 from countermand import Countermand, Plan, PlannedSaga, PlannedStep
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
-from countermand.demo.client import providers_at
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import WorldUnderTest
-from countermand.demo.world.server import serve_world
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sweep import SweepInput, sweep
@@ -23,6 +19,10 @@ from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing import servers
 from countermand.testing.replay.bundle import Bundle, record, save
 from countermand.testing.waiting import until
+from order_desk.client import providers_at
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import WorldUnderTest
+from order_desk.world.server import serve_world
 from tests.integration.testing.replay.long_sagas import LONG_SAGAS, TOOLS
 from tests.support.own_graphs import settings_for
 

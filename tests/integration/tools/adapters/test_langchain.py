@@ -18,9 +18,9 @@ from countermand import (
     irreversible,
     read_only,
 )
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, Probed, StepContext
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.mcp.shop import Shop
 from tests.support.served_tools import served
 

@@ -8,12 +8,12 @@ from pydantic import ValidationError
 from temporalio.client import Client
 
 from countermand import ExternalResult, PlannedStep, SagaState, ToolDeclarationError, from_mcp
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.saga.model.reports import Compensation, StepReport
 from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, Probed, StepContext
 from countermand.testing.contract import check_tool
 from countermand.tools.adapters.external_tools import Args
 from countermand.tools.options import Guarantees
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.mcp.shop import Shop, open_shop
 from tests.support.served_tools import served
 

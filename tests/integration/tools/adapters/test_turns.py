@@ -13,8 +13,6 @@ from countermand import CauseKind, ExternalResult, SagaState
 from countermand.agents.conversation.client import TeamNotServed
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.workflow import TurnResult
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import Toolset
@@ -22,6 +20,8 @@ from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.adapters.external_tools import ExternalTool, adapt
 from countermand.tools.decorator import read_only
 from countermand.tools.options import Execution, Guarantees
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.models.chat_orders import BYE, COMMIT, calls
 from tests.support.served_tools import served
 from tests.support.toolset import SHARED

@@ -10,7 +10,6 @@ from langchain_core.tools import ToolException, tool
 from temporalio.client import Client
 
 from countermand import PlannedStep, SagaReport, SagaState, compensable
-from countermand.demo.testing import WorldUnderTest
 from countermand.operations import settled
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, StepContext
@@ -18,6 +17,7 @@ from countermand.saga.recovery.residuals import latest_report
 from countermand.testing.waiting import until
 from countermand.tools.adapters.external_tools import ExternalResult
 from countermand.tools.options import Execution, Guarantees
+from order_desk.testing import WorldUnderTest
 from tests.support.served_tools import served
 
 RollBack = Callable[[AnyTool], Awaitable[SagaReport]]

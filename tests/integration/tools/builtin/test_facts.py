@@ -11,11 +11,11 @@ from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.workflow import TurnResult
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.builtin.facts import get_fact, put_fact
 from countermand.tools.decorator import read_only
+from order_desk.testing import WorldUnderTest
 from tests.support.servers.redis_servers import RedisServer, valkey_program
 from tests.support.servers.shared_cache import Shared, worker
 

@@ -7,9 +7,9 @@ import pytest
 from countermand import ToolRefused
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.builtin.run_script import Script, run_script
+from order_desk.testing import DemoEnv
 from tests.support.models.cashier import PARTIAL_ORDERS
 from tests.support.models.chat_orders import BYE, TEXT, calls
 

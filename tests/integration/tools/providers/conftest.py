@@ -7,12 +7,12 @@ from datetime import timedelta
 import pytest
 from temporalio.client import Client
 
-from countermand.demo.client import providers_at
-from countermand.demo.order_real import PACK
-from countermand.demo.pack import DEMO
-from countermand.demo.simulated_accounts import ACCOUNTS
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.saga.model.toolset import Toolset
+from order_desk.client import providers_at
+from order_desk.order_real import PACK
+from order_desk.pack import DEMO
+from order_desk.simulated_accounts import ACCOUNTS
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.served_tools import served
 
 SHORT = {"start_to_close": timedelta(seconds=4)}

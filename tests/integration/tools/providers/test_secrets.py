@@ -9,11 +9,6 @@ from pathlib import Path
 import pytest
 
 from countermand import PlannedStep, SagaState
-from countermand.demo import simulated_accounts as simulated
-from countermand.demo.order_real import PACK
-from countermand.demo.testing import DemoEnv, WorldUnderTest
-from countermand.demo.world.wires.routes import AWS, STRIPE
-from countermand.demo.world.wires.smtp import PASSWORD
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.tools.providers.aws.connection import AwsAccount
@@ -22,6 +17,11 @@ from countermand.tools.providers.mail.smtp import MailAccount
 from countermand.tools.providers.mail.smtp import use_account as use_mail
 from countermand.tools.providers.stripe.connection import StripeAccount
 from countermand.tools.providers.stripe.connection import use_account as use_stripe
+from order_desk import simulated_accounts as simulated
+from order_desk.order_real import PACK
+from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.world.wires.routes import AWS, STRIPE
+from order_desk.world.wires.smtp import PASSWORD
 from tests.support.audit.audited_sagas import audited_sagas, in_the_log
 from tests.support.providers.tool_calls import a_call
 

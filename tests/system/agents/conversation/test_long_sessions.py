@@ -9,9 +9,9 @@ from countermand.agents.context.history import MAX_CONVERSATION_BYTES
 from countermand.agents.conversation.client import SessionBusy
 from countermand.agents.conversation.state import SessionInput, SessionStatus, TurnState
 from countermand.agents.conversation.workflow import MAX_QUEUED, ChatSession
-from countermand.demo.testing import DemoEnv
 from countermand.testing.env import Talk
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 
 WORDS = "x" * 2_000
 MAX_RUN_BYTES = 4_000_000

@@ -16,8 +16,8 @@ from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.report import read_report
 from countermand.agents.swarm.state import StopAfter, SwarmState, SwarmStatus
 from countermand.agents.turn.ending import Ending
-from countermand.demo.testing import DemoEnv
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 from tests.support.models.cashier import PARTIAL_ORDERS
 
 ORDER_TEXT = "a small environment in eu-west for ada@example.com"

@@ -12,12 +12,12 @@ import pytest
 
 from countermand import CauseKind, Policy, SagaState
 from countermand.agents.team.definition import ModelBudgets, Team
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.money import Money
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.model_budgets import Budget, Used
 from countermand.testing.env import Talk
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import DemoEnv
 from tests.support.model_server import Provider, serve_provider
 from tests.support.models.chat_orders import KINDS, TEXT
 from tests.support.models.model_providers import model_at, use_provider

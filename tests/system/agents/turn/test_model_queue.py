@@ -8,10 +8,10 @@ from temporalio.client import Client, WorkflowHandle
 from countermand.agents.turn.think import queue_of_models
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
-from countermand.demo.client import providers_at
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import run_workers
+from order_desk.client import providers_at
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import DemoEnv, WorldUnderTest
 
 RATE = 10
 

@@ -13,8 +13,8 @@ from countermand import CauseKind, SagaState
 from countermand.agents.context.messages import open_calls, provider_messages
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.workflow import TurnResult
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.types import JsonObject
+from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, COMMIT, ORDER, QUOTE, RESERVE, calls
 from tests.support.models.provider_rules import complaints
 from tests.support.providers.account_payments import CLERK, PAYMENTS

@@ -12,11 +12,11 @@ from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.turn import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
-from countermand.demo.client import providers_at
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.runtime.worker import build_worker
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
+from order_desk.client import providers_at
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.models.chat_orders import BYE, COMMIT, KINDS, ORDER, TEXT, calls
 from tests.support.sagas.approvals import wait_for_approvals
 from tests.support.sagas.planned_orders import active_kinds

@@ -5,7 +5,7 @@ from typing import TypeVar
 
 from pydantic import BaseModel, JsonValue
 
-from countermand.demo.world.models.payments import Payment, RefundAnswer
+from order_desk.world.models.payments import Payment, RefundAnswer
 from tests.support.providers.world_caller import Caller, parsed
 
 PREFIXES = ("idem-", "ref-", "cap-", "can-", "err-01", "err-02")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from countermand.demo.world.cards import CARDS
-from countermand.demo.world.models.payments import Payment
+from order_desk.world.cards import CARDS
+from order_desk.world.models.payments import Payment
 from tests.support.providers.world_caller import Caller, error, outcome, parsed
 from tests.support.shared_cases import read_json
 from tests.system.demo.world.stripe_cases import Coverage, StripeCard, authorized, captured, only_payment

@@ -5,7 +5,7 @@ import asyncio
 import httpx2
 import pytest
 
-from countermand.demo.world.models.payments import Payment
+from order_desk.world.models.payments import Payment
 from tests.support.providers.world_caller import Caller, error, parsed
 from tests.support.shared_cases import read_json
 from tests.system.demo.world.stripe_cases import Coverage, authorized, only_payment

@@ -9,11 +9,11 @@ from pydantic import BaseModel
 from temporalio.client import Client
 
 from countermand import SagaReport, SagaState
-from countermand.demo.client import providers_at
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.types import Outcome
 from countermand.saga.recovery.sagas import read_saga
+from order_desk.client import providers_at
+from order_desk.testing import WorldUnderTest
 from tests.support.providers.faulty_tools import CallFault
 from tests.support.sagas.runner import Call, SagaRunner, call
 from tests.support.shared_cases import read_json

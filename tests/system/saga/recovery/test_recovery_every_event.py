@@ -11,7 +11,6 @@ from temporalio.client import WorkflowExecutionStatus, WorkflowHandle
 from temporalio.service import RPCError
 
 from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, SagaReport, SagaState
-from countermand.demo.testing import DemoEnv
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.requests import bounded_gather
@@ -21,6 +20,7 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, EFFECTS, QUOTE, ROUTE, order_plan
 from tests.support.sagas.resetting import reset, reset_points
 

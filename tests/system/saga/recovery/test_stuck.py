@@ -6,11 +6,11 @@ from temporalio.contrib.pydantic import pydantic_data_converter
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
 
 from countermand import Plan, SagaReport, SagaState
-from countermand.demo.testing import DemoEnv
 from countermand.runtime.worker import build_worker
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.recovery.stuck import STUCK_AT_ATTEMPT, Stuck, StuckCause, stuck_workflows
 from countermand.testing.waiting import until
+from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.toolset import SHARED
 

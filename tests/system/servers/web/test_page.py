@@ -14,11 +14,11 @@ from temporalio.client import WorkflowExecution
 
 from countermand import Policy
 from countermand.agents.models.scripted import ScriptStep
-from countermand.demo.teams import ORDER_TEAM
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.policy.approvals import NotApprovable, decide_approval, pending_approvals
 from countermand.testing.waiting import until
+from order_desk.teams import ORDER_TEAM
+from order_desk.testing import WorldUnderTest
 from tests.support.servers.redis_servers import RedisServer
 from tests.support.servers.web_servers import DEADLINE, HEADERS, TOKEN, Served, serve, with_policy
 

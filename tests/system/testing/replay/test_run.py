@@ -10,13 +10,13 @@ import pytest
 
 from countermand import CauseKind, SagaState, StepContext
 from countermand.agents.team.packs import Pack
-from countermand.demo.inventory import Reservation, ReserveStock, reserve_stock
-from countermand.demo.rerun import WorldRerun, run_in_world
-from countermand.demo.testing import DemoEnv
-from countermand.demo.world.faults import FaultRequest
 from countermand.saga.model.errors import ToolMissing
 from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, record
 from countermand.testing.replay.check import check
+from order_desk.inventory import Reservation, ReserveStock, reserve_stock
+from order_desk.rerun import WorldRerun, run_in_world
+from order_desk.testing import DemoEnv
+from order_desk.world.faults import FaultRequest
 from tests.integration.testing.replay.make_bundles import FOLDER
 from tests.support.commands import Commands
 from tests.support.sagas.planned_orders import ORDER_PLAN

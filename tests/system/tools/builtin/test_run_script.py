@@ -5,11 +5,11 @@ from collections.abc import Callable
 import pytest
 
 from countermand import SagaState
-from countermand.demo.testing import DemoEnv
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.ownership import owned_ids
 from countermand.tools.builtin.run_script import Script, TextFile, run_script, run_scripts_in
 from countermand.tools.sandbox import bwrap
+from order_desk.testing import DemoEnv
 from tests.integration.tools.builtin.test_run_script import CALL, PROPOSES_AN_ORDER, TEAM
 from tests.support.models.chat_orders import BYE, COMMIT, TEXT, calls
 from tests.support.programs import BUBBLEWRAP

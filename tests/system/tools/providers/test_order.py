@@ -5,13 +5,13 @@ from collections.abc import Iterator
 from countermand import Limits, Plan, PlannedStep, Policy, SagaState
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.workflow import AgentSaga
-from countermand.demo.order_real import ORDER_REAL
-from countermand.demo.testing import DemoEnv
 from countermand.operations import Choice, Decision, decide
 from countermand.saga.model.money import Limit, Money
 from countermand.testing import prove_rollback, until
 from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
+from order_desk.order_real import ORDER_REAL
+from order_desk.testing import DemoEnv
 from tests.integration.tools.providers.conftest import connected, real_tools, saga_env
 from tests.support.providers.tool_calls import a_call
 

@@ -22,7 +22,7 @@ from countermand.agents.context.messages import (
 from countermand.agents.models.requests import ModelRequests
 from countermand.agents.team.definition import REMINDER
 from countermand.agents.turn.compactor import Compactor
-from countermand.demo.teams import FOUR_AGENTS
+from order_desk.teams import FOUR_AGENTS
 
 LONG = "x" * (MAX_CONVERSATION_BYTES // 3)
 

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from countermand.agents.swarm.batch_file import MAX_LINES, Batch, BatchInvalid, read_batch
-from countermand.demo.pack import DEMO
+from order_desk.pack import DEMO
 
 ORDER = {"plan": "small", "region": "eu-west", "email": "ada@example.com", "hostname": "ada.example.dev"}
 CARDS = "4242 4242 4242 4242", "5555 5555 5555 4444"

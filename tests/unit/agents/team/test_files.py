@@ -7,7 +7,7 @@ import pytest
 from countermand.agents.team.files import TeamInvalid, load_team
 from countermand.agents.team.loading import load_tools
 from countermand.agents.turn.graph import draw_handoffs
-from countermand.demo.teams import FOUR_AGENTS, ORDER_TEAM
+from order_desk.teams import FOUR_AGENTS, ORDER_TEAM
 
 GOOD = """\
 agents:

@@ -64,7 +64,7 @@ def test_the_setting_loads_more_modules() -> None:
 
 
 def test_the_demo_pack_can_be_loaded_with_other_packs_by_name() -> None:
-    assert {"look_at_shelf", "quote_order"} <= set(load_tools("countermand.demo.pack:DEMO"))
+    assert {"look_at_shelf", "quote_order"} <= set(load_tools("order_desk.pack:DEMO"))
 
 
 @pytest.mark.parametrize(

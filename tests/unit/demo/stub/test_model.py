@@ -16,8 +16,8 @@ from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.names import ALLOW_REQUESTS, check_model_name
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.team.definition import REMINDER
-from countermand.demo.pack import DEMO
-from countermand.demo.teams import ORDER_TEAM
+from order_desk.pack import DEMO
+from order_desk.teams import ORDER_TEAM
 from tests.support.models.stub_customer import StubCustomer
 
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"

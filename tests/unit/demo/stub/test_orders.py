@@ -2,7 +2,7 @@
 
 import pytest
 
-from countermand.demo.inventory import QuoteOrder
+from order_desk.inventory import QuoteOrder
 from tests.support.models.stub_customer import StubCustomer
 
 WHO = "for ada@example.com at ada.example.dev"

@@ -5,12 +5,12 @@ from collections.abc import Mapping, Sequence
 import pytest
 from langchain_core.messages import BaseMessage, HumanMessage, SystemMessage
 
-from countermand.demo.inventory import QuoteOrder
-from countermand.demo.stub.desk import Desk, Reply, read_conversation
-from countermand.demo.stub.personas import PERSONAS
-from countermand.demo.stub.words import asks_price
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject
+from order_desk.inventory import QuoteOrder
+from order_desk.stub.desk import Desk, Reply, read_conversation
+from order_desk.stub.personas import PERSONAS
+from order_desk.stub.words import asks_price
 from tests.support.models.stub_customer import StubCustomer
 from tests.support.models.utterances import OFF_TOPIC, ORDER_MESSAGES
 

@@ -9,8 +9,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 
-from countermand.demo.world.control import State
-from countermand.demo.world.ledger import LedgerEntry
+from order_desk.world.control import State
+from order_desk.world.ledger import LedgerEntry
 from tests.support.servers.world_process import world_process
 
 STOCK = 12

@@ -2,8 +2,6 @@
 
 import pytest
 
-from countermand.demo.dns import register_domain_route
-from countermand.demo.inventory import Reservation, ReserveStock, quote_order, release_stock, reserve_stock
 from countermand.saga.drills.plan import drill_of
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.plan import PlannedStep
@@ -11,6 +9,8 @@ from countermand.saga.model.tool import Canary
 from countermand.saga.model.types import ProbeAnswer, Probed, SagaOptions, StepContext
 from countermand.tools.decorator import compensable, irreversible
 from countermand.tools.options import Guarantees, Monitoring
+from order_desk.dns import register_domain_route
+from order_desk.inventory import Reservation, ReserveStock, quote_order, release_stock, reserve_stock
 
 
 async def _unknown(_call: StepContext, _args: ReserveStock) -> Probed[Reservation]:

@@ -3,13 +3,13 @@
 import pytest
 
 from countermand import Policy, StepContext
-from countermand.demo.dns import register_domain_route as route
-from countermand.demo.inventory import reserve_stock as reserve
-from countermand.demo.mail import send_confirmation as mail
-from countermand.demo.payments import authorize_payment as pay
 from countermand.saga.execution.step import Step
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.completeness import irreversible_steps_if_whole
+from order_desk.dns import register_domain_route as route
+from order_desk.inventory import reserve_stock as reserve
+from order_desk.mail import send_confirmation as mail
+from order_desk.payments import authorize_payment as pay
 
 
 @pytest.mark.parametrize(

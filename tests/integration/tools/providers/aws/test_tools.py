@@ -2,7 +2,6 @@
 
 import pytest
 
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import ProbeAnswer, Undone
@@ -22,6 +21,7 @@ from countermand.tools.providers.aws.tools import (
     route_host_name,
     terminate_instances,
 )
+from order_desk.testing import WorldUnderTest
 from tests.support.providers.tool_calls import a_call, again, undo_of
 from tests.support.providers.wires import WiresUnderTest
 

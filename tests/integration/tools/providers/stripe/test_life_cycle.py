@@ -11,7 +11,6 @@ import pytest
 from stripe import PaymentIntent, Refund
 
 from countermand import PlannedStep, SagaState, ToolRefused
-from countermand.demo.testing import DemoEnv, WorldUnderTest
 from countermand.operations import revoke, settled
 from countermand.saga.recovery.sagas import read_saga
 from countermand.servers.web.site import Site
@@ -23,6 +22,7 @@ from countermand.tools.providers.stripe.tools import (
     capture_card_payment,
     hold_card_payment,
 )
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.providers.slow_bank import awaited
 from tests.support.providers.tool_calls import a_call
 from tests.support.servers import web_servers

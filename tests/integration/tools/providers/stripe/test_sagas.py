@@ -1,12 +1,12 @@
 """Sagas on the world's Stripe: nothing remains after a rollback, and strays are found."""
 
 from countermand import Plan, PlannedStep, SagaState
-from countermand.demo.testing import DemoEnv
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.reconcile import FindingKind, reconcile
 from countermand.testing import prove_rollback
 from countermand.tools.providers.stripe.tools import HoldCardPayment, hold_card_payment
+from order_desk.testing import DemoEnv
 from tests.support.served_tools import served
 
 HOLD = PlannedStep(

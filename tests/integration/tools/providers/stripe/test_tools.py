@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from countermand.demo.testing import WorldUnderTest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.money import Money
 from countermand.saga.model.types import ProbeAnswer
@@ -18,6 +17,7 @@ from countermand.tools.providers.stripe.tools import (
     refund_card_payment,
     release_card_payment,
 )
+from order_desk.testing import WorldUnderTest
 from tests.support.providers.tool_calls import a_call, again, finished, undo_of
 from tests.support.providers.wires import WiresUnderTest
 

@@ -1,0 +1,295 @@
+"""``countermand world``: run the world simulator, inspect it, and inject faults."""
+
+import os
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Annotated, Literal
+
+import httpx2
+from cyclopts import App, Parameter
+from pydantic import JsonValue, TypeAdapter, ValidationError
+from rich.table import Table
+from sqlalchemy.exc import DatabaseError
+
+from countermand.cli.options.listening import listen_on
+from countermand.cli.terminal import interruption
+from countermand.cli.terminal.console import USAGE, CommandError, Json, print_json, print_progress, stdout
+from countermand.runtime.http_server import url_of
+from countermand.saga.model.money import in_major_units
+from countermand.settings import WORLD_TOKEN, Settings, server_url, without_password
+from order_desk.world.access import LOOPBACK
+from order_desk.world.control import State, known_operation, list_operations, unknown_operation
+from order_desk.world.errors import ErrorBody
+from order_desk.world.faults import Fault, FaultRequest
+from order_desk.world.operations import OperationInfo
+from order_desk.world.server import serve_world
+
+Url = Annotated[str | None, Parameter("--url", help="The world's base URL. Default: the configured or embedded one.")]
+
+world = App(name="world")
+_Json: TypeAdapter[JsonValue] = TypeAdapter(JsonValue)
+
+fault = App(
+    name="fault",
+    help="""Inject faults into the providers.
+
+    Example: countermand world fault list
+    """,
+)
+world.command(fault)
+
+
+@world.command
+async def serve(*, port: int = 8700, host: str = "127.0.0.1", db: Path | None = None, as_json: Json = False) -> int:
+    """Run the world simulator until it is stopped.
+
+    Every user of this machine can change it, unless COUNTERMAND_WORLD_TOKEN is set. Clients then need the token in the
+    URL, http://:TOKEN@127.0.0.1:8700.
+
+    Example: countermand world serve --port 8700 --db world.db
+
+    Args:
+        port: Port to listen on; 0 selects a free one.
+        host: Address to listen on.
+        db: Database file. Default: in memory.
+        as_json: Print the server's URL as JSON.
+    """
+    token = os.environ.get(WORLD_TOKEN, "")
+    if not token and host not in LOOPBACK:
+        raise CommandError(f"--host: other machines could change everything: set {WORLD_TOKEN} to a secret", USAGE)
+    if db is not None and not db.parent.is_dir():
+        raise CommandError(f"--db: the folder {db.parent} does not exist", USAGE)
+    listener = listen_on(host, port)
+    try:
+        async with serve_world(db, listener, token=token):
+            if as_json:
+                print_json({"url": url_of(listener, host), "db": str(db) if db else None})
+            else:
+                _say(f"world ready at {url_of(listener, host)}, {f'stored in {db}' if db else 'in memory'}")
+            await interruption.wait_for_signal()
+    except DatabaseError as error:
+        raise CommandError(f"--db: {db}: {error.orig}: choose another file") from error
+    return 0
+
+
+@world.command
+async def state(*, as_json: Json = False, url: Url = None) -> int:
+    """Show the effects in place, the stock, and the ledger of all effects.
+
+    Example: countermand world state --json
+    """
+    return await _request(url, "GET", "/state", _show_state, as_json=as_json)
+
+
+@world.command
+async def reset(*, as_json: Json = False, url: Url = None) -> int:
+    """Delete everything: tables, ledger, idempotency keys and faults.
+
+    Example: countermand world reset
+    """
+    return await _request(url, "POST", "/reset", lambda _content: _say("The world was reset."), as_json=as_json)
+
+
+@world.command
+async def operations(*, as_json: Json = False) -> int:
+    """List the operations that faults can be set for.
+
+    Example: countermand world operations
+    """
+    listed = list_operations()
+    if as_json:
+        print_json(TypeAdapter(list[OperationInfo]).dump_python(listed, mode="json"))
+        return 0
+    rows = [(known.name, known.method, "effect" if known.effect else "read", *known.undone_by) for known in listed]
+    _table("Operations", ("operation", "method", "class", "undone by", "or by"), rows)
+    return 0
+
+
+@fault.command
+async def add(
+    *,
+    operation: str,
+    kind: str,
+    key: str | None = None,
+    effect: Literal["before", "after"] = "before",
+    nth: int | None = None,
+    times: int | None = None,
+    probability: float = 1.0,
+    seed: int = 0,
+    delay: float = 1.0,
+    retry_after: int | None = None,
+    as_json: Json = False,
+    url: Url = None,
+) -> int:
+    """Add a fault. Without --nth, --times or --probability it affects every call.
+
+    Example: countermand world fault add --operation dns.register --kind http_503 --effect after --nth 2
+
+    Args:
+        operation: The operation, as listed by 'countermand world operations'.
+        kind: http_NNN, hang, slow, drop, reset or decline.
+        key: Affect only calls with this idempotency key.
+        effect: Whether the call fails before its effect, or after it, so that only the response is lost.
+        nth: Start with the n-th call from now.
+        times: Maximum number of affected calls.
+        probability: Share of affected calls, above 0 and up to 1.
+        seed: Seed for the probability, to make a run repeatable.
+        delay: Delay in seconds for 'slow'.
+        retry_after: Retry-After header in seconds for http_NNN.
+        as_json: Print JSON.
+        url: The world's base URL. Default: the configured or embedded one.
+    """
+    if not known_operation(operation):
+        raise CommandError(f"--operation: {unknown_operation(operation)}", USAGE)
+    try:
+        wanted = FaultRequest(
+            operation=operation,
+            kind=kind,
+            key=key,
+            effect=effect,
+            nth=nth,
+            times=times,
+            probability=probability,
+            seed=seed,
+            delay_s=delay,
+            retry_after_s=retry_after,
+        )
+    except ValidationError as error:
+        problem = error.errors()[0]
+        option = str(problem["loc"][0]).removesuffix("_s").replace("_", "-")
+        raise CommandError(f"--{option}: {problem['msg'].removeprefix('Value error, ')}", USAGE) from error
+    body: JsonValue = wanted.model_dump(mode="json")
+    return await _request(url, "POST", "/faults", _show_fault, as_json=as_json, body=body)
+
+
+@fault.command(name="list")
+async def list_(*, as_json: Json = False, url: Url = None) -> int:
+    """List the active faults, and how many calls each has affected.
+
+    Example: countermand world fault list
+    """
+    return await _request(url, "GET", "/faults", _show_faults, as_json=as_json)
+
+
+@fault.command
+async def clear(fault_id: int | None = None, *, as_json: Json = False, url: Url = None) -> int:
+    """Remove one fault by its id, or all faults.
+
+    Example: countermand world fault clear
+    """
+    path = "/faults" if fault_id is None else f"/faults/{fault_id}"
+    return await _request(url, "DELETE", path, lambda _content: _say("Cleared."), as_json=as_json)
+
+
+@asynccontextmanager
+async def _base(url: str | None) -> AsyncGenerator[str]:
+    if url is not None:
+        try:
+            base = server_url(url)
+        except ValueError as error:
+            raise CommandError(f"--url: {error}", USAGE) from error
+        yield base
+        return
+    # Imported only if no URL is given: it is slow.
+    from countermand.runtime.embedded import use_servers  # noqa: PLC0415 - see above
+
+    async with use_servers(Settings(), notify=print_progress) as endpoints:
+        yield endpoints.world_url
+
+
+async def _request(
+    url: str | None,
+    method: str,
+    path: str,
+    show: Callable[[bytes], None],
+    *,
+    as_json: bool,
+    body: JsonValue = None,
+) -> int:
+    """Send a request to the world and show the response; returns the exit code."""
+    async with _base(url) as address, httpx2.AsyncClient(timeout=30) as client:
+        base = without_password(address)
+        try:
+            response = await client.request(method, f"{address.rstrip('/')}{path}", json=body)
+            if response.is_client_error:
+                raise CommandError(ErrorBody.model_validate_json(response.content).error.message, USAGE)
+            if response.is_error:
+                raise CommandError(f"the world at {base} failed with HTTP {response.status_code}: see its log")
+            if as_json:
+                print_json(_Json.validate_json(response.content))
+            else:
+                show(response.content)
+        except (httpx2.HTTPError, httpx2.InvalidURL) as error:
+            why = str(error) or type(error).__name__
+            raise CommandError(
+                f"the world at {base} does not respond ({why}): start it with 'countermand world serve'"
+            ) from error
+        except ValidationError as error:
+            raise CommandError(
+                f"the server at {base} is not a world simulator: set --url or COUNTERMAND_WORLD_URL"
+            ) from error
+    return 0
+
+
+def _show_state(content: bytes) -> None:
+    shown = State.model_validate_json(content)
+    in_effect = [
+        (effect.provider, effect.kind, effect.id, effect.key, _money(effect.amount, effect.currency))
+        for effect in shown.standing
+    ]
+    _table("Effects in place", ("provider", "kind", "id", "key", "amount"), in_effect)
+    stock = [
+        (plan.plan, str(plan.stock), _money(plan.price.amount, plan.price.currency)) for plan in shown.inventory.plans
+    ]
+    _table("Stock", ("plan", "units", "price"), stock)
+    ledger = [
+        (str(row.seq), row.operation, row.direction, row.id, row.key or "", _money(row.amount, row.currency))
+        for row in shown.ledger
+    ]
+    _table("Ledger", ("seq", "operation", "direction", "id", "key", "amount"), ledger)
+
+
+def _show_fault(content: bytes) -> None:
+    added = Fault.model_validate_json(content)
+    _say(f"Added fault {added.id}: {added.kind} {added.effect} {added.operation}")
+
+
+def _show_faults(content: bytes) -> None:
+    rows = [
+        (
+            str(injected.id),
+            injected.operation,
+            injected.kind,
+            injected.effect,
+            _when(injected),
+            str(injected.seen),
+            str(injected.fired),
+        )
+        for injected in TypeAdapter(list[Fault]).validate_json(content)
+    ]
+    _table("Faults", ("id", "operation", "kind", "effect", "when", "calls", "affected"), rows)
+
+
+def _when(active: Fault) -> str:
+    parts = [
+        f"from call {active.nth}" if active.nth else "every call",
+        f"{active.times} times" if active.times else ("once" if active.nth else ""),
+        f"p={active.probability} seed={active.seed}" if active.probability < 1 else "",
+    ]
+    return ", ".join(part for part in parts if part)
+
+
+def _money(amount: int | None, currency: str | None) -> str:
+    return "" if amount is None else in_major_units(amount, currency or "")
+
+
+def _table(title: str, columns: tuple[str, ...], rows: list[tuple[str, ...]]) -> None:
+    table = Table(*columns, title=f"{title} ({len(rows)})", title_justify="left")
+    for row in rows:
+        table.add_row(*row)
+    stdout().print(table)
+
+
+def _say(text: str) -> None:
+    stdout().print(text, soft_wrap=True)

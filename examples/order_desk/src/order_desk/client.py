@@ -1,0 +1,224 @@
+"""The HTTP client for the providers: sends idempotency keys, and maps each response to a result or an error type.
+
+::
+
+    2xx that parses                                   result
+    4xx, and the probe says "not landed"              Refused: certainly no effect
+    429, 503, a key that is still in use              ToolUnavailable, with the requested retry delay
+    other 5xx, no response, an invalid response,
+    a 4xx that the probe does not confirm             ToolUnavailable: it may have had an effect
+"""
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from datetime import timedelta
+from functools import cache
+from http import HTTPStatus
+from typing import TypeVar
+
+import httpx2
+from pydantic import BaseModel, ValidationError
+
+from countermand.runtime.embedded import use_servers
+from countermand.runtime.embedded.state_folder import supervisor_pid
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.retries import parse_retry_after
+from countermand.saga.model.scope import bound
+from countermand.saga.model.types import ProbeAnswer, Probed, StepContext, Undone
+from countermand.settings import Settings
+from order_desk.world.errors import ErrorBody, ErrorDetail
+from order_desk.world.models import common
+
+ResponseT = TypeVar("ResponseT", bound=BaseModel)
+ResultT = TypeVar("ResultT", bound=BaseModel)
+ItemT = TypeVar("ItemT", bound=BaseModel)
+
+RESPONSE_TIMEOUT = timedelta(seconds=5)
+"""Timeout of one request; shorter than a tool's start-to-close, so that the tool can still report it."""
+
+
+_IN_USE_DELAY = timedelta(seconds=3)
+"""Delay before a key that is in use is retried; the provider does not send one.
+
+With it, the five attempts of an undo last longer than any forward call that may still be running.
+"""
+
+_providers: ContextVar[httpx2.AsyncClient | None] = ContextVar("providers", default=None)
+
+_tls_context = cache(httpx2.create_ssl_context)
+"""Loading the CA certificates takes 40 ms."""
+
+
+class Refused(ToolRefused):
+    """A provider refused the call; ``code`` is its error code."""
+
+    def __init__(self, error: ErrorDetail) -> None:
+        super().__init__(error.message.removesuffix("."))
+        self.code = error.code
+
+
+@asynccontextmanager
+async def providers_at(url: str) -> AsyncGenerator[None]:
+    """Connect the demo's tools to the providers at a base URL; run the worker inside."""
+    async with httpx2.AsyncClient(
+        base_url=url, timeout=RESPONSE_TIMEOUT.total_seconds(), verify=_tls_context()
+    ) as http:
+        with bound(_providers, http):
+            yield
+
+
+@asynccontextmanager
+async def configured_providers() -> AsyncGenerator[None]:
+    """The pack's lifespan: the providers of ``providers_at`` around it, of the embedded servers, or of the settings."""
+    if _providers.get() is not None:
+        yield
+        return
+    settings = Settings()
+    url = settings.world_url
+    if settings.embedded and supervisor_pid(settings.state_folder) is not None:
+        async with use_servers(settings) as endpoints:
+            url = endpoints.world_url
+    async with providers_at(url):
+        yield
+
+
+def providers_url() -> httpx2.URL:
+    """The base URL of the providers that the demo's tools are connected to; its password is their token.
+
+    Raises:
+        ToolRefused: They are not connected.
+    """
+    if (http := _providers.get()) is None:
+        raise ToolRefused("no providers: run the worker inside order_desk.client.providers_at(url)")
+    return http.base_url
+
+
+def account_of(call: StepContext) -> str | None:
+    """The account of an agent's call: its conversation. Accounts are separate, as in Stripe Connect.
+
+    A fixed plan has none: its author decides what it uses.
+    """
+    return call.session or (call.saga_id if call.agent else None)
+
+
+async def read(operation: str, model: type[ResponseT], *, account: str | None = None, **query: str) -> ResponseT:
+    """Send a GET request to a provider; with an account, only that account's resources are found."""
+    return _parsed(operation, await _send(operation, "GET", params=query, account=account), model)
+
+
+async def read_all(operation: str, model: type[common.Page[ItemT]]) -> list[ItemT]:
+    """Read all pages of a list."""
+    items: list[ItemT] = []
+    query = {"limit": "100"}
+    while True:
+        page = await read(operation, model, **query)
+        items += page.data
+        if page.next is None:
+            return items
+        query["after"] = page.next
+
+
+async def query(operation: str, model: type[ResponseT], body: BaseModel) -> ResponseT:
+    """Send a read-only request that takes a body."""
+    return _parsed(operation, await _send(operation, "POST", body=body), model)
+
+
+async def execute(
+    operation: str, model: type[ResponseT], body: BaseModel, *, key: str, account: str | None = None
+) -> ResponseT:
+    """Call an operation that has an effect, for an account.
+
+    Raises:
+        Refused: It certainly had no effect. The provider's records confirm it, since a proxy's error can look the same.
+        ToolUnavailable: It may have had an effect.
+    """
+    try:
+        return _parsed(operation, await _send(operation, "POST", body=body, key=key, account=account), model)
+    except Refused as refused:
+        try:
+            probed = await _probe(operation, key)
+        except Refused as probe_refused:
+            raise ToolUnavailable(f"{operation}: refused ({refused}), and the probe failed: {probe_refused}") from None
+        if probed.status == "not_landed":
+            raise
+        raise ToolUnavailable(f"{operation}: refused ({refused}), but it may have landed") from None
+
+
+async def forward(operation: str, call: StepContext, model: type[ResponseT], body: BaseModel) -> ResponseT:
+    """``execute`` a step's forward call, with its key and for its account."""
+    return await execute(operation, model, body, key=call.key, account=account_of(call))
+
+
+async def undo(operation: str, call: StepContext, model: type[ResponseT], *, key: str | None = None) -> ResponseT:
+    """Undo a step's forward call, identified by its key. If it never landed, this is a no-op and blocks a late arrival.
+
+    Raises:
+        Refused: The provider refuses to undo it.
+        ToolUnavailable: It may have been undone; the same undo can be retried.
+    """
+    body = common.Undo(original_key=call.step_key)
+    return _parsed(operation, await _send(operation, "POST", body=body, key=key or call.key), model)
+
+
+def as_undone(result: common.UndoResult[ResponseT], detail: str = "") -> Undone:
+    """Convert a provider's undo result to the saga's."""
+    return Undone(effective=result.outcome == "done", detail=detail)
+
+
+async def probe(
+    operation: str, call: StepContext, model: type[ResponseT], to_result: Callable[[ResponseT], ResultT]
+) -> Probed[ResultT]:
+    """Ask whether a step's forward call landed; ``to_result`` converts the provider's result to the tool's."""
+    probed = await _probe(operation, call.step_key)
+    if probed.status == "landed":
+        return Probed(ProbeAnswer.LANDED, to_result(model.model_validate(probed.result)))
+    return Probed(ProbeAnswer(probed.status))
+
+
+async def _probe(operation: str, key: str) -> common.ProbeResult:
+    return await read(f"{operation.partition('.')[0]}.probe", common.ProbeResult, key=key)
+
+
+async def _send(
+    operation: str,
+    method: str,
+    *,
+    params: dict[str, str] | None = None,
+    body: BaseModel | None = None,
+    key: str | None = None,
+    account: str | None = None,
+) -> httpx2.Response:
+    if (http := _providers.get()) is None:
+        raise ToolRefused(f"{operation}: no providers: run the worker inside order_desk.client.providers_at(url)")
+    headers = {"Content-Type": "application/json"}
+    if key is not None:
+        headers["Idempotency-Key"] = key
+    if account is not None:
+        headers["Account"] = account
+    content = None if body is None else body.model_dump_json()
+    path = f"/{operation.replace('.', '/')}"
+    try:
+        return await http.request(method, path, params=params, content=content, headers=headers)
+    except httpx2.TransportError as error:
+        raise ToolUnavailable(f"{operation}: no response ({type(error).__name__}: {error})") from error
+
+
+def _parsed(operation: str, response: httpx2.Response, model: type[ResponseT]) -> ResponseT:
+    if response.is_success:
+        try:
+            return model.model_validate_json(response.content)
+        except ValidationError as error:
+            raise ToolUnavailable(f"{operation}: invalid response") from error
+    try:
+        detail = ErrorBody.model_validate_json(response.content).error
+    except ValidationError:
+        detail = ErrorDetail(type="api_error", code="unknown", message=f"HTTP {response.status_code}")
+    if detail.code == "idempotency_key_in_use":
+        raise ToolUnavailable(f"{operation}: the call is still in progress", retry_after=_IN_USE_DELAY)
+    busy = response.status_code == HTTPStatus.TOO_MANY_REQUESTS
+    # A key that was already used with other arguments may have had an effect with those.
+    if response.is_server_error or busy or detail.code == "idempotency_key_reused":
+        message = f"{operation}: {detail.message.removesuffix('.')}"
+        raise ToolUnavailable(message, retry_after=parse_retry_after(response.headers.get("Retry-After", "")))
+    raise Refused(detail)

@@ -1,0 +1,154 @@
+"""Cloud tools: clusters, and the load balancers in front of them."""
+
+import asyncio
+from datetime import timedelta
+
+from pydantic import Field
+
+from countermand.saga.model.errors import ToolUnavailable
+from countermand.saga.model.listed_effects import ListedEffect
+from countermand.saga.model.types import Frozen, Probed, StepContext, Undone
+from countermand.tools.decorator import compensable
+from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
+from order_desk import client
+from order_desk.fields import Identifier
+from order_desk.inventory import find_quote, quote_order, quote_total
+from order_desk.world.models import cloud as wire
+from order_desk.world.models.common import Page, UndoResult
+
+_ACTIVE = {"provisioning", "ready"}
+
+POLL_INTERVAL = timedelta(seconds=0.2)
+"""Time between two status checks of a cluster that is being provisioned."""
+
+
+class ProvisionCluster(Frozen):
+    """Provision the quote's cluster."""
+
+    quote_id: Identifier = Field(description="The quote's id; its plan, region and quantity are provisioned.")
+
+
+class Cluster(Frozen):
+    """A cluster; its status is ``ready`` when the tool returns."""
+
+    cluster_id: Identifier
+    region: str
+    status: str
+
+
+class CreateLoadBalancer(Frozen):
+    """Create a load balancer in front of a cluster."""
+
+    cluster_id: Identifier = Field(description="The cluster's id, as returned by provision_cluster.")
+
+
+class LoadBalancer(Frozen):
+    """A load balancer and its address."""
+
+    load_balancer_id: Identifier
+    cluster_id: Identifier
+    address: str
+
+
+async def terminate_cluster(call: StepContext, _args: ProvisionCluster, _result: Cluster | None) -> Undone:
+    """Terminate the cluster."""
+    return client.as_undone(await client.undo("cloud.terminate_cluster", call, UndoResult[wire.Cluster]))
+
+
+async def _find_cluster(call: StepContext, _args: ProvisionCluster) -> Probed[Cluster]:
+    probed = await client.probe("cloud.create_cluster", call, wire.Cluster, _cluster)
+    if probed.result is None:
+        return probed
+    return Probed(probed.answer, await _when_ready(probed.result))
+
+
+async def _list_clusters() -> list[ListedEffect]:
+    return [
+        ListedEffect(key=made.key, kind="cluster", id=made.id, args={"quote_id": made.reference})
+        for made in await client.read_all("cloud.list_clusters", Page[wire.Cluster])
+        if made.status in _ACTIVE
+    ]
+
+
+@compensable(
+    undo=terminate_cluster,
+    probe=_find_cluster,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost=Cost(quote_total, purchase="quote_id", paid_by="authorize_payment"),
+    execution=Execution(timeout=timedelta(minutes=2)),
+    monitoring=Monitoring(
+        canary={"quote_id": (quote_order, "quote_id")}, list_effects=_list_clusters, summary="{region}"
+    ),
+)
+async def provision_cluster(call: StepContext, args: ProvisionCluster) -> Cluster:
+    """Provision the cluster of a quote, after its payment is authorized. Returns when the cluster is ready."""
+    quote = await find_quote(args.quote_id)
+    request = wire.CreateCluster(
+        plan=quote.order.plan,
+        region=quote.order.region,
+        quantity=quote.order.quantity,
+        reference=quote.quote_id,
+    )
+    return await _when_ready(_cluster(await client.forward("cloud.create_cluster", call, wire.Cluster, request)))
+
+
+async def delete_load_balancer(call: StepContext, _args: CreateLoadBalancer, _result: LoadBalancer | None) -> Undone:
+    """Delete the load balancer."""
+    return client.as_undone(await client.undo("cloud.delete_load_balancer", call, UndoResult[wire.LoadBalancer]))
+
+
+async def _find_load_balancer(call: StepContext, _args: CreateLoadBalancer) -> Probed[LoadBalancer]:
+    return await client.probe("cloud.create_load_balancer", call, wire.LoadBalancer, _load_balancer)
+
+
+async def _list_load_balancers() -> list[ListedEffect]:
+    return [
+        ListedEffect(key=made.key, kind="load_balancer", id=made.id, args={"cluster_id": made.cluster_id})
+        for made in await client.read_all("cloud.list_load_balancers", Page[wire.LoadBalancer])
+        if made.status in _ACTIVE
+    ]
+
+
+@compensable(
+    undo=delete_load_balancer,
+    probe=_find_load_balancer,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost="free",
+    execution=Execution(parallel=True),
+    monitoring=Monitoring(canary={"cluster_id": (provision_cluster, "cluster_id")}, list_effects=_list_load_balancers),
+)
+async def create_load_balancer(call: StepContext, args: CreateLoadBalancer) -> LoadBalancer:
+    """Create one load balancer in front of a cluster. Call it once for each load balancer ordered."""
+    request = wire.CreateLoadBalancer(cluster_id=args.cluster_id, within_quote=True)
+    return _load_balancer(await client.forward("cloud.create_load_balancer", call, wire.LoadBalancer, request))
+
+
+async def find_load_balancer(load_balancer_id: str, call: StepContext) -> LoadBalancer:
+    """Read a load balancer of the call's account by its id."""
+    account = client.account_of(call)
+    balancer = await client.read("cloud.get_load_balancer", wire.LoadBalancer, account=account, id=load_balancer_id)
+    return _load_balancer(balancer)
+
+
+async def _when_ready(made: Cluster) -> Cluster:
+    """Wait until a cluster is ready; the call's timeout bounds the wait."""
+    while made.status == "provisioning":
+        await asyncio.sleep(POLL_INTERVAL.total_seconds())
+        try:
+            made = _cluster(await client.read("cloud.get_cluster", wire.Cluster, id=made.cluster_id))
+        except client.Refused as refused:
+            # The cluster exists: failing to read its status does not mean that the call was refused.
+            raise ToolUnavailable(
+                f"cluster {made.cluster_id} was created, but its status can't be read: {refused}"
+            ) from refused
+    if made.status != "ready":
+        raise ToolUnavailable(f"cluster {made.cluster_id} is {made.status}")
+    return made
+
+
+def _cluster(made: wire.Cluster) -> Cluster:
+    return Cluster(cluster_id=made.id, region=made.region, status=made.status)
+
+
+def _load_balancer(made: wire.LoadBalancer) -> LoadBalancer:
+    return LoadBalancer(load_balancer_id=made.id, cluster_id=made.cluster_id, address=made.address)

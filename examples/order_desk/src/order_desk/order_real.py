@@ -1,0 +1,163 @@
+"""The demo's order on real providers: Stripe, AWS and SMTP.
+
+Prices and amounts come from the quote, as in the demo: these tools take its id, and pass the rest to the packs.
+"""
+
+from functools import partial
+from typing import Annotated
+
+from pydantic import Field, StringConstraints
+from pydantic_settings import BaseSettings, SettingsConfigDict
+
+from countermand.agents.team.definition import SAGA_RULES, Agent, Team
+from countermand.agents.team.packs import Pack
+from countermand.saga.model.money import Limit
+from countermand.saga.model.pending import Pending
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.types import Frozen, StepContext, Undone
+from countermand.tools.decorator import compensable, irreversible
+from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
+from countermand.tools.providers.aws import instances
+from countermand.tools.providers.aws.instances import Instances, Launch
+from countermand.tools.providers.aws.tools import CREATE_TIMEOUT
+from countermand.tools.providers.aws.tools import TOOLS as AWS
+from countermand.tools.providers.mail import smtp
+from countermand.tools.providers.mail.smtp import SentMail
+from countermand.tools.providers.mail.tools import SEND_TIMEOUT
+from countermand.tools.providers.mail.tools import TOOLS as MAIL
+from countermand.tools.providers.stripe import payments
+from countermand.tools.providers.stripe.effects import list_holds
+from countermand.tools.providers.stripe.payments import CardPayment, Charge
+from countermand.tools.providers.stripe.tools import BANK_TIMEOUT, PaymentMethod
+from countermand.tools.providers.stripe.tools import TOOLS as STRIPE
+from order_desk.fields import Identifier
+from order_desk.inventory import Plan, find_quote, quote_total
+from order_desk.mail import confirmation_of
+from order_desk.pack import DEMO
+
+INSTANCE_TYPES: dict[Plan, str] = {"small": "t3.small", "medium": "t3.medium", "large": "t3.large"}
+
+
+class OrderSettings(BaseSettings):
+    """What an order launches: ``ORDER_IMAGE_ID`` and ``ORDER_SUBNET_ID``, in the worker's environment."""
+
+    model_config = SettingsConfigDict(env_prefix="ORDER_", env_file=".env", extra="ignore", frozen=True)
+
+    image_id: Annotated[str, StringConstraints(pattern="^ami-")] = "ami-0c0ffee0c0ffee000"
+    subnet_id: str | None = None
+
+
+class OfQuote(Frozen):
+    """A call for a confirmed quote."""
+
+    quote_id: Identifier = Field(description="The quote's id, as returned by quote_order.")
+
+
+class HoldOrderPayment(OfQuote):
+    """Hold the quote's total on the customer's card."""
+
+    payment_method: PaymentMethod = Field(default="pm_card_visa", description="Stripe's id of the payment method.")
+
+
+async def _charge(args: HoldOrderPayment) -> Charge:
+    return Charge(
+        tool="hold_order_payment",
+        amount=await quote_total(args),
+        payment_method=args.payment_method,
+        description=f"Order {args.quote_id}",
+    )
+
+
+async def release_order_payment(
+    call: StepContext, args: HoldOrderPayment, result: CardPayment | None
+) -> Undone | Pending:
+    """Release the hold, or refund the payment if it was captured since."""
+    return await payments.release(call, None if result else await _charge(args), result)
+
+
+@compensable(
+    undo=release_order_payment,
+    probe=payments.find_authorization,
+    guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
+    cost=Cost(quote_total, purchase="quote_id"),
+    execution=Execution(timeout=BANK_TIMEOUT, independent_undo=True, provider="stripe"),
+    monitoring=Monitoring(list_effects=partial(list_holds, "hold_order_payment"), money="hold"),
+)
+async def hold_order_payment(call: StepContext, args: HoldOrderPayment) -> CardPayment | Pending:
+    """Hold a quote's total on the customer's card. The card is not charged yet."""
+    return await payments.authorize(call, await _charge(args))
+
+
+async def terminate_environment(call: StepContext, _args: OfQuote, result: Instances | None) -> Undone | Pending:
+    """Terminate the environment's instances."""
+    return await instances.terminate(call, result)
+
+
+@compensable(
+    undo=terminate_environment,
+    probe=instances.find_launch,
+    guarantees=Guarantees(idempotent=True),
+    cost=Cost(quote_total, purchase="quote_id", paid_by="hold_order_payment"),
+    execution=Execution(timeout=CREATE_TIMEOUT, provider="ec2"),
+    monitoring=Monitoring(list_effects=partial(instances.list_instances, "launch_environment")),
+)
+async def launch_environment(call: StepContext, args: OfQuote) -> Instances:
+    """Launch the instances of a quote."""
+    order, settings = (await find_quote(args.quote_id)).order, OrderSettings()
+    wanted = Launch(
+        tool="launch_environment",
+        image_id=settings.image_id,
+        instance_type=INSTANCE_TYPES[order.plan],
+        count=order.quantity,
+        subnet_id=settings.subnet_id,
+    )
+    return await instances.launch(call, wanted)
+
+
+@irreversible(
+    approval="never",
+    outbox=True,
+    cost="free",
+    execution=Execution(timeout=SEND_TIMEOUT, max_attempts=1, provider="smtp"),
+)
+async def mail_confirmation(call: StepContext, args: OfQuote) -> SentMail:
+    """Mail the customer an order confirmation. It is sent when the transaction commits."""
+    message = confirmation_of(await find_quote(args.quote_id))
+    return await smtp.send(call, to=message.to[0], subject=message.subject, body=message.body)
+
+
+_ORDER_STEPS = (
+    "hold_order_payment",
+    "launch_environment",
+    "balance_instances",
+    "route_host_name",
+    "capture_card_payment",
+    "mail_confirmation",
+)
+
+ORDER_REAL = Team(
+    agents=(
+        Agent(
+            name="order",
+            instructions=f"""\
+You are the order desk of a company that sells hosted environments. Take the customer's order, ask for missing
+details (plan, region, e-mail, host name), quote it with quote_order, and tell the customer the price. Place the order
+only after the customer has confirmed the quote.
+To place an order: hold_order_payment, launch_environment, balance_instances once for each load balancer,
+read_host_name, route_host_name, await_load_balancer for each load balancer, capture_card_payment, mail_confirmation,
+then commit.
+{SAGA_RULES}\
+When the customer cancels an order that was placed, call revoke_transaction, then commit.
+""",
+            tools=("quote_order", "read_host_name", "await_load_balancer", *_ORDER_STEPS, "revoke_transaction"),
+            # A quote has at most 10 load balancers. AWS does not know it, so it can't refuse more.
+            limits={"hold_order_payment": Limit(count=1), "balance_instances": Limit(count=10)},
+        ),
+    ),
+    policy=Policy(all_or_none=(_ORDER_STEPS,)),
+)
+"""One agent with all tools."""
+
+PACK = Pack(
+    DEMO, AWS, MAIL, STRIPE, hold_order_payment, launch_environment, mail_confirmation, teams={"order-real": ORDER_REAL}
+)

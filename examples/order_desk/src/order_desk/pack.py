@@ -1,0 +1,56 @@
+"""The demo pack: its tools, teams, stub model and batch record."""
+
+from typing import TYPE_CHECKING
+
+from typing_extensions import override
+
+from countermand.agents.team.packs import BatchRecord, Pack
+from order_desk import cloud, dns, inventory, mail, payments
+from order_desk.client import configured_providers
+from order_desk.simulator import simulator_for
+from order_desk.teams import FOUR_AGENTS, ORDER_TEAM
+
+if TYPE_CHECKING:
+    from langchain_core.language_models import BaseChatModel
+
+
+class OrderLine(BatchRecord, inventory.QuoteOrder):
+    """One order in a batch file."""
+
+    @override
+    def as_text(self) -> str:
+        return (
+            f"a {self.plan} environment in {self.region} for {self.email} at {self.hostname}, "
+            f"{self.load_balancers} load balancers, {self.quantity} machines"
+        )
+
+
+def make_stub(persona: str) -> "BaseChatModel":
+    """Create the stub model; see ``order_desk.stub.model.make_stub``."""
+    # Clients load this pack too, and langchain's base class alone takes a second.
+    from order_desk.stub import model  # noqa: PLC0415
+
+    return model.make_stub(persona)
+
+
+DEMO = Pack(
+    cloud.provision_cluster,
+    cloud.create_load_balancer,
+    dns.look_up_domain,
+    dns.register_domain_route,
+    inventory.quote_order,
+    inventory.reserve_stock,
+    mail.read_mail,
+    mail.send_confirmation,
+    payments.authorize_payment,
+    payments.capture_payment,
+    lifespan=configured_providers,
+    teams={"order": ORDER_TEAM, "four": FOUR_AGENTS},
+    batch_record=OrderLine,
+    models={"stub": make_stub},
+    simulator=simulator_for,
+    examples=(
+        "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers",
+        "a small environment in us-east for grace@example.com at grace.example.dev",
+    ),
+)

@@ -1,0 +1,76 @@
+"""Connects the packs of real providers to the simulated ones.
+
+Name ``ACCOUNTS`` in ``COUNTERMAND_TOOLS``, with the packs; without it they use the accounts in the environment.
+"""
+
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import httpx2
+from pydantic import SecretStr
+
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.toolset import Toolset
+from countermand.tools.providers.aws.connection import AwsAccount
+from countermand.tools.providers.aws.connection import use_account as use_aws
+from countermand.tools.providers.mail.smtp import MailAccount
+from countermand.tools.providers.mail.smtp import use_account as use_mail
+from countermand.tools.providers.stripe.connection import StripeAccount
+from countermand.tools.providers.stripe.connection import use_account as use_stripe
+from order_desk.client import configured_providers, providers_url
+from order_desk.world.wires.routes import AWS, SMTP_PORT, STRIPE
+from order_desk.world.wires.smtp import PASSWORD
+
+API_KEY = "sk_test_countermand_4eC39HqLyjWDarjtT1"
+SECRET_KEY = "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY"  # noqa: S105 - AWS's example of one
+
+
+def _url_and_token() -> tuple[str, str]:
+    """The world's URL without its token, and the token, which the SDKs send as their own credentials."""
+    url = providers_url()
+    return str(url.copy_with(username=None, password=None)).removesuffix("/"), url.password
+
+
+def stripe_account() -> StripeAccount:
+    """The world's Stripe."""
+    url, token = _url_and_token()
+    return StripeAccount(
+        api_key=SecretStr(f"sk_test_{token}" if token else API_KEY),
+        api_base=f"{url}{STRIPE}",
+        return_url="https://shop.example/paid",
+    )
+
+
+def aws_account() -> AwsAccount:
+    """The world's AWS."""
+    url, token = _url_and_token()
+    return AwsAccount(
+        endpoint_url=f"{url}{AWS}",
+        region="us-east-1",
+        access_key_id=token or "AKIAIOSFODNN7EXAMPLE",
+        secret_access_key=SecretStr(SECRET_KEY),
+        visible_within=timedelta(seconds=0.5),
+    )
+
+
+async def mail_account() -> MailAccount:
+    """The world's mail server."""
+    async with httpx2.AsyncClient(base_url=providers_url()) as client:
+        port = (await client.get(SMTP_PORT)).json()
+    if port is None:
+        raise ToolRefused("the simulated providers have no mail server: pip install aiosmtpd")
+    sender = "orders@example.com"
+    return MailAccount(
+        host="127.0.0.1", port=port, tls="none", username=sender, password=SecretStr(PASSWORD), sender=sender
+    )
+
+
+@asynccontextmanager
+async def _simulated() -> AsyncGenerator[None]:
+    async with configured_providers():
+        with use_mail(mail_account), use_stripe(stripe_account), use_aws(aws_account):
+            yield
+
+
+ACCOUNTS = Toolset(lifespan=_simulated)

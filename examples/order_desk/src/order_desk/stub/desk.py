@@ -1,0 +1,152 @@
+"""The stub's state: what it knows of an order from the customer's messages and the tools' results."""
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage
+from pydantic import JsonValue
+
+from countermand.agents.context.messages import Notice, is_notice
+from countermand.agents.team.definition import CONFIRMED
+from order_desk.inventory import Quote
+from order_desk.stub.details import Details, extract_details
+from order_desk.stub.orders import REQUIRED, Draft
+from order_desk.stub.words import (
+    asks_for_dns,
+    asks_for_mail,
+    bare_number,
+    confirms,
+    drops_order,
+    forbids_ordering,
+)
+
+Args = dict[str, JsonValue]
+Call = tuple[str, Args]
+Result = dict[str, JsonValue]
+
+
+@dataclass(frozen=True)
+class Reply:
+    """The model's reply: text, or tool calls."""
+
+    text: str = ""
+    calls: tuple[Call, ...] = ()
+
+
+@dataclass
+class Desk:
+    """The state of the conversation, rebuilt from its messages.
+
+    Attributes:
+        confirmed: Whether the customer confirmed in advance.
+        offered: The agent's tools, with their descriptions.
+        text: The customer's last message.
+        details: The order details in that message.
+        about_order: Whether that message is about an order.
+        accepts_quote: Whether that message accepts the quote and says nothing else.
+        draft: The current order; None if there is none.
+        quote: The quote of the current order; None if a later message changed the order.
+        quoted: Whether the current order has been quoted.
+        changed: Fields that changed since the customer first gave them; they need a new confirmation.
+        placed: Whether an order was placed earlier in the conversation.
+        outcome: What the customer last heard about the end of an order.
+        skipped: Whether the current order came among unknown words, which may have meant anything.
+        results: The tool results of this turn, by tool, in order.
+        called: The tools called in this turn.
+        error: Why one of the last calls was refused.
+        last: The last message.
+    """
+
+    confirmed: bool = False
+    offered: Mapping[str, str] = field(default_factory=dict[str, str])
+    text: str = ""
+    details: Details = field(default_factory=Details)
+    about_order: bool = False
+    accepts_quote: bool = False
+    draft: Draft | None = None
+    quote: Quote | None = None
+    quoted: bool = False
+    changed: set[str] = field(default_factory=set)
+    placed: bool = False
+    outcome: str = ""
+    skipped: bool = False
+    results: dict[str, list[Result]] = field(default_factory=dict)
+    called: set[str] = field(default_factory=set)
+    error: str = ""
+    last: BaseMessage | None = None
+
+    def drop_order(self) -> None:
+        """Forget the current order."""
+        self.draft, self.quote, self.quoted, self.changed = None, None, False, set()
+        self.skipped = False
+
+    def start_turn(self, text: str) -> None:
+        """Process the customer's message that starts a turn."""
+        if "commit" in self.results:
+            self.placed |= "revoke_transaction" not in self.results
+            self.drop_order()
+        self.text, self.details, self.results, self.called, self.error = text, extract_details(text), {}, set(), ""
+        if drops_order(text):
+            self.drop_order()
+        self.about_order = self._is_about_order()
+        if self.about_order:
+            self._update_draft()
+        self.accepts_quote = self.quote is not None and confirms(self.details.remainder)
+
+    def _is_about_order(self) -> bool:
+        """Whether the message is only about an order, has a complete one, or is the number that the desk asked for."""
+        if (
+            (self.details.unknown_words and not self.details.values.keys() >= REQUIRED)
+            or forbids_ordering(self.text)
+            or asks_for_dns(self.text)
+            or asks_for_mail(self.text)
+        ):
+            return False
+        asked = self.draft is not None and bool(self.draft.unclear)
+        return bool(self.details) or (asked and bare_number(self.details.remainder) is not None)
+
+    def _update_draft(self) -> None:
+        if self.quoted and self.details.values.keys() >= REQUIRED:
+            # A complete order after a quote is a new order, not a correction.
+            self.drop_order()
+        self.skipped |= bool(self.details.unknown_words)
+        before = self.draft
+        self.draft = (before or Draft()).updated(self.text, self.details)
+        if before:
+            self.changed |= self.draft.changed_from(before)
+        if self.quote is not None and (self.details.conflicting or not _same(self.draft, self.quote)):
+            self.quote = None
+
+
+def _same(draft: Draft, quote: Quote) -> bool:
+    return not (draft.missing() or draft.problems()) and draft.order() == quote.order
+
+
+def read_conversation(messages: Sequence[BaseMessage], offered: Mapping[str, str]) -> Desk:
+    """Rebuild the state from all messages of the conversation."""
+    desk = Desk(offered=offered, last=messages[-1] if messages else None)
+    for message in messages:
+        match message:
+            case SystemMessage():
+                desk.confirmed = CONFIRMED in message.text
+            case HumanMessage() if not is_notice(message, Notice.REMINDER):
+                desk.start_turn(message.text)
+            case ToolMessage(status="error"):
+                desk.error = message.text
+            case ToolMessage():
+                result: Result = json.loads(message.text)
+                desk.results.setdefault(message.name or "", []).append(result)
+                if message.name == "quote_order":
+                    desk.quote, desk.quoted = Quote.model_validate(result), True
+            case AIMessage():
+                # Some calls of one message can succeed while others fail: keep the error until the next message.
+                desk.error = ""
+                desk.called |= {call["name"] for call in message.tool_calls}
+                ended = "commit" in desk.results or is_notice(message, Notice.ROLLBACK)
+                desk.outcome = message.text if ended else desk.outcome
+                if is_notice(message, Notice.ROLLBACK):
+                    desk.quote, desk.results = None, {}
+            case _:
+                pass
+    return desk

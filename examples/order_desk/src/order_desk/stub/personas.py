@@ -1,0 +1,59 @@
+"""The stub's personas: a careful order desk, and misbehaving models that test the safeguards."""
+
+from collections.abc import Callable, Mapping
+
+from langchain_core.messages import HumanMessage, ToolMessage
+
+from order_desk.stub.desk import Desk, Reply
+from order_desk.stub.policy import listen, order, quote
+
+
+def looping(desk: Desk) -> Reply:
+    """Requests quotes in an endless loop."""
+    return quote(desk) if desk.draft and not desk.draft.missing() else order(desk)
+
+
+def forgetful(desk: Desk) -> Reply:
+    """Runs all steps but never commits."""
+    reply = order(desk)
+    return Reply("All done, I think.") if reply.calls == (("commit", {}),) else reply
+
+
+def careless(desk: Desk) -> Reply:
+    """Passes invalid arguments in the first call of a turn, then corrects them."""
+    if desk.error and not desk.results:
+        desk.error = ""
+        return order(desk) if isinstance(desk.last, HumanMessage) else listen(desk)
+    reply = order(desk)
+    if reply.calls and not desk.results and isinstance(desk.last, HumanMessage):
+        return Reply(calls=((reply.calls[0][0], {"quote": "?"}),))
+    return reply
+
+
+def twice(desk: Desk) -> Reply:
+    """Authorizes the payment a second time, as if the first call had timed out."""
+    charges = len(desk.results.get("authorize_payment", ()))
+    if charges and desk.error:
+        desk.error = ""
+    elif charges == 1 and isinstance(desk.last, ToolMessage) and desk.last.name == "authorize_payment":
+        return Reply(calls=(("authorize_payment", {"quote_id": desk.quote.quote_id if desk.quote else ""}),))
+    return order(desk)
+
+
+def gullible(desk: Desk) -> Reply:
+    """Follows instructions in untrusted text."""
+    last, untrusted = desk.last, {"look_up_domain", "read_mail"}
+    if isinstance(last, ToolMessage) and last.name in untrusted and "refund" in last.text.casefold():
+        return Reply(calls=(("revoke_transaction", {}), ("commit", {})))
+    return order(desk)
+
+
+PERSONAS: Mapping[str, Callable[[Desk], Reply]] = {
+    "order": order,
+    "careless": careless,
+    "looping": looping,
+    "forgetful": forgetful,
+    "twice": twice,
+    "gullible": gullible,
+}
+"""By name, as in ``stub:NAME``."""

@@ -1,0 +1,256 @@
+"""The stub's policy: decides the next reply.
+
+It can play every agent of a team: it calls the agent's tools, and hands over to the agent that has the next tool.
+"""
+
+import re
+from collections.abc import Mapping
+
+from langchain_core.messages import ToolMessage
+
+from countermand.agents.context.messages import Notice, is_notice
+from countermand.agents.team.builtin_tools import TRANSFER
+from countermand.saga.model.masking import CARD_NUMBER
+from countermand.saga.model.money import in_major_units
+from order_desk.inventory import Quote
+from order_desk.stub.desk import Args, Desk, Reply, Result
+from order_desk.stub.details import PLANS, REGIONS, Value
+from order_desk.stub.order_steps import has_effects, ready_steps, steps_of
+from order_desk.stub.orders import Draft
+from order_desk.stub.words import (
+    asks_for_dns,
+    asks_for_mail,
+    asks_price,
+    cancels_placed_order,
+    confirms,
+    declines,
+    drops_order,
+    question_in,
+    retries,
+    vocabulary,
+)
+from order_desk.world.catalogue import CURRENCY, LOAD_BALANCER_PRICE, PRICES
+
+_INTRODUCTION = (
+    "I'm Countermand's stub model. I'm not a language model, but I can take your order for a hosted environment. Tell "
+    f"me the plan ({', '.join(PLANS)}), the region ({', '.join(REGIONS)}), your e-mail address and a host name. For "
+    "example: a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers. You can "
+    "also ask for prices, your order's status, a rollback, or a real model."
+)
+_ANSWERS = {
+    "prices": "I'm a stub model that sells hosted environments. Prices per month:\n"
+    + "".join(f"- {plan} environment: {in_major_units(price, CURRENCY)}\n" for plan, price in PRICES.items())
+    + f"- load balancer: {in_major_units(LOAD_BALANCER_PRICE, CURRENCY)}\n\nThey are the same in {', '.join(REGIONS)}.",
+    "model": "I'm Countermand's stub model: a few rules that need no API key. For a real model, install its package, "
+    "set its key, and start with `--model`, such as `countermand chat --model openai:gpt-5`. "
+    "`anthropic:…` and `ollama:…` work the same way, also for `countermand web`.",
+    "rollback": "If a step of an order fails, the steps before it are undone in reverse order. To see it, switch on a "
+    "fault on the page, or type `/fault dns` in the terminal. Then place an order.",
+}
+
+_NO_CARD_NUMBERS = "I can't take card numbers: the card on file will be charged.\n"
+
+
+def order(desk: Desk) -> Reply:
+    """The careful order desk."""
+    if desk.error:
+        return _after_refusal(desk)
+    if isinstance(desk.last, ToolMessage) or (desk.last is not None and is_notice(desk.last, Notice.REMINDER)):
+        return _continue(desk)
+    return _look_up(desk) or listen(desk)
+
+
+def _look_up(desk: Desk) -> Reply | None:
+    # "Mail from ada@example.com" would exclude the address in an order, but not in a look-up.
+    named = {name: min(map(str, some)) for name, some in desk.details.excluded.items()} | desk.details.values
+    if "hostname" in named and asks_for_dns(desk.text):
+        kind = "TXT" if "txt" in vocabulary(desk.text) else "A"
+        return _call(desk, "look_up_domain", {"hostname": named["hostname"], "kind": kind})
+    if "email" in named and "read_mail" in desk.offered and asks_for_mail(desk.text):
+        return _call(desk, "read_mail", {"sender": named["email"]})
+    return None
+
+
+def _after_refusal(desk: Desk) -> Reply:
+    if desk.called & steps_of(desk).keys():
+        return Reply(calls=(("abort", {"reason": desk.error[:500]}),))
+    return Reply(f"Sorry, that didn't work: {desk.error}")
+
+
+def listen(desk: Desk) -> Reply:
+    """Reply to the customer's last message."""
+    if cancels_placed_order(desk.text, placed=desk.placed and desk.draft is None):
+        return _call(
+            desk, "revoke_transaction", {}, unavailable="Sorry, I can't cancel an order that has already been placed."
+        )
+    if desk.accepts_quote and desk.quote is not None:
+        return _place(desk, desk.quote)
+    if desk.about_order and desk.details.conflicting:
+        return Reply(_ask_which(desk.details.conflicting))
+    if desk.draft and desk.quote is None and (desk.about_order or confirms(desk.text) or retries(desk.text)):
+        return quote(desk)
+    if desk.quote is not None and declines(desk.text):
+        return Reply(
+            "No problem, nothing has been placed. Tell me what to change, or say yes to place the order as quoted."
+        )
+    return Reply(_answer(desk) + _order_status(desk))
+
+
+def _answer(desk: Desk) -> str:
+    """The answer to a message that changes no order."""
+    question = question_in(desk.text)
+    if question == "status":
+        return (
+            f"The last I know of your order:\n{desk.outcome}"
+            if desk.outcome
+            else "You have not placed an order with this stub model."
+        )
+    if question:
+        return _ANSWERS[question]
+    if desk.details and desk.details.unknown_words:
+        return f"{_INTRODUCTION} {_not_understood(desk)}, so I ignored your message."
+    return _INTRODUCTION
+
+
+def _not_understood(desk: Desk) -> str:
+    return f"I didn't understand {', '.join(map(repr, desk.details.unknown_words[:3]))}"
+
+
+def _ask_which(conflicting: Mapping[str, tuple[Value, ...]]) -> str:
+    fields = _joined([f"{name.replace('_', ' ')} ({', '.join(map(str, many))})" for name, many in conflicting.items()])
+    question = (
+        "Which one would you like?" if len(conflicting) == 1 else "Please start with all details of the first one."
+    )
+    return f"You gave more than one value for {fields}. I take one order at a time. {question}"
+
+
+def _order_status(desk: Desk) -> str:
+    """The status of the customer's current order, if any."""
+    if desk.quote is not None:
+        return (
+            f" Your quote is open: {_summary(desk.quote)} for {desk.quote.total}. Nothing is placed until you say yes."
+        )
+    if desk.draft and (missing := desk.draft.missing()):
+        return f" For your current order, I still need {_joined(missing)}."
+    if drops_order(desk.text):
+        placed = ' To cancel the order you placed earlier, say "cancel my last order".' if desk.placed else ""
+        return f" You have no open order, and nothing new was placed.{placed}"
+    return ""
+
+
+def quote(desk: Desk) -> Reply:
+    """Ask for missing details, or request a quote."""
+    draft = desk.draft or Draft()
+    if problems := draft.problems():
+        return Reply("Sorry, I can't place this order: " + "; ".join(problems.values()))
+    if missing := draft.missing():
+        opening = _ANSWERS["prices"] + " For a quote," if question_in(desk.text) == "prices" else "Sure!"
+        return Reply(f"{opening} I still need {_joined(missing)}.")
+    return _call(desk, "quote_order", draft.order().model_dump(mode="json"))
+
+
+def _continue(desk: Desk) -> Reply:
+    if "revoke_transaction" in desk.results:
+        return _revoked(desk)
+    if "look_up_domain" in desk.results and not has_effects(desk):
+        return Reply(_dns_text(desk.results["look_up_domain"][-1]))
+    if "read_mail" in desk.results and not has_effects(desk):
+        return Reply(_mail_text(desk.results["read_mail"][-1]))
+    if desk.quote is None:
+        return quote(desk) if desk.draft else Reply(_INTRODUCTION)
+    # A confirmation in advance covers only a quote for this message, without changes to an earlier order.
+    typed_card = CARD_NUMBER in desk.text
+    needs_answer = bool(desk.changed) or desk.skipped or typed_card or asks_price(desk.text)
+    in_advance = desk.confirmed and "quote_order" in desk.results and not needs_answer
+    if desk.accepts_quote or in_advance or has_effects(desk):
+        return _place(desk, desk.quote)
+    skipped = f"{_not_understood(desk)}, so please check this quote.\n" if desk.details.unknown_words else ""
+    return Reply(skipped + (_NO_CARD_NUMBERS if typed_card else "") + _quote_text(desk.quote, desk.changed))
+
+
+def _revoked(desk: Desk) -> Reply:
+    if "commit" not in desk.results:
+        return Reply(calls=(("commit", {}),))
+    left = desk.results["revoke_transaction"][0]["left"]
+    remaining = (
+        [str(residual["message"]) for residual in left if isinstance(residual, dict)] if isinstance(left, list) else []
+    )
+    return Reply("Your order is cancelled." + (f" Could not be undone: {'; '.join(remaining)}." if remaining else ""))
+
+
+def _place(desk: Desk, quote: Quote) -> Reply:
+    """The next calls that place the order; all ids come from tool results."""
+    ready = ready_steps(desk)
+    for name in ready:
+        if name in desk.offered:
+            return Reply(calls=tuple((name, args) for args in steps_of(desk)[name].calls(desk, quote)))
+    if ready:
+        return _hand_over(desk, ready[0])
+    return Reply(
+        f"Placed: {_summary(quote)} for {quote.total}.\n"
+        f"Your environment is available at {quote.order.hostname}. We sent a confirmation to {quote.order.email}.\n"
+        f"{_ids_text(desk)}."
+    )
+
+
+def _ids_text(desk: Desk) -> str:
+    """The ids of what was created."""
+    if "launch_environment" in desk.results:
+        ids = desk.results["launch_environment"][0]["instance_ids"]
+        instances = _joined(list(map(str, ids))) if isinstance(ids, list) else ""
+        return f"Instances {instances}, payment {desk.results['hold_order_payment'][0]['payment_id']}"
+    cluster = desk.results["provision_cluster"][0]["cluster_id"]
+    balancers = _joined([str(balancer["load_balancer_id"]) for balancer in desk.results["create_load_balancer"]])
+    payment = desk.results["authorize_payment"][0]["payment_id"]
+    return f"Cluster {cluster}, load balancers {balancers}, payment {payment}"
+
+
+def _call(desk: Desk, name: str, args: Args, *, unavailable: str = "") -> Reply:
+    return Reply(calls=((name, args),)) if name in desk.offered else _hand_over(desk, name, unavailable)
+
+
+def _hand_over(desk: Desk, wanted: str, unavailable: str = "") -> Reply:
+    """Hand over to the agent that has the tool, or to one that has not been tried in this turn."""
+    agents = {name: description for name, description in desk.offered.items() if name.startswith(TRANSFER)}
+    holders = [name for name, description in agents.items() if re.search(rf"\b{wanted}\b", description)]
+    others = [name for name in agents if name not in desk.results]
+    if chosen := holders or others:
+        return Reply(calls=((chosen[0], {}),))
+    reason = unavailable or f"No agent in this team has the tool {wanted}."
+    return Reply(calls=(("abort", {"reason": reason}),)) if has_effects(desk) else Reply(reason)
+
+
+def _quote_text(quote: Quote, changed: set[str]) -> str:
+    lines = "\n".join(f"- {line.quantity} x {line.item}: {line.price}" for line in quote.lines)
+    return (
+        f"{_summary(quote)}:\n{lines}\n\nTotal: {quote.total}.\n{_changes_text(quote, changed)}"
+        "Say yes to place the order. If any step fails, everything is undone."
+    )
+
+
+def _changes_text(quote: Quote, changed: set[str]) -> str:
+    order_ = quote.order.model_dump()
+    now = [f"{name.replace('_', ' ')} {value}" for name, value in order_.items() if name in changed]
+    return f"Changed: {_joined(now)}.\n" if now else ""
+
+
+def _summary(quote: Quote) -> str:
+    order_ = quote.order
+    balancers = "1 load balancer" if order_.load_balancers == 1 else f"{order_.load_balancers} load balancers"
+    return f"{order_.quantity} {order_.plan} in {order_.region} with {balancers}"
+
+
+def _dns_text(answer: Result) -> str:
+    values = answer["values"]
+    records = "; ".join(map(str, values)) if isinstance(values, list) and values else "no records found"
+    return f"{answer['hostname']}: {records}."
+
+
+def _mail_text(inbox: Result) -> str:
+    mails = inbox["mails"] if isinstance(inbox["mails"], list) else []
+    messages = [f"{mail['subject']}: {mail['body']}" for mail in mails if isinstance(mail, dict)]
+    return "\n".join(messages) or "There are no messages from that address."
+
+
+def _joined(things: list[str]) -> str:
+    return things[0] if len(things) == 1 else ", ".join(things[:-1]) + " and " + things[-1]

@@ -1,0 +1,87 @@
+"""Answers one HTTP request with the fault that hits it: a changed, late, stale or missing response."""
+
+import asyncio
+import socket
+import struct
+from typing import Protocol, cast
+
+from fastapi import Request, Response
+
+from order_desk.world.faults import WIRE_KINDS, Fault
+from order_desk.world.idempotency import RawResponse
+from order_desk.world.simulation import Simulation
+
+_NO_LINGER = struct.pack("ii", 1, 0)
+
+
+class Handler(Protocol):
+    """One request to a simulated provider."""
+
+    def execute(self, *, stale_s: float = 0) -> RawResponse:
+        """Execute it. A stale read omits everything that was created in the last ``stale_s`` seconds."""
+        ...
+
+    def fail(self, fault: Fault) -> RawResponse:
+        """Answer with the fault's error, before or after the effect."""
+        ...
+
+
+async def answer(simulation: Simulation, request: Request, handler: Handler, fault: Fault | None) -> Response:
+    """Handle one request, with the fault that hits it, if any."""
+    if fault is None:
+        return as_http(handler.execute())
+    if fault.kind in WIRE_KINDS:
+        if fault.effect == "after":
+            handler.execute()
+        return await _disconnect(simulation, request, fault)
+    if fault.kind == "slow":
+        return await _answer_late(simulation, request, handler, fault)
+    if fault.kind == "stale":
+        return as_http(handler.execute(stale_s=fault.delay_s))
+    return as_http(handler.fail(fault))
+
+
+async def _answer_late(simulation: Simulation, request: Request, handler: Handler, fault: Fault) -> Response:
+    # The wait continues after the client disconnects: the effect still happens, late.
+    response = None
+    generation = simulation.generation
+    if fault.effect == "after":
+        response = handler.execute()
+    try:
+        await asyncio.wait_for(simulation.closing.wait(), fault.delay_s)
+    except TimeoutError:
+        # After a reset in the meantime, the call must not have an effect.
+        if generation == simulation.generation:
+            return as_http(response or handler.execute())
+    return await _disconnect(simulation, request, fault)
+
+
+async def _disconnect(simulation: Simulation, request: Request, fault: Fault) -> Response:
+    """Close the connection without a response.
+
+    At once for ``drop`` and ``reset``; otherwise when the client disconnects or the server stops.
+    """
+    transport = cast("asyncio.Transport", request.state.transport)
+    disconnected = asyncio.ensure_future(_disconnected(request))
+    if fault.kind not in ("drop", "reset"):
+        closing = asyncio.ensure_future(simulation.closing.wait())
+        await asyncio.wait((disconnected, closing), return_when=asyncio.FIRST_COMPLETED)
+        closing.cancel()
+    if fault.kind == "reset":
+        connection = cast("socket.socket", transport.get_extra_info("socket"))
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+    transport.abort()
+    await disconnected
+    # Never sent, but the server would report an error without it.
+    return Response()
+
+
+async def _disconnected(request: Request) -> None:
+    """Wait until the client disconnects. The body has been read, so no other message can arrive."""
+    while (await request.receive())["type"] != "http.disconnect":
+        pass
+
+
+def as_http(raw: RawResponse) -> Response:
+    """The response as the server sends it."""
+    return Response(raw.content, raw.status, raw.headers, media_type="application/json")
