@@ -6,6 +6,7 @@ RUN := .venv/.embedded
 DEV := .venv/.dev
 PROGRAMS := .venv/.programs
 DOCS := .venv/.docs
+DEMO := examples/order_desk
 CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 # pip would compile on one core. Some packages ship files that are not valid Python, which pip ignores too.
@@ -31,12 +32,12 @@ $(PROGRAMS): | .venv/.created
 		temporalio-cli valkey-server >/dev/null || echo "That failed, so programs from PATH or from wheels are used."
 	@touch $@
 
-$(RUN): requirements/embedded.txt pyproject.toml | .venv/.created $(if $(CONDA),$(PROGRAMS))
+$(RUN): requirements/embedded.txt pyproject.toml $(DEMO)/pyproject.toml | .venv/.created $(if $(CONDA),$(PROGRAMS))
 	@echo "Setting up .venv (once, and when the pins change). This takes about a minute."
 	@echo "[1/3] Installing $$(grep -c '^[a-z]' $<) packages ..."
 	@$(INSTALL) --require-hashes -r requirements/embedded.txt
-	@echo "[2/3] Installing Countermand ..."
-	@$(INSTALL) --no-deps --no-build-isolation -e .
+	@echo "[2/3] Installing Countermand and its demo ..."
+	@$(INSTALL) --no-deps --no-build-isolation -e . -e $(DEMO)
 	@echo "[3/3] Compiling ..."
 	@$(BYTECODE)
 	@touch $@
@@ -131,13 +132,14 @@ fmt: $(DEV) ## format, and fix what ruff can fix
 	$(BIN)/ruff check --fix .
 
 COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url \
-	--no-emit-find-links --no-header --no-annotate $(if $(UPGRADE),--upgrade)
+	--no-emit-find-links --no-header --no-annotate --no-emit-package countermand $(if $(UPGRADE),--upgrade)
+PROJECTS = pyproject.toml $(DEMO)/pyproject.toml requirements/build.in
 
 # The largest set comes first, so that the others get versions that work with every extra.
 pins: $(DEV) ## generate requirements/*.txt from pyproject.toml; UPGRADE=1 takes the newest versions
-	$(COMPILE) --all-extras --group dev -o requirements/dev.txt pyproject.toml requirements/build.in
-	$(COMPILE) --extra embedded -c requirements/dev.txt -o requirements/embedded.txt pyproject.toml requirements/build.in
-	$(COMPILE) --extra postgres --extra protocols --extra telemetry -c requirements/dev.txt -o requirements/image.txt pyproject.toml requirements/build.in requirements/image.in
+	$(COMPILE) --all-extras --group dev -o requirements/dev.txt $(PROJECTS)
+	$(COMPILE) --extra embedded -c requirements/dev.txt -o requirements/embedded.txt $(PROJECTS)
+	$(COMPILE) --extra postgres --extra protocols --extra telemetry -c requirements/dev.txt -o requirements/image.txt $(PROJECTS)
 	$(COMPILE) --group docs -c requirements/dev.txt -o requirements/docs.txt
 
 clean: ## remove .venv and caches

@@ -1,4 +1,5 @@
 from countermand.agents.context.history import Compaction as Compaction
+from countermand.agents.models.failures import ModelUnavailable as ModelUnavailable
 from countermand.agents.models.prices import ModelPrice as ModelPrice
 from countermand.agents.models.usage import ModelCost as ModelCost
 from countermand.agents.models.usage import Usage as Usage

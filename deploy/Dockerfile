@@ -6,8 +6,9 @@ COPY requirements/image.txt requirements/
 RUN python -m venv /opt/countermand \
     && /opt/countermand/bin/pip install --no-cache-dir --require-hashes -r requirements/image.txt
 COPY . .
-# The build tools are among the requirements. The image runs the wheel, not the source tree.
-RUN /opt/countermand/bin/pip wheel --no-deps --no-build-isolation --wheel-dir /dist . \
+# The build tools are among the requirements. The image runs wheels, not the source tree.
+# The demo answers until you add a toolset of your own, and serves the "world" of compose.yaml.
+RUN /opt/countermand/bin/pip wheel --no-deps --no-build-isolation --wheel-dir /dist . ./examples/order_desk \
     && /opt/countermand/bin/pip install --no-cache-dir --no-deps /dist/*.whl
 
 FROM python:3.11-slim AS countermand

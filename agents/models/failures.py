@@ -13,7 +13,12 @@ from countermand.saga.model.wording import as_one_line
 
 
 class ModelUnavailable(CountermandError):
-    """The model is unknown, its file is invalid, or its package or key is missing; the message says how to fix it."""
+    """The model is unknown, its file is invalid, or its package or key is missing; the message says how to fix it.
+
+    Example::
+
+        raise ModelUnavailable(f"unknown persona {name!r}: choose careful or careless")
+    """
 
 
 _TEMPORARY = {408, 409, 425, 429}

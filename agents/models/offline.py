@@ -19,11 +19,20 @@ from countermand.agents.context.messages import split_words
 
 
 class OfflineModel(BaseChatModel):
-    """A chat model without a provider.
+    """The base class of a chat model without a provider, such as a stub that follows rules.
+
+    Countermand adds messages to a conversation, and marks them in ``additional_kwargs["countermand_notice"]``: a
+    ``reminder`` to commit, the report of a ``rollback``, its later ``settlement``, and a ``summary`` of old messages.
 
     Attributes:
         offered: The tools that it may call, in OpenAI's form.
         agent: The agent that it answers for, if known. A field, since langchain passes no metadata to a stream.
+
+    Example::
+
+        class Echo(OfflineModel):
+            def answer(self, messages: list[BaseMessage]) -> AIMessage:
+                return AIMessage(messages[-1].text)
     """
 
     offered: tuple[dict[str, Any], ...] = ()

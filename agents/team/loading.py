@@ -14,8 +14,8 @@ ENTRY_POINTS = "countermand.tools"
 """The entry-point group in which an installed package names its toolset."""
 
 _VARIABLE = "COUNTERMAND_TOOLS"
-_FALLBACK = "demo"
-"""The entry point that is loaded only if there is no other toolset."""
+_FALLBACK = "fallback"
+"""The name of an entry point that is loaded only if there is no other toolset."""
 
 
 def load_tools(names: str = "") -> Pack:

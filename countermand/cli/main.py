@@ -62,11 +62,11 @@ _GROUPS = {
 for _place, _help in (
     (
         "chat.command:chat",
-        """Chat with your graph, a team or the demo agent. Each message is one saga.
+        """Chat with your graph or a team. Each message is one saga.
 
         The exit code is that of the worst turn; 5 if no turn had an effect, for example because it only quoted a price.
 
-        Example: countermand chat --yes -m "a small environment in us-east for ada@example.com at ada.example.dev"
+        Example: countermand chat --graph app:agent -m "Book a flight to Lisbon"
         """,
     ),
     (
@@ -94,7 +94,7 @@ for _place, _help in (
     ),
     (
         "up:up",
-        """Run Temporal, Valkey, the world simulator and workers until Ctrl-C. Other commands find them automatically.
+        """Run Temporal, Valkey and workers until Ctrl-C. Other commands find them automatically.
 
         If they already run, show their addresses and keep them running until 'countermand down'.
 
@@ -124,9 +124,9 @@ for _place, _help in (
     ),
     (
         "agents:agents",
-        """Show a built-in team: its agents, tools, limits and handoffs.
+        """Show a team: its agents, tools, limits and handoffs.
 
-        Example: countermand agents show --team four
+        Example: countermand agents show --team team.yaml
         """,
     ),
     (

@@ -1,3 +1,4 @@
+from countermand.agents.models.offline import OfflineModel as OfflineModel
 from countermand.agents.models.recording import Recording as Recording
 from countermand.agents.models.scripted import Expect as Expect
 from countermand.agents.models.scripted import RawCall as RawCall
@@ -10,6 +11,7 @@ from countermand.agents.team.simulator import FaultSwitch as FaultSwitch
 from countermand.agents.team.simulator import Simulator as Simulator
 from countermand.agents.team.simulator import SimulatorState as SimulatorState
 from countermand.agents.turn.workflow import AgentSaga as AgentSaga
+from countermand.runtime.embedded.connect import simulator_url as simulator_url
 from countermand.testing.contract import Downstream as Downstream
 from countermand.testing.contract import Finding as Finding
 from countermand.testing.contract import Happened as Happened
@@ -22,6 +24,8 @@ from countermand.testing.faults import FaultPoint as FaultPoint
 from countermand.testing.faults import Moment as Moment
 from countermand.testing.models import load_model as load_model
 from countermand.testing.prove import prove_rollback as prove_rollback
+from countermand.testing.replay.run import RerunResult as RerunResult
+from countermand.testing.replay.run import rerun as rerun
 from countermand.testing.servers import temporal_local as temporal_local
 from countermand.testing.servers import temporal_skipping as temporal_skipping
 from countermand.testing.waiting import until as until

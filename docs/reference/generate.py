@@ -7,7 +7,11 @@ from pathlib import Path
 
 from countermand.cli.main import app
 
-PACKAGES = ("countermand", *(f"countermand.{name}" for name in ("tools.sql", "testing", "operations", "telemetry")))
+PACKAGES = (
+    "countermand",
+    *(f"countermand.{name}" for name in ("tools.sql", "testing", "operations", "telemetry")),
+    *(f"countermand.tools.providers.{name}" for name in ("stripe", "aws", "mail")),
+)
 
 FIRST = ("Countermand", "compensable", "irreversible", "Guarantees", "SagaRolledBack", "SagaReport", "prove_rollback")
 

@@ -18,6 +18,7 @@ PUBLIC = {
         Compensation Connection ContextCache Conversation Cost Countermand CountermandError CountermandPlugin Declared
         Decorator Effect EffectStatus Ending Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit
         Limits LineReport ListedEffect LockWait ModelBudgets ModelCost ModelPrice Money Monitoring NoTransaction Outcome
+        ModelUnavailable
         Pack Pending PendingStep Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed
         Queued Residual ResidualStatus Saga SagaFailed SagaMiddleware SagaOptions SagaReport SagaRolledBack SagaState
         SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
@@ -30,11 +31,19 @@ PUBLIC = {
         complete decide revoke settled
     """,
     "countermand.telemetry": "TracingPlugin",
+    "countermand.tools.providers.aws": """
+        TOOLS AwsAccount Instances Launch find_launch launch list_instances terminate use_account
+    """,
+    "countermand.tools.providers.mail": "TOOLS MailAccount SentMail send use_account",
+    "countermand.tools.providers.stripe": """
+        TOOLS CardPayment Charge StripeAccount authorize find_authorization list_holds release use_account
+    """,
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
         AgentSaga DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Recording Rule SagaEnv
         ScriptCall ScriptStep ScriptedModel Talk check_tool load_model load_team load_tools prove_rollback
         FaultSwitch Simulator SimulatorState temporal_local temporal_skipping until
+        OfflineModel RerunResult rerun simulator_url
     """,
 }
 """Removing a name breaks users' code: mention it in the changelog."""
@@ -167,8 +176,7 @@ def test_an_unknown_name_is_an_attribute_error() -> None:
 
 @pytest.mark.parametrize("path", DOCUMENTATION, ids=lambda path: str(path.relative_to(ROOT)))
 def test_documentation_and_examples_import_only_public_names(path: Path) -> None:
-    # Examples also call the demo's client and use its wire models.
     found = re.findall(r"^\s*(?:from|import) (countermand[\w.]*)", path.read_text("utf-8"), re.MULTILINE)
-    internal = [module for module in found if module not in PUBLIC and not module.startswith("order_desk")]
+    internal = [module for module in found if module not in PUBLIC]
 
     assert not internal, "import it from countermand, countermand.testing or countermand.operations"

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = Path(__file__).parents[2]
-COPIED = ("agents", "saga", "tools", "cache", "countermand", "tests", "pyproject.toml")
+DEMO = "examples/order_desk/src"
+COPIED = ("agents", "saga", "tools", "cache", "countermand", DEMO, "tests", "pyproject.toml")
 
 
 class Change(NamedTuple):
@@ -45,7 +46,7 @@ def run_in(tree: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "-m", *arguments],
         cwd=tree,
-        env={**os.environ, "PYTHONPATH": str(tree)},
+        env={**os.environ, "PYTHONPATH": os.pathsep.join((str(tree), str(tree / DEMO)))},
         capture_output=True,
         text=True,
         timeout=600,

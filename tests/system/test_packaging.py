@@ -92,3 +92,10 @@ def test_an_install_adds_nothing_to_unrelated_test_runs(wheels: dict[str, Path])
 
     assert b"[console_scripts]" in entry_points
     assert b"[pytest11]" not in entry_points
+
+
+def test_the_wheel_does_not_contain_or_name_the_demo(wheels: dict[str, Path]) -> None:
+    with ZipFile(wheels["sdist"]) as archive:
+        code = [name for name in archive.namelist() if name.endswith((".py", ".pyi", "/entry_points.txt"))]
+
+        assert [name for name in code if "demo" in name or b"order_desk" in archive.read(name)] == []

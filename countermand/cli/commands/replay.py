@@ -1,4 +1,4 @@
-"""``countermand replay``: record a saga as a bundle, check the current code against it, run it again."""
+"""``countermand replay``: record a saga as a bundle, and check the current code against it."""
 
 from cyclopts import App
 

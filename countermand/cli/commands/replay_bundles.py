@@ -53,7 +53,7 @@ async def check(
 ) -> int:
     """Check bundles; returns the exit code."""
     tools = load_tools(Settings().tools)
-    workflows = [workflow_named(name) for name in workflow or []]
+    workflows = [_workflow_named(name) for name in workflow or []]
     results = {str(path): await check_bundle(bundles.load(path), tools, workflows) for path in paths}
     if json_output:
         print_json({path: [divergence.model_dump(mode="json") for divergence in results[path]] for path in results})
@@ -68,7 +68,7 @@ async def check(
     return ERROR
 
 
-def workflow_named(name: str) -> type:
+def _workflow_named(name: str) -> type:
     """Import the workflow that ``--workflow`` names. Raises ``CommandError`` if that fails."""
     resolved = imported("--workflow", name)
     if not isinstance(resolved, type):

@@ -15,7 +15,7 @@ from countermand.cli.terminal.console import CommandError, Json, print_json, std
 from countermand.cli.terminal.logs import log_to_stderr
 from countermand.runtime.embedded.connect import find_servers, wait_until_stopped
 from countermand.runtime.embedded.endpoints import SupervisorReply
-from countermand.runtime.embedded.servers import Ports
+from countermand.runtime.embedded.servers import Ports, has_world
 from countermand.runtime.embedded.state_folder import supervisor_pid
 from countermand.runtime.embedded.supervisor import STAY, Supervisor
 from countermand.servers.web import PORT
@@ -30,7 +30,7 @@ async def up(
     temporal_port: Port = 0,
     ui_port: Port = 0,
     redis_port: Port = 0,
-    world_port: Port = 0,
+    world_port: Annotated[Port, Parameter(parse=has_world())] = 0,
     json_output: Json = False,
     while_used: Annotated[bool, Parameter(show=False)] = False,
 ) -> int:
@@ -100,7 +100,8 @@ def _show(reply: SupervisorReply, *, as_json: bool, note: str) -> None:
         ("Web page", f"http://127.0.0.1:{PORT}  served by 'countermand web'"),
         ("Logs", reply.logs),
     ):
-        console.print(f"{name:<12} {where}", soft_wrap=True)
+        if where:
+            console.print(f"{name:<12} {where}", soft_wrap=True)
     console.print(note, style="dim", soft_wrap=True)
     console.print(TEMPORAL_WARNING, style="dim", soft_wrap=True)
 

@@ -9,7 +9,7 @@ from cyclopts import Parameter
 from countermand.agents.team.definition import Team
 from countermand.agents.team.loading import load_tools
 from countermand.agents.team.packs import Pack
-from countermand.cli.options.models import check_team, choose_model, resolve_team
+from countermand.cli.options.models import choose_model, choose_team
 from countermand.cli.terminal.console import USAGE, CommandError, print_progress
 from countermand.cli.terminal.interruption import at_exit
 from countermand.saga.model.errors import CountermandError
@@ -42,7 +42,7 @@ def choose_responder(graph: str | None, team: str | None = None, model: str | No
     graph = graph or default_graph(team, model)
     if graph is None:
         settings = Settings()
-        agents = check_team(resolve_team(team, settings), settings)
+        agents = choose_team(team, settings)
         return Responder(
             settings, load_tools(settings.tools), settings.task_queue, agents, choose_model(model, settings)
         )

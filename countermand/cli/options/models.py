@@ -30,6 +30,13 @@ def resolve_team(chosen: str | None, settings: Settings) -> Team:
         raise CommandError(f"--team: {error}", USAGE) from error
 
 
+def choose_team(chosen: str | None, settings: Settings) -> Team:
+    """The team that answers if there is no graph: that of ``--team``, or else of a pack; checked by ``check_team``."""
+    if chosen is None and not load_tools(settings.tools).teams:
+        raise CommandError("there is no agent: name your graph with --graph app:agent, or a team with --team", USAGE)
+    return check_team(resolve_team(chosen, settings), settings)
+
+
 def choose_model(given: str | None, settings: Settings) -> str:
     """The model of ``--model``, or else of the settings; checked by ``check_model``."""
     if given is not None:

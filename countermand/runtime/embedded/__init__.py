@@ -1,4 +1,4 @@
-"""Embedded servers for development: Temporal, Valkey, the world simulator and workers, each a separate process."""
+"""Embedded servers for development: Temporal, Valkey and workers, each a separate process."""
 
 from countermand.runtime.embedded.connect import use_servers
 from countermand.runtime.embedded.endpoints import Endpoints

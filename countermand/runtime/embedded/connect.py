@@ -62,12 +62,34 @@ async def use_servers(settings: Settings, *, notify: Callable[[str], None] | Non
     lease = await find_servers(settings.state_folder)
     if lease is None:
         if notify:
-            notify("Starting Temporal, Valkey, the world simulator and a worker …")
+            notify("Starting Temporal, Valkey and a worker …")
         lease = await _start(settings)
     try:
         yield _usable(lease.reply, settings)
     finally:
         lease.writer.close()
+
+
+@asynccontextmanager
+async def simulator_url(*, start: bool = False) -> AsyncGenerator[str]:
+    """The URL of a pack's simulated providers: that of the embedded servers, or else ``COUNTERMAND_WORLD_URL``.
+
+    The embedded servers include a simulator if an installed package adds the command ``world``.
+
+    Args:
+        start: Start the embedded servers if they are not running.
+
+    Example::
+
+        async with simulator_url() as url, AsyncClient(base_url=url) as client:
+            ...
+    """
+    settings = Settings()
+    if settings.embedded and (start or supervisor_pid(settings.state_folder) is not None):
+        async with use_servers(settings) as endpoints:
+            yield endpoints.world_url
+    else:
+        yield settings.world_url
 
 
 async def find_servers(folder: Path) -> Lease | None:

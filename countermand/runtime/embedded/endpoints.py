@@ -1,5 +1,7 @@
 """The addresses of the servers, and the message by which a supervisor reports them."""
 
+from pydantic import Field
+
 from countermand.saga.model.types import Frozen
 
 
@@ -12,7 +14,7 @@ class Endpoints(Frozen):
         namespace: Temporal namespace.
         task_queue: Task queue of sagas, sessions and tools.
         redis_url: URL of the context cache.
-        world_url: The world simulator's base URL.
+        world_url: The base URL of a pack's simulated providers; empty if there are none.
         embedded: Whether Temporal is an embedded server, which has neither TLS nor an API key.
     """
 
@@ -21,7 +23,7 @@ class Endpoints(Frozen):
     namespace: str
     task_queue: str
     redis_url: str
-    world_url: str
+    world_url: str = Field(default="", exclude_if=lambda url: not url)
     embedded: bool = False
 
 

@@ -1,12 +1,13 @@
 """The embedded servers: the command and the health check of each."""
 
+import asyncio
 import socket
 import sys
 from collections.abc import Generator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from importlib.metadata import entry_points
 from pathlib import Path
 
-import httpx2
 from pydantic import Field
 from redis.asyncio import Redis
 from temporalio.api.namespace.v1 import NamespaceConfig
@@ -113,7 +114,7 @@ def endpoints_of(settings: Settings, ports: Ports, secret: str = "") -> Endpoint
         namespace=settings.namespace,
         task_queue=settings.task_queue,
         redis_url=f"redis://{user}127.0.0.1:{ports.redis}/0",
-        world_url=f"http://{user}127.0.0.1:{ports.world}",
+        world_url=f"http://{user}127.0.0.1:{ports.world}" if has_world() else "",
         embedded=True,
     )
     return embedded.model_copy(update=settings.configured_urls)
@@ -174,13 +175,20 @@ def valkey(settings: Settings, ports: Ports, folder: Path, secret: str = "") -> 
     return Server("valkey", command, healthy, folder / "logs" / "valkey.log")
 
 
+def has_world() -> bool:
+    """Whether an installed package adds the command ``world``, which serves its simulated providers."""
+    return bool(entry_points(group="countermand.commands", name="world"))
+
+
 def world(ports: Ports, folder: Path, secret: str = "") -> Server:
-    """The world simulator on a database file."""
+    """The simulated providers of an installed package, on a database file."""
     command = [*_COUNTERMAND, "world", "serve", "--port", str(ports.world), "--db", str(folder / "world.db")]
 
     async def healthy() -> bool:
-        async with httpx2.AsyncClient() as client:
-            return (await client.get(f"http://127.0.0.1:{ports.world}/healthz")).is_success
+        reader, writer = await asyncio.open_connection("127.0.0.1", ports.world)
+        with closing(writer):
+            writer.write(f"GET /healthz HTTP/1.0\r\nHost: 127.0.0.1:{ports.world}\r\n\r\n".encode())
+            return b" 200 " in await asyncio.wait_for(reader.readline(), timeout=5)
 
     return Server("world", command, healthy, folder / "logs" / "world.log", {WORLD_TOKEN: secret})
 

@@ -132,7 +132,7 @@ class Supervisor:
         endpoints = servers.endpoints_of(self._settings, ports, secret)
         temporal = servers.temporal(self._settings, ports, self._folder)
         others = [servers.worker(self._settings, endpoints, self._folder, "chats")]
-        if "world_url" not in self._settings.configured_urls:
+        if endpoints.world_url and "world_url" not in self._settings.configured_urls:
             others.insert(0, servers.world(ports, self._folder, secret))
         if "redis_url" not in self._settings.configured_urls:
             others.insert(0, servers.valkey(self._settings, ports, self._folder, secret))

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Sequence
 from contextlib import AsyncExitStack, suppress
 from itertools import zip_longest
+from pathlib import Path
 
 from pydantic import JsonValue
 from temporalio.client import WorkflowFailureError, WorkflowHistory
@@ -14,7 +15,7 @@ from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, JsonObject
-from countermand.testing.replay.bundle import Bundle, BundleInvalid
+from countermand.testing.replay.bundle import BundleInvalid, load
 from countermand.testing.replay.differences import differences
 from countermand.testing.replay.playback import Playback, read_recording
 from countermand.testing.servers import temporal_local
@@ -24,14 +25,23 @@ _CLOSED_BY_SERVER = ("workflowExecutionTerminatedEventAttributes", "workflowExec
 
 
 class RerunResult(Frozen):
-    """The result of a run. ``differences`` has one line for each difference from the recorded steps."""
+    """The result of ``rerun``.
+
+    Attributes:
+        saga: The report of the new run.
+        differences: One line for each difference from the recorded steps.
+
+    Example::
+
+        assert not result.differences
+    """
 
     saga: SagaReport
     differences: tuple[str, ...]
 
 
-async def run(
-    bundle: Bundle,
+async def rerun(
+    path: Path,
     tools: Toolset,
     *,
     may_act: Collection[str],
@@ -43,15 +53,20 @@ async def run(
     cancelled (https://github.com/temporalio/sdk-java/issues/2391).
 
     Args:
-        bundle: The recorded saga.
+        path: A bundle from ``countermand replay record``.
         tools: The workers' tools.
         may_act: The tools that may have their effects again, because they are connected to a test system.
         workflows: Custom workflows, in addition to those of ``CountermandPlugin``.
 
     Raises:
-        BundleInvalid: The workflow was terminated or timed out, or the saga calls a tool that may not act.
+        CountermandError: The file is not a bundle, its workflow was terminated, or it calls a tool that may not act.
         ToolMissing: The saga calls a tool that is not loaded.
+
+    Example::
+
+        result = await rerun(Path("loan.json"), TOOLS, may_act=["lend_book"])
     """
+    bundle = load(path)
     first = bundle.runs[0]
     events = first.history["events"]
     last = events[-1] if isinstance(events, list) else None

@@ -3,6 +3,7 @@
 import re
 import shutil
 from pathlib import Path
+from zipfile import ZipFile
 
 from tests.support.servers.compose_services import ROOT
 from tests.system.test_packaging import contents, in_tree, run
@@ -23,12 +24,14 @@ def copy_build_context(folder: Path) -> None:
             shutil.copy(source, target)
 
 
-def test_the_build_context_has_all_that_the_wheel_needs(tmp_path: Path) -> None:
+def test_the_build_context_has_all_that_the_wheels_need(tmp_path: Path) -> None:
     context = tmp_path / "context"
     copy_build_context(context)
     assert re.findall(r"^COPY (\S+/\S+) ", DOCKERFILE, re.MULTILINE) == ["requirements/image.txt"]
     assert (context / "requirements" / "image.txt").exists()
 
     wheel = ["-m", "pip", "wheel", "--quiet", "--no-deps", "--no-build-isolation", "--wheel-dir"]
-    run(*wheel, tmp_path, context, cwd=context)
-    assert contents(next(tmp_path.glob("*.whl"))) == in_tree()
+    run(*wheel, tmp_path, context, context / "examples" / "order_desk", cwd=context)
+    assert contents(next(tmp_path.glob("countermand-*.whl"))) == in_tree()
+    with ZipFile(next(tmp_path.glob("order_desk-*.whl"))) as demo:
+        assert "order_desk/world/server.py" in demo.namelist()

@@ -1,4 +1,9 @@
 """Instances, load balancers and host names on AWS.
 
-Install the extra ``aws``, and set ``COUNTERMAND_TOOLS=countermand.tools.providers.aws.tools:TOOLS``.
+Install the extra ``aws``, and set ``COUNTERMAND_TOOLS=countermand.tools.providers.aws:TOOLS``. The other
+names are for tools of your own, for example with arguments that come from your database.
 """
+
+from countermand._lazy import exports
+
+__getattr__, __all__ = exports(__name__)  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi

@@ -50,7 +50,15 @@ class AwsAccount:
     """The account that tools act in; what is None is found by boto3: environment, profile, role.
 
     Attributes:
+        endpoint_url: The URL of all services, for a simulator.
+        region: The region.
+        access_key_id: The id of the access key.
+        secret_access_key: Its secret.
         visible_within: How long a new resource may be missing from lists.
+
+    Example::
+
+        AwsAccount(region="eu-west-1")
     """
 
     endpoint_url: str | None = None
@@ -81,7 +89,13 @@ logging.getLogger("botocore").setLevel(logging.INFO)
 
 
 def use_account(account: Callable[[], AwsAccount]) -> AbstractContextManager[None]:
-    """Inside, take the account from a function; it is called for each request."""
+    """Inside, take the account from a function; it is called for each request.
+
+    Example::
+
+        with use_account(lambda: AwsAccount(region="eu-west-1")):
+            ...
+    """
     return bound(_account, account)
 
 

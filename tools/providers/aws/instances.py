@@ -33,7 +33,19 @@ _GONE = frozenset({"shutting-down", "terminated"})
 
 @dataclass(frozen=True, kw_only=True)
 class Launch:
-    """What to launch; without a subnet, in the account's default one. ``tool`` launches it."""
+    """The instances to launch.
+
+    Attributes:
+        tool: The name of the tool that launches them.
+        image_id: The image.
+        instance_type: The instance type.
+        count: The number of instances.
+        subnet_id: The subnet; by default one of the account's default network.
+
+    Example::
+
+        Launch(tool="launch_shop", image_id="ami-0c0ffee0c0ffee000", instance_type="t3.small")
+    """
 
     tool: str
     image_id: str
@@ -43,7 +55,15 @@ class Launch:
 
 
 class Instances(Frozen):
-    """Launched instances. They may still be starting."""
+    """Launched instances. They may still be starting.
+
+    Attributes:
+        instance_ids: Their ids at EC2.
+
+    Example::
+
+        print(*launched.instance_ids)
+    """
 
     instance_ids: tuple[str, ...]
 
@@ -85,7 +105,12 @@ class Reservations(Response):
 
 
 async def launch(step: StepContext, wanted: Launch) -> Instances:
-    """Launch instances."""
+    """Launch instances.
+
+    Example::
+
+        launched = await launch(call, wanted)
+    """
     tags = [{"Key": KEY_TAG, "Value": step.step_key}, {"Key": TOOL_TAG, "Value": wanted.tool}]
     subnet = {} if wanted.subnet_id is None else {"SubnetId": wanted.subnet_id}
     made = await call(
@@ -106,13 +131,23 @@ async def launch(step: StepContext, wanted: Launch) -> Instances:
 
 
 async def find_launch(step: StepContext, _args: object) -> Probed[Instances]:
-    """Whether a step's instances were launched, and are not terminated."""
+    """Whether a step's instances were launched, and are not terminated.
+
+    Example::
+
+        compensable(undo=terminate_shop, probe=find_launch)
+    """
     alive = [instance for instance in await _launched(step) if instance.state.name not in _GONE]
     return Probed(ProbeAnswer.LANDED, _result(alive)) if alive else Probed(ProbeAnswer.NOT_LANDED)
 
 
 async def terminate(step: StepContext, result: Instances | None) -> Undone | Pending:
-    """Terminate a step's instances; pending while they shut down."""
+    """Terminate a step's instances; pending while they shut down.
+
+    Example::
+
+        undone = await terminate(call, result)
+    """
     ids = result.instance_ids if result else _result(await _launched(step)).instance_ids
     if not ids:
         return Undone(effective=False)
@@ -133,7 +168,12 @@ async def describe(*instance_ids: str) -> list[Instance]:
 
 
 async def list_instances(tool: str) -> list[ListedEffect]:
-    """The instances that a tool launched and that are not terminated, as one effect for each step."""
+    """The instances that a tool launched and that are not terminated, as one effect for each step.
+
+    Example::
+
+        Monitoring(list_effects=partial(list_instances, "launch_shop"))
+    """
     filters = [
         {"Name": f"tag:{TOOL_TAG}", "Values": [tool]},
         {"Name": "instance-state-name", "Values": ["pending", "running", "stopping", "stopped"]},

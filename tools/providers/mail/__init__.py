@@ -1,4 +1,9 @@
 """Mail over SMTP.
 
-Install the extra ``mail``, and set ``COUNTERMAND_TOOLS=countermand.tools.providers.mail.tools:TOOLS``.
+Install the extra ``mail``, and set ``COUNTERMAND_TOOLS=countermand.tools.providers.mail:TOOLS``. The other
+names are for tools of your own, for example with arguments that come from your database.
 """
+
+from countermand._lazy import exports
+
+__getattr__, __all__ = exports(__name__)  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi

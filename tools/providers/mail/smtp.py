@@ -29,7 +29,20 @@ _TIMEOUT = 10.0
 
 
 class MailAccount(BaseSettings):
-    """The server and the sender: ``SMTP_HOST``, ``SMTP_PASSWORD`` and so on, in the worker's environment only."""
+    """The server and the sender: ``SMTP_HOST``, ``SMTP_PASSWORD`` and so on, in the worker's environment only.
+
+    Attributes:
+        host: The server's name.
+        port: Its port.
+        tls: STARTTLS, TLS from the start, or none.
+        username: The user, if the server requires one.
+        password: The user's password.
+        sender: The address that messages are from.
+
+    Example::
+
+        MailAccount(host="smtp.example.com", sender="orders@example.com")
+    """
 
     model_config = SettingsConfigDict(env_prefix="SMTP_", env_file=".env", extra="ignore", frozen=True)
 
@@ -42,7 +55,16 @@ class MailAccount(BaseSettings):
 
 
 class SentMail(Frozen):
-    """A message that the server accepted."""
+    """A message that the server accepted.
+
+    Attributes:
+        message_id: Its ``Message-ID`` header.
+        to: The recipient.
+
+    Example::
+
+        print(sent.message_id)
+    """
 
     message_id: str
     to: EmailStr
@@ -56,7 +78,13 @@ _account: ContextVar[Callable[[], Awaitable[MailAccount]]] = ContextVar("account
 
 
 def use_account(account: Callable[[], Awaitable[MailAccount]]) -> AbstractContextManager[None]:
-    """Inside, take the account from a function instead of the environment; it is called for each message."""
+    """Inside, take the account from a function instead of the environment; it is called for each message.
+
+    Example::
+
+        with use_account(read_account_from_vault):
+            ...
+    """
     return bound(_account, account)
 
 
@@ -66,6 +94,10 @@ async def send(call: StepContext, *, to: str, subject: str, body: str) -> SentMa
     Raises:
         ToolRefused: It was certainly not sent.
         ToolUnavailable: It may have been sent.
+
+    Example::
+
+        sent = await send(call, to="ada@example.com", subject="Your order", body="Thank you.")
     """
     if call.attempt > 1:
         raise ToolUnavailable("an earlier attempt may have sent this message, so it is not sent again")

@@ -1,4 +1,9 @@
 """Card payments on Stripe.
 
-Install the extra ``stripe``, and set ``COUNTERMAND_TOOLS=countermand.tools.providers.stripe.tools:TOOLS``.
+Install the extra ``stripe``, and set ``COUNTERMAND_TOOLS=countermand.tools.providers.stripe:TOOLS``. The other
+names are for tools of your own, for example with arguments that come from your database.
 """
+
+from countermand._lazy import exports
+
+__getattr__, __all__ = exports(__name__)  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi

@@ -18,7 +18,12 @@ _REFUNDS_FAIL_WITHIN = timedelta(days=67)
 
 
 async def list_holds(tool: str) -> list[ListedEffect]:
-    """The payments that a tool authorized; a captured one is passed on to its capture until it is refunded."""
+    """The payments that a tool authorized; a captured one is passed on to its capture until it is refunded.
+
+    Example::
+
+        Monitoring(list_effects=partial(list_holds, "pay_invoice"), money="hold")
+    """
     return [
         _effect(intent, KEY, intent.amount, captured=intent.status == "succeeded")
         async for intent, left in _payments(KEY)

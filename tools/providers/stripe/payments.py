@@ -31,7 +31,19 @@ _SEARCHABLE_AFTER = timedelta(hours=1)
 
 @dataclass(frozen=True, kw_only=True)
 class Charge:
-    """What to charge, and to which payment method; a saved one belongs to a customer. ``tool`` makes the charge."""
+    """What to charge, and to which payment method.
+
+    Attributes:
+        tool: The name of the tool that makes the charge.
+        amount: The amount to hold.
+        payment_method: Stripe's id of the payment method.
+        customer: Stripe's id of the customer, for a saved method.
+        description: What the customer pays for.
+
+    Example::
+
+        Charge(tool="pay_invoice", amount=invoice.total, payment_method="pm_card_visa")
+    """
 
     tool: str
     amount: Money
@@ -41,7 +53,17 @@ class Charge:
 
 
 class CardPayment(Frozen):
-    """A payment at Stripe, and the amount held or captured."""
+    """A payment at Stripe.
+
+    Attributes:
+        payment_id: The id of its payment intent.
+        status: Its status at Stripe.
+        total: The amount held or captured.
+
+    Example::
+
+        print(payment.payment_id, payment.total)
+    """
 
     payment_id: str
     status: str
@@ -49,19 +71,34 @@ class CardPayment(Frozen):
 
 
 async def authorize(call: StepContext, charge: Charge) -> CardPayment | Pending:
-    """Hold an amount on a card. It is pending while the customer answers the bank's challenge."""
+    """Hold an amount on a card. It is pending while the customer answers the bank's challenge.
+
+    Example::
+
+        payment = await authorize(call, charge)
+    """
     intent = await send_once(call.key, lambda key: _authorize(call, charge, key), lambda: _find(call))
     return _accepted(_outcome(await _still_in_effect(intent), *_HELD))
 
 
 async def find_authorization(call: StepContext) -> CardPayment | Pending | Failed | None:
-    """A step's hold, if it is still held or captured."""
+    """A step's hold, if it is still held or captured.
+
+    Example::
+
+        compensable(undo=release_invoice, probe=find_authorization)
+    """
     intent = await _find(call)
     return _outcome(intent, *_HELD) if intent else None
 
 
 async def release(call: StepContext, charge: Charge | None, result: CardPayment | None) -> Undone | Pending:
-    """Release a hold, or refund it if it was captured since. The charge is only needed without a result."""
+    """Release a hold, or refund it if it was captured since. The charge is only needed without a result.
+
+    Example::
+
+        undone = await release(call, charge, result)
+    """
     if charge is not None and not (call.reference or call.undo_reference):
         amount = to_stripe(charge.amount)
         await close(call.step_key, amount, charge.amount.currency, lambda key: _authorize(call, charge, key))

@@ -23,7 +23,7 @@ from countermand.cache.connection import Connection
 from countermand.cache.feed import Feed
 from countermand.cli.commands.chat.terminal import Terminal
 from countermand.cli.options.graphs import GraphChoice, choose_responder, default_graph
-from countermand.cli.options.models import check_team, choose_model, resolve_team
+from countermand.cli.options.models import choose_model, choose_team
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
@@ -72,8 +72,8 @@ def chat(
         settings = Settings()
         tools = load_tools(settings.tools)
         # An existing session keeps its model and team: the defaults are only needed for a new one.
+        agents = choose_team(team, settings) if team or session is None else None
         chosen = choose_model(model, settings) if model or session is None else None
-        agents = check_team(resolve_team(team, settings), settings) if team or session is None else None
     # The prompt is read between the runner's runs, so that Ctrl-C acts differently there than in a turn.
     with asyncio.Runner() as runner:
         stack = AsyncExitStack()
@@ -120,8 +120,8 @@ async def _connect(
         client=client,
         task_queue=(graph or endpoints).task_queue,
         session=session,
+        team=team or choose_team(None, settings),
         model=choose_model(None, settings) if model is None else model,
-        team=team or check_team(resolve_team(None, settings), settings),
         options=options_of(settings),
         feed=Feed(redis),
     )

@@ -20,13 +20,8 @@ from typing import TypeVar
 import httpx2
 from pydantic import BaseModel, ValidationError
 
-from countermand.runtime.embedded import use_servers
-from countermand.runtime.embedded.state_folder import supervisor_pid
-from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.retries import parse_retry_after
-from countermand.saga.model.scope import bound
-from countermand.saga.model.types import ProbeAnswer, Probed, StepContext, Undone
-from countermand.settings import Settings
+from countermand import ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand.testing import simulator_url
 from order_desk.world.errors import ErrorBody, ErrorDetail
 from order_desk.world.models import common
 
@@ -64,8 +59,11 @@ async def providers_at(url: str) -> AsyncGenerator[None]:
     async with httpx2.AsyncClient(
         base_url=url, timeout=RESPONSE_TIMEOUT.total_seconds(), verify=_tls_context()
     ) as http:
-        with bound(_providers, http):
+        before = _providers.set(http)
+        try:
             yield
+        finally:
+            _providers.reset(before)
 
 
 @asynccontextmanager
@@ -74,12 +72,7 @@ async def configured_providers() -> AsyncGenerator[None]:
     if _providers.get() is not None:
         yield
         return
-    settings = Settings()
-    url = settings.world_url
-    if settings.embedded and supervisor_pid(settings.state_folder) is not None:
-        async with use_servers(settings) as endpoints:
-            url = endpoints.world_url
-    async with providers_at(url):
+    async with simulator_url() as url, providers_at(url):
         yield
 
 
@@ -220,5 +213,11 @@ def _parsed(operation: str, response: httpx2.Response, model: type[ResponseT]) -
     # A key that was already used with other arguments may have had an effect with those.
     if response.is_server_error or busy or detail.code == "idempotency_key_reused":
         message = f"{operation}: {detail.message.removesuffix('.')}"
-        raise ToolUnavailable(message, retry_after=parse_retry_after(response.headers.get("Retry-After", "")))
+        raise ToolUnavailable(message, retry_after=_retry_after(response))
     raise Refused(detail)
+
+
+def _retry_after(response: httpx2.Response) -> timedelta | None:
+    """The delay that a response requests, at most a minute."""
+    seconds = response.headers.get("Retry-After", "")
+    return timedelta(seconds=min(float(seconds), 60)) if seconds.isdecimal() else None

@@ -5,11 +5,19 @@ from datetime import timedelta
 
 from pydantic import Field
 
-from countermand.saga.model.errors import ToolUnavailable
-from countermand.saga.model.listed_effects import ListedEffect
-from countermand.saga.model.types import Frozen, Probed, StepContext, Undone
-from countermand.tools.decorator import compensable
-from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
+from countermand import (
+    Cost,
+    Execution,
+    Frozen,
+    Guarantees,
+    ListedEffect,
+    Monitoring,
+    Probed,
+    StepContext,
+    ToolUnavailable,
+    Undone,
+    compensable,
+)
 from order_desk import client
 from order_desk.fields import Identifier
 from order_desk.inventory import find_quote, quote_order, quote_total

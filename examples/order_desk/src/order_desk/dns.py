@@ -4,10 +4,19 @@ from typing import Annotated, Literal
 
 from pydantic import Field
 
-from countermand.saga.model.listed_effects import ListedEffect
-from countermand.saga.model.types import Frozen, Probed, StepContext, Undone
-from countermand.tools.decorator import compensable, read_only
-from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
+from countermand import (
+    Execution,
+    Frozen,
+    Guarantees,
+    ListedEffect,
+    Monitoring,
+    Probed,
+    StepContext,
+    Trust,
+    Undone,
+    compensable,
+    read_only,
+)
 from order_desk import client
 from order_desk.cloud import create_load_balancer, find_load_balancer
 from order_desk.fields import HostName, Identifier

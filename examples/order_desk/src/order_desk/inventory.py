@@ -4,11 +4,19 @@ from typing import Literal, Protocol
 
 from pydantic import EmailStr, Field
 
-from countermand.saga.model.listed_effects import ListedEffect
-from countermand.saga.model.money import Money
-from countermand.saga.model.types import Frozen, Probed, StepContext, Undone
-from countermand.tools.decorator import compensable, read_only
-from countermand.tools.options import Execution, Guarantees, Monitoring
+from countermand import (
+    Execution,
+    Frozen,
+    Guarantees,
+    ListedEffect,
+    Money,
+    Monitoring,
+    Probed,
+    StepContext,
+    Undone,
+    compensable,
+    read_only,
+)
 from order_desk import client
 from order_desk.fields import HostName, Identifier
 from order_desk.world.models import inventory as wire

@@ -2,10 +2,18 @@
 
 from pydantic import EmailStr, Field
 
-from countermand.saga.model.listed_effects import ListedEffect
-from countermand.saga.model.types import Frozen, Probed, StepContext
-from countermand.tools.decorator import irreversible, read_only
-from countermand.tools.options import Execution, Guarantees, Monitoring, Trust
+from countermand import (
+    Execution,
+    Frozen,
+    Guarantees,
+    ListedEffect,
+    Monitoring,
+    Probed,
+    StepContext,
+    Trust,
+    irreversible,
+    read_only,
+)
 from order_desk import client
 from order_desk.fields import Identifier
 from order_desk.inventory import Quote, find_quote

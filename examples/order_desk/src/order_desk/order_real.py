@@ -3,37 +3,43 @@
 Prices and amounts come from the quote, as in the demo: these tools take its id, and pass the rest to the packs.
 """
 
+from datetime import timedelta
 from functools import partial
 from typing import Annotated
 
 from pydantic import Field, StringConstraints
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
-from countermand.agents.team.definition import SAGA_RULES, Agent, Team
-from countermand.agents.team.packs import Pack
-from countermand.saga.model.money import Limit
-from countermand.saga.model.pending import Pending
-from countermand.saga.model.policy import Policy
-from countermand.saga.model.types import Frozen, StepContext, Undone
-from countermand.tools.decorator import compensable, irreversible
-from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
-from countermand.tools.providers.aws import instances
-from countermand.tools.providers.aws.instances import Instances, Launch
-from countermand.tools.providers.aws.tools import CREATE_TIMEOUT
-from countermand.tools.providers.aws.tools import TOOLS as AWS
-from countermand.tools.providers.mail import smtp
-from countermand.tools.providers.mail.smtp import SentMail
-from countermand.tools.providers.mail.tools import SEND_TIMEOUT
-from countermand.tools.providers.mail.tools import TOOLS as MAIL
-from countermand.tools.providers.stripe import payments
-from countermand.tools.providers.stripe.effects import list_holds
-from countermand.tools.providers.stripe.payments import CardPayment, Charge
-from countermand.tools.providers.stripe.tools import BANK_TIMEOUT, PaymentMethod
-from countermand.tools.providers.stripe.tools import TOOLS as STRIPE
+from countermand import (
+    Agent,
+    Cost,
+    Execution,
+    Frozen,
+    Guarantees,
+    Limit,
+    Monitoring,
+    Pack,
+    Pending,
+    Policy,
+    StepContext,
+    Team,
+    Undone,
+    compensable,
+    irreversible,
+)
+from countermand.tools.providers.aws import TOOLS as AWS
+from countermand.tools.providers.aws import Instances, Launch, find_launch, launch, list_instances, terminate
+from countermand.tools.providers.mail import TOOLS as MAIL
+from countermand.tools.providers.mail import SentMail, send
+from countermand.tools.providers.stripe import TOOLS as STRIPE
+from countermand.tools.providers.stripe import CardPayment, Charge, authorize, find_authorization, list_holds, release
 from order_desk.fields import Identifier
 from order_desk.inventory import Plan, find_quote, quote_total
 from order_desk.mail import confirmation_of
 from order_desk.pack import DEMO
+from order_desk.teams import SAGA_RULES
+
+PaymentMethod = Annotated[str, StringConstraints(pattern=r"^pm_[A-Za-z0-9_]+$", max_length=255)]
 
 INSTANCE_TYPES: dict[Plan, str] = {"small": "t3.small", "medium": "t3.medium", "large": "t3.large"}
 
@@ -72,34 +78,34 @@ async def release_order_payment(
     call: StepContext, args: HoldOrderPayment, result: CardPayment | None
 ) -> Undone | Pending:
     """Release the hold, or refund the payment if it was captured since."""
-    return await payments.release(call, None if result else await _charge(args), result)
+    return await release(call, None if result else await _charge(args), result)
 
 
 @compensable(
     undo=release_order_payment,
-    probe=payments.find_authorization,
+    probe=find_authorization,
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost=Cost(quote_total, purchase="quote_id"),
-    execution=Execution(timeout=BANK_TIMEOUT, independent_undo=True, provider="stripe"),
+    execution=Execution(timeout=timedelta(seconds=30), independent_undo=True, provider="stripe"),
     monitoring=Monitoring(list_effects=partial(list_holds, "hold_order_payment"), money="hold"),
 )
 async def hold_order_payment(call: StepContext, args: HoldOrderPayment) -> CardPayment | Pending:
     """Hold a quote's total on the customer's card. The card is not charged yet."""
-    return await payments.authorize(call, await _charge(args))
+    return await authorize(call, await _charge(args))
 
 
 async def terminate_environment(call: StepContext, _args: OfQuote, result: Instances | None) -> Undone | Pending:
     """Terminate the environment's instances."""
-    return await instances.terminate(call, result)
+    return await terminate(call, result)
 
 
 @compensable(
     undo=terminate_environment,
-    probe=instances.find_launch,
+    probe=find_launch,
     guarantees=Guarantees(idempotent=True),
     cost=Cost(quote_total, purchase="quote_id", paid_by="hold_order_payment"),
-    execution=Execution(timeout=CREATE_TIMEOUT, provider="ec2"),
-    monitoring=Monitoring(list_effects=partial(instances.list_instances, "launch_environment")),
+    execution=Execution(timeout=timedelta(seconds=15), provider="ec2"),
+    monitoring=Monitoring(list_effects=partial(list_instances, "launch_environment")),
 )
 async def launch_environment(call: StepContext, args: OfQuote) -> Instances:
     """Launch the instances of a quote."""
@@ -111,19 +117,19 @@ async def launch_environment(call: StepContext, args: OfQuote) -> Instances:
         count=order.quantity,
         subnet_id=settings.subnet_id,
     )
-    return await instances.launch(call, wanted)
+    return await launch(call, wanted)
 
 
 @irreversible(
     approval="never",
     outbox=True,
     cost="free",
-    execution=Execution(timeout=SEND_TIMEOUT, max_attempts=1, provider="smtp"),
+    execution=Execution(timeout=timedelta(seconds=15), max_attempts=1, provider="smtp"),
 )
 async def mail_confirmation(call: StepContext, args: OfQuote) -> SentMail:
     """Mail the customer an order confirmation. It is sent when the transaction commits."""
     message = confirmation_of(await find_quote(args.quote_id))
-    return await smtp.send(call, to=message.to[0], subject=message.subject, body=message.body)
+    return await send(call, to=message.to[0], subject=message.subject, body=message.body)
 
 
 _ORDER_STEPS = (

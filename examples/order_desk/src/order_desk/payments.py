@@ -2,11 +2,20 @@
 
 from pydantic import Field
 
-from countermand.saga.model.listed_effects import EffectStatus, ListedEffect
-from countermand.saga.model.money import Money
-from countermand.saga.model.types import Frozen, Probed, StepContext, Undone
-from countermand.tools.decorator import compensable
-from countermand.tools.options import Cost, Execution, Guarantees, Monitoring
+from countermand import (
+    Cost,
+    EffectStatus,
+    Execution,
+    Frozen,
+    Guarantees,
+    ListedEffect,
+    Money,
+    Monitoring,
+    Probed,
+    StepContext,
+    Undone,
+    compensable,
+)
 from order_desk import client
 from order_desk.fields import Identifier
 from order_desk.inventory import find_quote, quote_order, quote_total

@@ -1,16 +1,14 @@
 """Run a recorded saga again in a new world, optionally with faults."""
 
 from collections.abc import Sequence
+from pathlib import Path
 
-from countermand.saga.model.idempotency_keys import without_execution
-from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Frozen
-from countermand.testing.replay.bundle import Bundle
-from countermand.testing.replay.run import RerunResult, run
+from countermand import Frozen, Toolset
+from countermand.testing import RerunResult, rerun
 from order_desk.client import providers_at
 from order_desk.pack import DEMO
 from order_desk.testing import WorldUnderTest
-from order_desk.world.faults import FaultRequest
+from order_desk.world.faults import FaultRequest, without_execution
 from order_desk.world.ledger import LedgerEntry
 from order_desk.world.server import serve_world
 
@@ -33,21 +31,21 @@ class WorldRerun(RerunResult):
 
 
 async def run_in_world(
-    bundle: Bundle,
+    bundle: Path,
     tools: Toolset,
     *,
     faults: Sequence[FaultRequest] = (),
     workflows: Sequence[type] = (),
     own_tools: bool = False,
 ) -> WorldRerun:
-    """As ``run``, with ``faults`` added to the recorded failures. Only the demo's tools act, unless ``own_tools``."""
+    """As ``rerun``, with ``faults`` added to the recorded ones. Only the demo's tools act, unless ``own_tools``."""
     may_act = [name for name, tool in tools.items() if own_tools or DEMO.get(name) is tool]
     async with serve_world() as served, providers_at(served.url):
         world = WorldUnderTest(served.url)
         for fault in faults:
             await world.fault(**fault.model_dump(mode="json"))
-        result = await run(bundle, tools, may_act=may_act, workflows=workflows)
-        return WorldRerun(**dict(result), ledger=tuple(_line(entry, bundle.saga_id) for entry in await world.ledger()))
+        result = await rerun(bundle, tools, may_act=may_act, workflows=workflows)
+        return WorldRerun(**dict(result), ledger=tuple(_line(entry, result.saga.id) for entry in await world.ledger()))
 
 
 def _line(entry: LedgerEntry, saga_id: str) -> LedgerLine:

@@ -10,14 +10,13 @@ from datetime import timedelta
 import httpx2
 from pydantic import SecretStr
 
-from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.toolset import Toolset
-from countermand.tools.providers.aws.connection import AwsAccount
-from countermand.tools.providers.aws.connection import use_account as use_aws
-from countermand.tools.providers.mail.smtp import MailAccount
-from countermand.tools.providers.mail.smtp import use_account as use_mail
-from countermand.tools.providers.stripe.connection import StripeAccount
-from countermand.tools.providers.stripe.connection import use_account as use_stripe
+from countermand import Toolset
+from countermand.tools.providers.aws import AwsAccount
+from countermand.tools.providers.aws import use_account as use_aws
+from countermand.tools.providers.mail import MailAccount
+from countermand.tools.providers.mail import use_account as use_mail
+from countermand.tools.providers.stripe import StripeAccount
+from countermand.tools.providers.stripe import use_account as use_stripe
 from order_desk.client import configured_providers, providers_url
 from order_desk.world.wires.routes import AWS, SMTP_PORT, STRIPE
 from order_desk.world.wires.smtp import PASSWORD
@@ -58,8 +57,6 @@ async def mail_account() -> MailAccount:
     """The world's mail server."""
     async with httpx2.AsyncClient(base_url=providers_url()) as client:
         port = (await client.get(SMTP_PORT)).json()
-    if port is None:
-        raise ToolRefused("the simulated providers have no mail server: pip install aiosmtpd")
     sender = "orders@example.com"
     return MailAccount(
         host="127.0.0.1", port=port, tls="none", username=sender, password=SecretStr(PASSWORD), sender=sender

@@ -9,11 +9,8 @@ from typing import NamedTuple
 import httpx2
 from pydantic import BaseModel, TypeAdapter
 
-from countermand.agents.team.definition import Team
-from countermand.agents.team.simulator import FaultSwitch, SimulatorState
-from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.money import in_major_units
-from countermand.saga.model.types import JsonObject
+from countermand import CountermandError, JsonObject, Money, Team
+from countermand.testing import FaultSwitch, SimulatorState
 
 
 class _Fault(NamedTuple):
@@ -87,7 +84,7 @@ class WorldSimulator:
                 FaultSwitch(name=name, label=fault.label, consequence=fault.consequence, on=bool(injected[name]))
                 for name, fault in _FAULTS.items()
             ),
-            held={"Money": ", ".join(in_major_units(amount, currency) for currency, amount in money.items())}
+            held={"Money": ", ".join(str(Money(amount=amount, currency=name)) for name, amount in money.items())}
             | {label: f"{kinds[kind]:,}" if kinds[kind] else "" for kind, label in _KINDS.items()},
         )
 

@@ -9,8 +9,7 @@ from dataclasses import dataclass
 import httpx2
 from pydantic import JsonValue, TypeAdapter
 
-from countermand.testing.contract import Happened
-from countermand.testing.env import SagaEnv
+from countermand.testing import Happened, SagaEnv
 from order_desk.world.control import State
 from order_desk.world.faults import Fault
 from order_desk.world.ledger import ActiveEffect, LedgerEntry

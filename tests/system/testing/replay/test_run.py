@@ -2,7 +2,6 @@
 
 import dataclasses
 import json
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -11,7 +10,7 @@ import pytest
 from countermand import CauseKind, SagaState, StepContext
 from countermand.agents.team.packs import Pack
 from countermand.saga.model.errors import ToolMissing
-from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, record
+from countermand.testing.replay.bundle import Bundle, BundleInvalid, record, save
 from countermand.testing.replay.check import check
 from order_desk.inventory import Reservation, ReserveStock, reserve_stock
 from order_desk.rerun import WorldRerun, run_in_world
@@ -31,7 +30,7 @@ STATES = {
 
 
 async def rerun(name: str, *faults: FaultRequest) -> WorldRerun:
-    return await run_in_world(load(FOLDER / f"{name}.json"), SHARED, faults=faults)
+    return await run_in_world(FOLDER / f"{name}.json", SHARED, faults=faults)
 
 
 @pytest.mark.parametrize("name", STATES)
@@ -60,24 +59,24 @@ async def test_a_lost_response_is_lost_again_after_the_effect() -> None:
     assert [line.step_no for line in result.ledger if line.direction == "undo"] == [3, 2]
 
 
-async def test_a_refused_local_call_is_refused_again(saga_env: DemoEnv) -> None:
+async def test_a_refused_local_call_is_refused_again(saga_env: DemoEnv, tmp_path: Path) -> None:
     await saga_env.world.fault("payments.authorize", "decline")
     env = dataclasses.replace(saga_env, fast_path=True)
     recorded = await env.run_plan(*ORDER_PLAN)
 
-    result = await run_in_world(await record(env.client, recorded.id), SHARED)
+    result = await run_in_world(saved(await record(env.client, recorded.id), tmp_path), SHARED)
 
     assert recorded.state is result.saga.state is SagaState.COMPENSATED
     assert not result.differences
 
 
-async def test_an_undo_that_failed_after_a_quick_one_fails_again(saga_env: DemoEnv) -> None:
+async def test_an_undo_that_failed_after_a_quick_one_fails_again(saga_env: DemoEnv, tmp_path: Path) -> None:
     await saga_env.world.fault("payments.capture", "decline")
     await saga_env.world.fault("inventory.release", "decline")
     env = dataclasses.replace(saga_env, fast_path=True)
     recorded = await env.run_plan(*ORDER_PLAN)
 
-    result = await run_in_world(await record(env.client, recorded.id), SHARED)
+    result = await run_in_world(saved(await record(env.client, recorded.id), tmp_path), SHARED)
 
     assert recorded.state is result.saga.state is SagaState.NEEDS_ATTENTION
     assert not result.differences
@@ -138,13 +137,18 @@ async def test_an_unknown_fault_is_rejected_in_one_line(fault: str, problem: str
     assert complaint.count("\n") == 1
 
 
+def saved(bundle: Bundle, folder: Path) -> Path:
+    save(bundle, folder / "bundle.json")
+    return folder / "bundle.json"
+
+
 def calling(tool: str) -> Bundle:
     """A bundle whose saga reserves stock with another tool."""
     text = (FOLDER / "revoked.json").read_text()
     return Bundle.model_validate_json(text.replace('{"name":"reserve_stock"}', f'{{"name":"{tool}"}}'))
 
 
-async def test_a_custom_tool_does_not_run_without_the_option() -> None:
+async def test_a_custom_tool_does_not_run_without_the_option(tmp_path: Path) -> None:
 
     async def reserve(call: StepContext, args: ReserveStock) -> Reservation:
         return await reserve_stock.forward(call, args)
@@ -154,14 +158,16 @@ async def test_a_custom_tool_does_not_run_without_the_option() -> None:
     )
 
     with pytest.raises(BundleInvalid, match=r"step 2 calls the custom tool reserve_in_our_store, .* --own-tools"):
-        await run_in_world(calling("reserve_in_our_store"), tools)
+        await run_in_world(saved(calling("reserve_in_our_store"), tmp_path), tools)
 
 
-@pytest.mark.parametrize("use", [run_in_world, check])
-async def test_a_missing_tool_is_named(use: Callable[[Bundle, Pack], Awaitable[object]]) -> None:
+async def test_a_missing_tool_is_named(tmp_path: Path) -> None:
+    bundle, problem = calling("reserve_elsewhere"), r"unknown tool 'reserve_elsewhere': .* COUNTERMAND_TOOLS="
 
-    with pytest.raises(ToolMissing, match=r"unknown tool 'reserve_elsewhere': .* COUNTERMAND_TOOLS="):
-        await use(calling("reserve_elsewhere"), SHARED)
+    with pytest.raises(ToolMissing, match=problem):
+        await run_in_world(saved(bundle, tmp_path), SHARED)
+    with pytest.raises(ToolMissing, match=problem):
+        await check(bundle, SHARED)
 
 
 async def command(*arguments: str) -> tuple[int, str, str]:

@@ -1,12 +1,13 @@
-"""The commands that need the simulated providers. The command line finds them by an entry point."""
+"""The commands that need the simulated providers. Countermand finds them by entry points.
+
+A command is imported only when it is called, which keeps ``countermand --help`` fast.
+"""
 
 from cyclopts import App
 
-from countermand.cli.commands.replay import replay
 
-
-def add_commands(app: App) -> None:
-    """Add ``world`` and ``replay run``, which are imported when they are called."""
+def add_world(app: App) -> None:
+    """Add ``countermand world``."""
     app.command(
         "order_desk.cli.world:world",
         name="world",
@@ -15,7 +16,11 @@ def add_commands(app: App) -> None:
         Example: countermand world state
         """,
     )
-    replay.command(
+
+
+def add_replay_run(app: App) -> None:
+    """Add ``countermand replay run``."""
+    app["replay"].command(
         "order_desk.cli.replay_run:rerun",
         name="run",
         help="""Run a bundle's saga again, offline: recorded model responses, current code, new world.

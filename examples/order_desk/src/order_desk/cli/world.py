@@ -1,29 +1,28 @@
 """``countermand world``: run the world simulator, inspect it, and inject faults."""
 
+import asyncio
 import os
+import re
 from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Literal
 
 import httpx2
 from cyclopts import App, Parameter
 from pydantic import JsonValue, TypeAdapter, ValidationError
-from rich.table import Table
+from rich.console import Console
 from sqlalchemy.exc import DatabaseError
 
-from countermand.cli.options.listening import listen_on
-from countermand.cli.terminal import interruption
-from countermand.cli.terminal.console import USAGE, CommandError, Json, print_json, print_progress, stdout
-from countermand.runtime.http_server import url_of
-from countermand.saga.model.money import in_major_units
-from countermand.settings import WORLD_TOKEN, Settings, server_url, without_password
-from order_desk.world.access import LOOPBACK
+from countermand import CountermandError, Money, Settings
+from countermand.testing import simulator_url
+from order_desk.cli.output import Json, print_json, print_line, print_table, usage_error
+from order_desk.world.access import LOOPBACK, WORLD_TOKEN
 from order_desk.world.control import State, known_operation, list_operations, unknown_operation
 from order_desk.world.errors import ErrorBody
 from order_desk.world.faults import Fault, FaultRequest
 from order_desk.world.operations import OperationInfo
-from order_desk.world.server import serve_world
+from order_desk.world.server import listen, serve_world, url_of
 
 Url = Annotated[str | None, Parameter("--url", help="The world's base URL. Default: the configured or embedded one.")]
 
@@ -57,19 +56,26 @@ async def serve(*, port: int = 8700, host: str = "127.0.0.1", db: Path | None = 
     """
     token = os.environ.get(WORLD_TOKEN, "")
     if not token and host not in LOOPBACK:
-        raise CommandError(f"--host: other machines could change everything: set {WORLD_TOKEN} to a secret", USAGE)
+        raise usage_error(f"--host: other machines could change everything: set {WORLD_TOKEN} to a secret")
     if db is not None and not db.parent.is_dir():
-        raise CommandError(f"--db: the folder {db.parent} does not exist", USAGE)
-    listener = listen_on(host, port)
+        raise usage_error(f"--db: the folder {db.parent} does not exist")
+    if port not in range(2**16):
+        raise CountermandError(f"--port: can't listen on {host}:{port} (ports are 0 to 65535): choose another port")
+    try:
+        listener = listen(host, port)
+    except OSError as error:
+        raise CountermandError(f"--port: can't listen on {host}:{port} ({error}): choose another port") from error
     try:
         async with serve_world(db, listener, token=token):
             if as_json:
-                print_json({"url": url_of(listener, host), "db": str(db) if db else None})
+                print_json({"url": url_of(listener), "db": str(db) if db else None})
             else:
-                _say(f"world ready at {url_of(listener, host)}, {f'stored in {db}' if db else 'in memory'}")
-            await interruption.wait_for_signal()
+                print_line(f"world ready at {url_of(listener)}, {f'stored in {db}' if db else 'in memory'}")
+            # A signal cancels the command. For a server, that is a normal end.
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
     except DatabaseError as error:
-        raise CommandError(f"--db: {db}: {error.orig}: choose another file") from error
+        raise CountermandError(f"--db: {db}: {error.orig}: choose another file") from error
     return 0
 
 
@@ -88,7 +94,7 @@ async def reset(*, as_json: Json = False, url: Url = None) -> int:
 
     Example: countermand world reset
     """
-    return await _request(url, "POST", "/reset", lambda _content: _say("The world was reset."), as_json=as_json)
+    return await _request(url, "POST", "/reset", lambda _content: print_line("The world was reset."), as_json=as_json)
 
 
 @world.command
@@ -102,7 +108,7 @@ async def operations(*, as_json: Json = False) -> int:
         print_json(TypeAdapter(list[OperationInfo]).dump_python(listed, mode="json"))
         return 0
     rows = [(known.name, known.method, "effect" if known.effect else "read", *known.undone_by) for known in listed]
-    _table("Operations", ("operation", "method", "class", "undone by", "or by"), rows)
+    print_table("Operations", ("operation", "method", "class", "undone by", "or by"), rows)
     return 0
 
 
@@ -141,7 +147,7 @@ async def add(
         url: The world's base URL. Default: the configured or embedded one.
     """
     if not known_operation(operation):
-        raise CommandError(f"--operation: {unknown_operation(operation)}", USAGE)
+        raise usage_error(f"--operation: {unknown_operation(operation)}")
     try:
         wanted = FaultRequest(
             operation=operation,
@@ -158,7 +164,7 @@ async def add(
     except ValidationError as error:
         problem = error.errors()[0]
         option = str(problem["loc"][0]).removesuffix("_s").replace("_", "-")
-        raise CommandError(f"--{option}: {problem['msg'].removeprefix('Value error, ')}", USAGE) from error
+        raise usage_error(f"--{option}: {problem['msg'].removeprefix('Value error, ')}") from error
     body: JsonValue = wanted.model_dump(mode="json")
     return await _request(url, "POST", "/faults", _show_fault, as_json=as_json, body=body)
 
@@ -179,23 +185,27 @@ async def clear(fault_id: int | None = None, *, as_json: Json = False, url: Url 
     Example: countermand world fault clear
     """
     path = "/faults" if fault_id is None else f"/faults/{fault_id}"
-    return await _request(url, "DELETE", path, lambda _content: _say("Cleared."), as_json=as_json)
+    return await _request(url, "DELETE", path, lambda _content: print_line("Cleared."), as_json=as_json)
 
 
 @asynccontextmanager
 async def _base(url: str | None) -> AsyncGenerator[str]:
-    if url is not None:
-        try:
-            base = server_url(url)
-        except ValueError as error:
-            raise CommandError(f"--url: {error}", USAGE) from error
-        yield base
+    if url is None:
+        async with AsyncExitStack() as stack:
+            with Console(stderr=True).status("Connecting to the world …"):
+                found = await stack.enter_async_context(simulator_url(start=True))
+            yield found
         return
-    # Imported only if no URL is given: it is slow.
-    from countermand.runtime.embedded import use_servers  # noqa: PLC0415 - see above
+    try:
+        Settings(world_url=url)
+    except CountermandError:
+        problem = f"--url: {_without_token(url)!r} is not a server's URL, such as http://localhost:8700"
+        raise usage_error(problem) from None
+    yield url
 
-    async with use_servers(Settings(), notify=print_progress) as endpoints:
-        yield endpoints.world_url
+
+def _without_token(url: str) -> str:
+    return re.sub(r"//[^/]*@", "//…@", url)
 
 
 async def _request(
@@ -209,24 +219,24 @@ async def _request(
 ) -> int:
     """Send a request to the world and show the response; returns the exit code."""
     async with _base(url) as address, httpx2.AsyncClient(timeout=30) as client:
-        base = without_password(address)
+        base = _without_token(address)
         try:
             response = await client.request(method, f"{address.rstrip('/')}{path}", json=body)
             if response.is_client_error:
-                raise CommandError(ErrorBody.model_validate_json(response.content).error.message, USAGE)
+                raise usage_error(ErrorBody.model_validate_json(response.content).error.message)
             if response.is_error:
-                raise CommandError(f"the world at {base} failed with HTTP {response.status_code}: see its log")
+                raise CountermandError(f"the world at {base} failed with HTTP {response.status_code}: see its log")
             if as_json:
                 print_json(_Json.validate_json(response.content))
             else:
                 show(response.content)
         except (httpx2.HTTPError, httpx2.InvalidURL) as error:
             why = str(error) or type(error).__name__
-            raise CommandError(
+            raise CountermandError(
                 f"the world at {base} does not respond ({why}): start it with 'countermand world serve'"
             ) from error
         except ValidationError as error:
-            raise CommandError(
+            raise CountermandError(
                 f"the server at {base} is not a world simulator: set --url or COUNTERMAND_WORLD_URL"
             ) from error
     return 0
@@ -238,21 +248,21 @@ def _show_state(content: bytes) -> None:
         (effect.provider, effect.kind, effect.id, effect.key, _money(effect.amount, effect.currency))
         for effect in shown.standing
     ]
-    _table("Effects in place", ("provider", "kind", "id", "key", "amount"), in_effect)
+    print_table("Effects in place", ("provider", "kind", "id", "key", "amount"), in_effect)
     stock = [
         (plan.plan, str(plan.stock), _money(plan.price.amount, plan.price.currency)) for plan in shown.inventory.plans
     ]
-    _table("Stock", ("plan", "units", "price"), stock)
+    print_table("Stock", ("plan", "units", "price"), stock)
     ledger = [
         (str(row.seq), row.operation, row.direction, row.id, row.key or "", _money(row.amount, row.currency))
         for row in shown.ledger
     ]
-    _table("Ledger", ("seq", "operation", "direction", "id", "key", "amount"), ledger)
+    print_table("Ledger", ("seq", "operation", "direction", "id", "key", "amount"), ledger)
 
 
 def _show_fault(content: bytes) -> None:
     added = Fault.model_validate_json(content)
-    _say(f"Added fault {added.id}: {added.kind} {added.effect} {added.operation}")
+    print_line(f"Added fault {added.id}: {added.kind} {added.effect} {added.operation}")
 
 
 def _show_faults(content: bytes) -> None:
@@ -268,7 +278,7 @@ def _show_faults(content: bytes) -> None:
         )
         for injected in TypeAdapter(list[Fault]).validate_json(content)
     ]
-    _table("Faults", ("id", "operation", "kind", "effect", "when", "calls", "affected"), rows)
+    print_table("Faults", ("id", "operation", "kind", "effect", "when", "calls", "affected"), rows)
 
 
 def _when(active: Fault) -> str:
@@ -281,15 +291,4 @@ def _when(active: Fault) -> str:
 
 
 def _money(amount: int | None, currency: str | None) -> str:
-    return "" if amount is None else in_major_units(amount, currency or "")
-
-
-def _table(title: str, columns: tuple[str, ...], rows: list[tuple[str, ...]]) -> None:
-    table = Table(*columns, title=f"{title} ({len(rows)})", title_justify="left")
-    for row in rows:
-        table.add_row(*row)
-    stdout().print(table)
-
-
-def _say(text: str) -> None:
-    stdout().print(text, soft_wrap=True)
+    return "" if amount is None or currency is None else str(Money(amount=amount, currency=currency))

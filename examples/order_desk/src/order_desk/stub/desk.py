@@ -7,8 +7,6 @@ from dataclasses import dataclass, field
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage, ToolMessage
 from pydantic import JsonValue
 
-from countermand.agents.context.messages import Notice, is_notice
-from countermand.agents.team.definition import CONFIRMED
 from order_desk.inventory import Quote
 from order_desk.stub.details import Details, extract_details
 from order_desk.stub.orders import REQUIRED, Draft
@@ -123,14 +121,19 @@ def _same(draft: Draft, quote: Quote) -> bool:
     return not (draft.missing() or draft.problems()) and draft.order() == quote.order
 
 
+def notice_of(message: BaseMessage) -> str | None:
+    """The kind of a message that Countermand wrote; None if the customer or the model wrote it."""
+    return message.additional_kwargs.get("countermand_notice")
+
+
 def read_conversation(messages: Sequence[BaseMessage], offered: Mapping[str, str]) -> Desk:
     """Rebuild the state from all messages of the conversation."""
     desk = Desk(offered=offered, last=messages[-1] if messages else None)
     for message in messages:
         match message:
             case SystemMessage():
-                desk.confirmed = CONFIRMED in message.text
-            case HumanMessage() if not is_notice(message, Notice.REMINDER):
+                desk.confirmed = "The user has confirmed in advance." in message.text
+            case HumanMessage() if notice_of(message) != "reminder":
                 desk.start_turn(message.text)
             case ToolMessage(status="error"):
                 desk.error = message.text
@@ -143,9 +146,9 @@ def read_conversation(messages: Sequence[BaseMessage], offered: Mapping[str, str
                 # Some calls of one message can succeed while others fail: keep the error until the next message.
                 desk.error = ""
                 desk.called |= {call["name"] for call in message.tool_calls}
-                ended = "commit" in desk.results or is_notice(message, Notice.ROLLBACK)
+                ended = "commit" in desk.results or notice_of(message) == "rollback"
                 desk.outcome = message.text if ended else desk.outcome
-                if is_notice(message, Notice.ROLLBACK):
+                if notice_of(message) == "rollback":
                     desk.quote, desk.results = None, {}
             case _:
                 pass

@@ -7,7 +7,6 @@ from functools import lru_cache
 from itertools import pairwise
 from typing import NamedTuple, get_args
 
-from countermand.saga.model.masking import CARD_NUMBER
 from order_desk.inventory import Plan, Region
 from order_desk.stub.words import (
     ANY_NUMBER,
@@ -19,6 +18,9 @@ from order_desk.stub.words import (
     vocabulary,
     without_confirmations,
 )
+
+CARD_NUMBER = "[card number left out]"
+"""What a model reads in place of a card number."""
 
 PLANS: tuple[str, ...] = get_args(Plan)
 REGIONS: tuple[str, ...] = get_args(Region)

@@ -4,7 +4,7 @@ from typing import Self
 
 from pydantic import ValidationError
 
-from countermand.saga.model.types import Frozen
+from countermand import Frozen
 from order_desk.inventory import QuoteOrder
 from order_desk.stub.details import PLANS, REGIONS, Details, Value
 from order_desk.stub.words import bare_number, corrects, stray_number

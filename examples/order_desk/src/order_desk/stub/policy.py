@@ -8,13 +8,10 @@ from collections.abc import Mapping
 
 from langchain_core.messages import ToolMessage
 
-from countermand.agents.context.messages import Notice, is_notice
-from countermand.agents.team.builtin_tools import TRANSFER
-from countermand.saga.model.masking import CARD_NUMBER
-from countermand.saga.model.money import in_major_units
+from countermand import Money
 from order_desk.inventory import Quote
-from order_desk.stub.desk import Args, Desk, Reply, Result
-from order_desk.stub.details import PLANS, REGIONS, Value
+from order_desk.stub.desk import Args, Desk, Reply, Result, notice_of
+from order_desk.stub.details import CARD_NUMBER, PLANS, REGIONS, Value
 from order_desk.stub.order_steps import has_effects, ready_steps, steps_of
 from order_desk.stub.orders import Draft
 from order_desk.stub.words import (
@@ -39,8 +36,9 @@ _INTRODUCTION = (
 )
 _ANSWERS = {
     "prices": "I'm a stub model that sells hosted environments. Prices per month:\n"
-    + "".join(f"- {plan} environment: {in_major_units(price, CURRENCY)}\n" for plan, price in PRICES.items())
-    + f"- load balancer: {in_major_units(LOAD_BALANCER_PRICE, CURRENCY)}\n\nThey are the same in {', '.join(REGIONS)}.",
+    + "".join(f"- {plan} environment: {Money(amount=price, currency=CURRENCY)}\n" for plan, price in PRICES.items())
+    + f"- load balancer: {Money(amount=LOAD_BALANCER_PRICE, currency=CURRENCY)}\n\n"
+    + f"They are the same in {', '.join(REGIONS)}.",
     "model": "I'm Countermand's stub model: a few rules that need no API key. For a real model, install its package, "
     "set its key, and start with `--model`, such as `countermand chat --model openai:gpt-5`. "
     "`anthropic:…` and `ollama:…` work the same way, also for `countermand web`.",
@@ -55,7 +53,7 @@ def order(desk: Desk) -> Reply:
     """The careful order desk."""
     if desk.error:
         return _after_refusal(desk)
-    if isinstance(desk.last, ToolMessage) or (desk.last is not None and is_notice(desk.last, Notice.REMINDER)):
+    if isinstance(desk.last, ToolMessage) or (desk.last is not None and notice_of(desk.last) == "reminder"):
         return _continue(desk)
     return _look_up(desk) or listen(desk)
 
@@ -211,7 +209,7 @@ def _call(desk: Desk, name: str, args: Args, *, unavailable: str = "") -> Reply:
 
 def _hand_over(desk: Desk, wanted: str, unavailable: str = "") -> Reply:
     """Hand over to the agent that has the tool, or to one that has not been tried in this turn."""
-    agents = {name: description for name, description in desk.offered.items() if name.startswith(TRANSFER)}
+    agents = {name: description for name, description in desk.offered.items() if name.startswith("transfer_to_")}
     holders = [name for name, description in agents.items() if re.search(rf"\b{wanted}\b", description)]
     others = [name for name in agents if name not in desk.results]
     if chosen := holders or others:

@@ -8,9 +8,9 @@ from starlette.datastructures import Headers
 from starlette.responses import Response
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from countermand.settings import WORLD_TOKEN
 from order_desk.world.errors import ApiError
 
+WORLD_TOKEN = "COUNTERMAND_WORLD_TOKEN"  # noqa: S105 - the name of a variable
 LOOPBACK = frozenset({"127.0.0.1", "localhost", "[::1]"})
 _JSON = "application/json"
 

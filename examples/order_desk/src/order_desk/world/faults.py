@@ -1,6 +1,7 @@
 """Fault injection: which operation fails, how and when. Faults are stored in the database and survive a restart."""
 
 import random
+import re
 from http import HTTPStatus
 from typing import Annotated, Literal
 
@@ -8,7 +9,6 @@ from pydantic import AfterValidator, Field
 from sqlalchemy import or_, select
 from sqlalchemy.orm import Mapped, Session, mapped_column
 
-from countermand.saga.model.idempotency_keys import without_execution
 from order_desk.world.database import Base
 from order_desk.world.errors import ApiError, missing
 from order_desk.world.idempotency import RATE_LIMITED, RawResponse, error_response
@@ -124,6 +124,11 @@ def listed(session: Session) -> list[Fault]:
 def operations(session: Session) -> set[str]:
     """The operations that have a fault."""
     return set(session.scalars(select(FaultRow.operation)))
+
+
+def without_execution(key: str) -> str:
+    """A step's key as it is in every execution of its saga: ``order-7:3`` for ``order-7:1a2b3c4d:3``."""
+    return re.sub(r":[0-9a-f]{8}(?=:[1-9])", "", key)
 
 
 def due(session: Session, operation: str, key: str) -> Fault | None:

@@ -1,17 +1,16 @@
 """Serves the simulated providers: in this process for tests, or as a command."""
 
 import asyncio
-from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+import socket
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from socket import socket
 
 import uvicorn
 from typing_extensions import override
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from countermand.runtime.http_server import listen, serve_app, url_of
 from order_desk.world.app import create_app
 
 
@@ -31,9 +30,41 @@ class _Protocol(H11Protocol):
         self.app_state = {**self.app_state, "transport": transport}
 
 
+class _Server(uvicorn.Server):
+    """Reports when it has started, and leaves signals to the program."""
+
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self.ready = asyncio.Event()
+
+    @override
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        await super().startup(sockets)
+        self.ready.set()
+
+    @contextmanager
+    @override
+    def capture_signals(self) -> Generator[None]:
+        yield
+
+
+def listen(host: str = "127.0.0.1", port: int = 0) -> socket.socket:
+    """Open a listening socket; port 0 selects a free one. Raises ``OSError``."""
+    listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    # Connections inherit it. With Nagle's algorithm, every response takes 40 ms longer.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listener
+
+
+def url_of(listener: socket.socket) -> str:
+    """The base URL of a server on this socket."""
+    host, port = listener.getsockname()[:2]
+    return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
+
+
 @asynccontextmanager
 async def serve_world(
-    db: Path | None = None, listener: socket | None = None, *, token: str = ""
+    db: Path | None = None, listener: socket.socket | None = None, *, token: str = ""
 ) -> AsyncGenerator[World]:
     """Serve the simulated providers while the body runs, by default in memory, on a free port and without a token."""
     app = create_app(db, token)
@@ -50,5 +81,12 @@ async def serve_world(
     )
     with listener or listen() as open_listener:
         url = url_of(open_listener)
-        async with serve_app(config, open_listener, on_stop=app.state.simulation.closing.set):
+        server = _Server(config)
+        serving = asyncio.create_task(server.serve([open_listener]))
+        try:
+            await server.ready.wait()
             yield World(url.replace("//", f"//:{token}@") if token else url)
+        finally:
+            app.state.simulation.closing.set()
+            server.should_exit = True
+            await serving

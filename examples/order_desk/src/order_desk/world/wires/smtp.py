@@ -4,15 +4,13 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from email import message_from_bytes
-from importlib.util import find_spec
-from typing import TYPE_CHECKING, cast
+from typing import cast
+
+from aiosmtpd.smtp import SMTP, Envelope, Session
 
 from order_desk.world.faults import WIRE_KINDS
 from order_desk.world.simulation import Simulation
 from order_desk.world.wires.store import Store, StoredObject
-
-if TYPE_CHECKING:
-    from aiosmtpd.smtp import SMTP, Envelope, Session
 
 OPERATION = "smtp.send"
 
@@ -33,7 +31,7 @@ class _Handler:
     def __init__(self, simulation: Simulation) -> None:
         self._simulation = simulation
 
-    async def handle_DATA(self, server: "SMTP", _session: "Session", envelope: "Envelope") -> str:  # noqa: N802 - its name in aiosmtpd
+    async def handle_DATA(self, server: SMTP, _session: Session, envelope: Envelope) -> str:  # noqa: N802 - its name in aiosmtpd
         """Accept a message, or answer with the fault that hits it."""
         message = message_from_bytes(envelope.original_content or b"")
         key = str(message.get(STEP_HEADER, ""))
@@ -58,13 +56,8 @@ def _accepts(_mechanism: str, _user: bytes, password: bytes) -> bool:
 
 
 @asynccontextmanager
-async def serve_smtp(simulation: Simulation) -> AsyncGenerator[int | None]:
-    """Serve on a free port, and yield it; None if aiosmtpd is not installed."""
-    if not find_spec("aiosmtpd"):
-        yield None
-        return
-    from aiosmtpd.smtp import SMTP  # noqa: PLC0415
-
+async def serve_smtp(simulation: Simulation) -> AsyncGenerator[int]:
+    """Serve on a free port, and yield it."""
     loop, handler = asyncio.get_running_loop(), _Handler(simulation)
 
     def connected() -> SMTP:

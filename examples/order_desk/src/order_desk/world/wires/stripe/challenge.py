@@ -3,7 +3,7 @@
 from fastapi import Request
 from fastapi.responses import HTMLResponse
 
-from countermand.saga.model.money import in_major_units
+from countermand import Money
 from order_desk.world.simulation import Simulation
 from order_desk.world.wires.store import Store
 from order_desk.world.wires.stripe.objects import PaymentIntent
@@ -32,6 +32,7 @@ async def handle(simulation: Simulation, request: Request) -> HTMLResponse:
         if payment.status == "requires_action" and request.method == "POST":
             payment = answer_challenge(Store(call), payment, approved=approved)
     if payment.status == "requires_action":
-        return HTMLResponse(_PAGE.format(text=f"Pay {in_major_units(payment.amount, payment.currency)}?", form=_FORM))
+        total = Money(amount=payment.amount, currency=payment.currency)
+        return HTMLResponse(_PAGE.format(text=f"Pay {total}?", form=_FORM))
     ending = _ENDED.get(payment.status, "You approved this payment.")
     return HTMLResponse(_PAGE.format(text=f"{ending} You can close this page.", form=""))

@@ -1,0 +1,9 @@
+from countermand.tools.providers.aws.connection import AwsAccount as AwsAccount
+from countermand.tools.providers.aws.connection import use_account as use_account
+from countermand.tools.providers.aws.instances import Instances as Instances
+from countermand.tools.providers.aws.instances import Launch as Launch
+from countermand.tools.providers.aws.instances import find_launch as find_launch
+from countermand.tools.providers.aws.instances import launch as launch
+from countermand.tools.providers.aws.instances import list_instances as list_instances
+from countermand.tools.providers.aws.instances import terminate as terminate
+from countermand.tools.providers.aws.tools import TOOLS as TOOLS
