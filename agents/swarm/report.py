@@ -11,11 +11,11 @@ from countermand.agents.swarm.batch_store import load_lines
 from countermand.agents.swarm.ended_attempts import EndedAttempt
 from countermand.agents.swarm.line import Line, saga_id
 from countermand.agents.swarm.line_results import Amounts, money_moved
-from countermand.agents.swarm.status import NoSuchSwarm, read_ended_attempts, read_swarm
+from countermand.agents.swarm.status import NoSuchSwarm, read_ended_attempts, read_swarm, read_swarm_with_retries
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.saga.history.ledgers import quoted
-from countermand.saga.history.requests import bounded_gather
+from countermand.saga.history.requests import bounded_gather, if_found
 from countermand.saga.model.reports import Cause, CauseKind, Residual, SagaReport, SagaState
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.toolset import Toolset
@@ -133,14 +133,6 @@ def summarize(
     batch_id: str, lines: list[ReportLine], executions: list[WorkflowExecution], *, total: int
 ) -> SwarmReport:
     """Add the totals to a batch's lines."""
-    causes_by_kind: dict[tuple[str, CauseKind], list[Cause]] = {}
-    for line in lines:
-        if line.cause:
-            causes_by_kind.setdefault((line.tool, line.cause.kind), []).append(line.cause)
-    failures = [
-        Failures(tool=tool, kind=kind, lines=len(causes), message=causes[0].message)
-        for (tool, kind), causes in causes_by_kind.items()
-    ]
     return SwarmReport(
         batch=batch_id,
         lines=tuple(lines),
@@ -149,10 +141,41 @@ def summarize(
             state: _sums([line for line in lines if line.state is state]) for state in {line.state for line in lines}
         },
         total=_sums(lines),
-        failures=tuple(sorted(failures, key=lambda group: group.lines, reverse=True)),
+        failures=_failures((line.tool, line.cause) for line in lines if line.cause),
         began=min((execution.start_time for execution in executions), default=None),
         ended=max((execution.close_time for execution in executions if execution.close_time), default=None),
     )
+
+
+async def read_failures(client: Client, batch_id: str) -> tuple[Failures, ...]:
+    """Why a batch's lines failed, the most frequent cause first; without lines that Temporal no longer has."""
+    known = await read_swarm_with_retries(client, batch_id)
+    if known is None:
+        return ()
+    last, withdrawn = {ended.place: ended for ended in await read_ended_attempts(client, known)}, {*known.withdrawn}
+    failed = [
+        last[place]
+        for place in sorted(last.keys() - withdrawn)
+        if last[place].state not in {Ending.COMMITTED, Ending.NO_EFFECT}
+    ]
+    lines = await load_lines(client, known.batch) if failed else ()
+    sagas = await bounded_gather(
+        lambda ended: if_found(_read_saga(client, saga_id(batch_id, lines[ended.place], ended.attempt), ended.state)),
+        failed,
+    )
+    return _failures((_failed_tool(report), report.cause) for report, _ in filter(None, sagas) if report.cause)
+
+
+def _failures(failed: Iterable[tuple[str, Cause]]) -> tuple[Failures, ...]:
+    """Count causes by their tool and kind; the most frequent come first."""
+    causes_by_kind: dict[tuple[str, CauseKind], list[Cause]] = {}
+    for tool, cause in failed:
+        causes_by_kind.setdefault((tool, cause.kind), []).append(cause)
+    failures = [
+        Failures(tool=tool, kind=kind, lines=len(causes), message=causes[0].message)
+        for (tool, kind), causes in causes_by_kind.items()
+    ]
+    return tuple(sorted(failures, key=lambda group: group.lines, reverse=True))
 
 
 async def read_line(client: Client, batch_id: str, line: Line, ended: EndedAttempt) -> LineReport:

@@ -63,3 +63,7 @@ class Simulator(Protocol):
     async def switch(self, fault: str, *, on: bool) -> None:
         """Switch a fault on or off."""
         ...
+
+    async def aclose(self) -> None:
+        """End the faults that this object has switched on, and no others. A command calls it at its end."""
+        ...

@@ -94,13 +94,17 @@ class Commands:
     async def start(self, *arguments: str, piped: str = "") -> Process:
         """Start a command without waiting for it, with ``piped`` as its standard input."""
         if not self.cold:
-            launch = Launch(arguments, piped.encode(), self.folder.parent, self._variables(), servers_group())
+            launch = Launch(arguments, piped.encode(), self.folder.parent, self.variables(), servers_group())
             return await fork_command(launch)
-        process = await self._start("-m", "countermand", *arguments)
+        process = await self.start_reading(*arguments)
         assert process.stdin is not None
         process.stdin.write(piped.encode())
         process.stdin.close()
         return process
+
+    async def start_reading(self, *arguments: str) -> asyncio.subprocess.Process:
+        """Start a command in a new interpreter, with a standard input that stays open."""
+        return await self._start("-m", "countermand", *arguments)
 
     @asynccontextmanager
     async def in_terminal(self, *arguments: str) -> AsyncGenerator["Terminal"]:
@@ -117,7 +121,8 @@ class Commands:
             await process.wait()
             await reading
 
-    def _variables(self) -> dict[str, str]:
+    def variables(self) -> dict[str, str]:
+        """The environment of its commands."""
         own = {name: value for name, value in os.environ.items() if not name.startswith(("COUNTERMAND_", "TEMPORAL_"))}
         return {**own, "COUNTERMAND_STATE_FOLDER": str(self.folder), **self.environment}
 
@@ -129,7 +134,7 @@ class Commands:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,
             cwd=self.folder.parent,
-            env=self._variables(),
+            env=self.variables(),
             process_group=servers_group(),
         )
 

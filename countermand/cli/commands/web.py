@@ -85,6 +85,8 @@ async def web(
             options=options_of(settings),
             feed=feed,
         )
+        if simulator := pack_of(template.client).simulator_for(agents, endpoints.world_url):
+            stack.push_async_callback(simulator.aclose)
         site = Site(
             template=template,
             feed=feed,
@@ -93,7 +95,7 @@ async def web(
             secret=secret,
             callback_secret=settings.callback_secret.get_secret_value(),
             url=public_url,
-            simulator=pack_of(template.client).simulator_for(agents, endpoints.world_url),
+            simulator=simulator,
             approver=load_approver(settings),
             hosts=_LOOPBACK | {host, *allow_host, urlsplit(public_url).hostname or host},
             temporal_ui=_namespace_page(endpoints),

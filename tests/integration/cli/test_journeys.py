@@ -1,7 +1,11 @@
 """Chat, swarm and replay from the command line to the providers' ledger."""
 
+import asyncio
 import json
+import signal
+import sys
 import uuid
+from asyncio.subprocess import PIPE, STDOUT
 from collections.abc import AsyncGenerator
 from contextlib import closing
 from pathlib import Path
@@ -86,3 +90,69 @@ async def test_a_swarm_charges_only_its_committed_lines(commands: Commands, worl
     assert [line.state for line in report.lines] == ["committed", "compensated"]
     captured = [entry.amount for entry in await world.ledger() if entry.operation == "payments.capture"]
     assert captured == [report.total.taken["usd"]] == [18_500]
+
+
+async def test_the_summary_of_a_batch_names_its_causes(commands: Commands, world: WorldUnderTest) -> None:
+    await world.fault("cloud.create_cluster", "decline")
+    cards = {"a": "decline", "b": "visa", "c": "visa"}
+    lines = [json.dumps({"id": name, "text": f"{ORDER}, card tok_{card}"}) for name, card in cards.items()]
+
+    ran = await commands.run("swarm", "run", "-", "--batch", "causes", piped="\n".join(lines))
+    again = await commands.run("swarm", "run", "-", "--batch", "causes", "--json", piped="\n".join(lines))
+    status = await commands.run("swarm", "status", "causes")
+    as_json = await commands.run("swarm", "status", "causes", "--json")
+
+    summary, first, second = ran.err.splitlines()[-3:]
+    assert "3 compensated" in summary
+    assert first.startswith("  2 lines failed at provision_cluster: ")
+    assert second.startswith("  1 line failed at authorize_payment: ")
+    assert "The card was declined" in second
+    assert status.out.splitlines() == [summary, first, second]
+    failures = json.loads(again.out.splitlines()[-1])["failures"]
+    assert [(one["tool"], one["lines"]) for one in failures] == [("provision_cluster", 2), ("authorize_payment", 1)]
+    assert json.loads(as_json.out)["failures"] == failures
+
+
+@pytest.mark.parametrize("end", [None, signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
+async def test_a_fault_ends_with_its_chat(
+    commands: Commands, world: WorldUnderTest, end: signal.Signals | None
+) -> None:
+    others = await world.fault("mail.send", "http_503")
+    chat = await commands.start_reading("chat")
+    assert chat.stdin is not None
+    assert chat.stderr is not None
+    chat.stdin.write(b"/fault dns\n")
+    await chat.stderr.readuntil(b"Faults on: dns")
+    assert len(await world.faults()) == 2
+
+    if end:
+        chat.send_signal(end)
+        await chat.wait()
+    chat.stdin.close()
+    await chat.communicate()
+
+    async def ended() -> bool:
+        return await world.faults() == [others]
+
+    await until(ended)
+
+
+@pytest.mark.parametrize(
+    ("typed", "shown", "code"),
+    [
+        (f"{ORDER}\n", "Say yes to place the order", 0),
+        (f"/fault card\n{ORDER}\nyes\n", "Rolled back", 0),
+        ("/fault moon\n", "Error 1", 2),
+    ],
+    ids=["quote", "rollback", "error"],
+)
+@pytest.mark.usefixtures("world")
+async def test_make_chat_fails_only_for_errors(commands: Commands, typed: str, shown: str, code: int) -> None:
+    # Without RUN, make installs nothing.
+    make = ["make", "-C", str(Path(__file__).parents[3]), "chat", "RUN=", f"BIN={Path(sys.executable).parent}"]
+    process = await asyncio.create_subprocess_exec(
+        *make, stdin=PIPE, stdout=PIPE, stderr=STDOUT, env=commands.variables()
+    )
+    output, _ = await process.communicate(typed.encode())
+
+    assert (process.returncode, shown in output.decode()) == (code, True), output

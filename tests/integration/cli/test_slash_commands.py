@@ -1,12 +1,14 @@
 """``/fault`` at the prompt of ``chat``."""
 
 import io
+from contextlib import aclosing
 
 import pytest
 from rich.console import Console
 
 from countermand import CountermandError
 from countermand.cli.commands.chat.slash_commands import run_command
+from countermand.testing import until
 from order_desk.simulator import WorldSimulator
 from order_desk.testing import WorldUnderTest
 
@@ -25,3 +27,27 @@ async def test_faults_are_switched_on_once_and_off(world: WorldUnderTest) -> Non
     with pytest.raises(CountermandError, match="choose one of dns"):
         await run_command("/fault moon", simulator, console)
     assert await world.faults() == []
+
+
+async def test_a_simulator_ends_only_its_own_faults(world: WorldUnderTest) -> None:
+    async def remaining() -> list[str]:
+        return [fault.operation for fault in await world.faults()]
+
+    async with aclosing(WorldSimulator(world.url)) as second:
+        async with aclosing(WorldSimulator(world.url)) as first:
+            await first.switch("card", on=True)
+            await world.clear_faults()
+            await world.fault("mail.send", "http_503")  # it has the id of the cleared one
+            for simulator in (first, second):
+                await simulator.switch("dns", on=True)
+            assert await remaining() == ["mail.send", "dns.register", "dns.register"]
+
+        async def first_has_ended() -> bool:
+            return await remaining() == ["mail.send", "dns.register"]
+
+        await until(first_has_ended)
+
+    async def both_have_ended() -> bool:
+        return await remaining() == ["mail.send"]
+
+    await until(both_have_ended)

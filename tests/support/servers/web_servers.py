@@ -2,7 +2,7 @@
 
 import uuid
 from collections.abc import AsyncGenerator, Generator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -130,7 +130,7 @@ async def site(
             state_folder=tmp_path,
             door=Door({token_hash(TOKEN): User(name="owner", role=Role.OPERATOR)}, Quotas(per_minute=10**6)),
             secret=uuid.uuid4().hex,
-            simulator=WorldSimulator(world.url),
+            simulator=await stack.enter_async_context(aclosing(WorldSimulator(world.url))),
             hosts=frozenset({"127.0.0.1"}),
         )
 

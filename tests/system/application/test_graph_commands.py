@@ -45,7 +45,9 @@ async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_pa
 
     ran = await commands.run("swarm", "run", "trips.csv", "--graph", "travel", "--json")
 
-    endings = {line["id"]: line["ending"] for line in map(json.loads, ran.out.splitlines())}
+    *lines, summary = map(json.loads, ran.out.splitlines())
+    endings = {line["id"]: line["ending"] for line in lines}
+    assert [failure["lines"] for failure in summary["failures"]] == [1]
     assert (endings, booked(tmp_path), ran.err) == ({"a": "committed", "b": "compensated"}, ["flight"], "")
 
 

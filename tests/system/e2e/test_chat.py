@@ -140,8 +140,9 @@ async def test_without_a_default_model_the_command_says_how_to_choose_one(tmp_pa
         tmp_path / "state",
         {"COUNTERMAND_TOOLS": "tests.support.providers.custom_pack:TOOLS", "PYTHONPATH": str(Path.cwd())},
     )
+    (tmp_path / "team.yaml").write_text("agents: [{name: clerk, instructions: Spend., tools: [spend]}]")
 
-    ran = await commands.run("chat", "-m", "hello")
+    ran = await commands.run("chat", "--team", "team.yaml", "-m", "hello")
 
     assert (ran.code, ran.out) == (2, "")
     assert ran.err == (

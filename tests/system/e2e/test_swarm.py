@@ -30,7 +30,8 @@ async def test_a_piped_batch_reports_each_saga_and_exits_with_the_code_of_the_wo
 ) -> None:
     lines = order("a") + order("b", card="tok_decline") + BAD + order("c")
     ran = await commands.run("swarm", "run", "-", "--batch", batch, "--json", piped=lines)
-    printed = [json.loads(line) for line in ran.out.splitlines()]
+    *printed, summary = [json.loads(line) for line in ran.out.splitlines()]
+    assert [(one["tool"], one["lines"]) for one in summary["failures"]] == [("authorize_payment", 1)]
     bad = [one["bad"] for one in printed if "bad" in one]
     ended = [LineReport.model_validate(one) for one in printed if "bad" not in one]
     assert {(one["number"], one["field"]) for one in bad} >= {(3, "plan"), (3, "region")}

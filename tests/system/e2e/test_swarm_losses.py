@@ -41,7 +41,9 @@ def orders(count: int) -> str:
 
 
 async def result_of(world: WorldUnderTest, batch: str, out: str) -> BatchResult:
-    lines = [LineReport.model_validate_json(line) for line in out.splitlines()]
+    *printed, summary = out.splitlines()
+    assert json.loads(summary)["failures"]
+    lines = [LineReport.model_validate_json(line) for line in printed]
     state = await world.state()
     return BatchResult(
         states={line.id: line.saga.state for line in lines},

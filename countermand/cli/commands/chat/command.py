@@ -125,7 +125,9 @@ async def _connect(
         options=options_of(settings),
         feed=Feed(redis),
     )
-    return talk, pack_of(client).simulator_for(talk.team, endpoints.world_url)
+    if simulator := pack_of(client).simulator_for(talk.team, endpoints.world_url):
+        stack.push_async_callback(simulator.aclose)
+    return talk, simulator
 
 
 def _check_same(session: str, option: str, given: str | Team | None, original: str | Team, shown: str) -> None:

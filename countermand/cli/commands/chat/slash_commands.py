@@ -5,8 +5,6 @@ from rich.console import Console
 from countermand.agents.team.simulator import Simulator, SimulatorState
 from countermand.saga.model.errors import CountermandError
 
-HINT = "To see a rollback, type /fault dns before you confirm. /fault lists all faults, and what the providers hold."
-
 
 def is_command(text: str) -> bool:
     """Whether a line is for the terminal, not for the agents."""
@@ -30,6 +28,15 @@ async def run_command(text: str, simulator: Simulator, console: Console) -> None
         line = f"{'on ' if fault.on else '   '} /fault {fault.name:<5} {fault.label}. {fault.consequence}"
         console.print(line, style="yellow" if fault.on else "dim", soft_wrap=True)
     show_held(state, console)
+
+
+def show_hint(state: SimulatorState, console: Console) -> None:
+    """Invite the user to try the first fault."""
+    for fault in state.faults[:1]:
+        invitation = f"To see a rollback, type /fault {fault.name} before you confirm."
+        console.print(
+            f"{invitation} /fault lists all faults, and what the providers hold.", style="dim", soft_wrap=True
+        )
 
 
 def show_held(state: SimulatorState, console: Console) -> None:

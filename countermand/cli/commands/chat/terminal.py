@@ -112,7 +112,8 @@ class Terminal:
         for example in pack_of(self._talk.client).examples[:1]:
             self._console.print(f"Say what you need, for example:\n  {example}", style="dim", soft_wrap=True)
         if self._simulator:
-            self._console.print(slash_commands.HINT, style="dim", soft_wrap=True)
+            with suppress(CountermandError):
+                slash_commands.show_hint(run_in(self._runner, self._simulator.read()), self._console)
         self._console.print(_KEYS, style="dim")
         for text in _input_lines():
             code = self._handle(text)

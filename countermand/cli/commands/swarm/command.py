@@ -18,11 +18,11 @@ from countermand.agents.swarm.batch_store import load_lines, split_into_pages
 from countermand.agents.swarm.duplicates import STANDARD_INPUT, Duplicates, default_batch_id, find_duplicates
 from countermand.agents.swarm.ended_attempts import EndedAttempt
 from countermand.agents.swarm.line import Line
-from countermand.agents.swarm.report import read_line, read_report
+from countermand.agents.swarm.report import Failures, read_failures, read_line, read_report
 from countermand.agents.swarm.state import MAX_CONCURRENCY, StopAfter, SwarmState, SwarmStatus
 from countermand.agents.swarm.status import read_start_state
 from countermand.agents.team.packs import Pack
-from countermand.cli.commands.swarm.progress import SwarmProgress, status_line
+from countermand.cli.commands.swarm.progress import SwarmProgress, failure_line, status_line
 from countermand.cli.commands.swarm.report_files import as_csv, as_html
 from countermand.cli.options.graphs import GraphChoice, choose_responder, default_graph
 from countermand.cli.options.models import TeamChoice, check_lines
@@ -49,6 +49,9 @@ swarm = App(name="swarm")
 
 _MAX_IDS = 5
 """The number of ids in a question or an error."""
+
+_MAX_CAUSES = 3
+"""The number of causes in a summary; the report has all."""
 
 BatchId = Annotated[str, Parameter(help="The batch's id, as shown by 'swarm run'.")]
 Json = Annotated[bool, Parameter(name="--json", help="Print JSON, one line per finished saga.")]
@@ -165,7 +168,7 @@ async def status(batch: BatchId, /, *, json_output: Json = False) -> int:
     """
     async with temporal_client() as client:
         now = await swarms.status(client, batch)
-    _print_status(now, as_json=json_output)
+        await _print_status(client, now, as_json=json_output)
     return worst([exit_code_of(state) for state in now.states])
 
 
@@ -177,7 +180,7 @@ async def pause(batch: BatchId, /, *, json_output: Json = False) -> int:
     """
     async with temporal_client() as client:
         await swarms.pause(client, batch)
-        _print_status(await swarms.status(client, batch), as_json=json_output)
+        await _print_status(client, await swarms.status(client, batch), as_json=json_output)
     return COMMITTED
 
 
@@ -249,6 +252,12 @@ async def _watch(client: Client, batch: str, *, as_json: bool) -> int:
     except asyncio.CancelledError:
         stderr().print(after_exit, soft_wrap=True)
         raise
+    failures = await _main_failures(client, batch)
+    if not as_json:
+        for failure in failures:
+            stderr().print(failure_line(failure), style="yellow", soft_wrap=True)
+    elif failures:
+        print_json({"failures": [failure.model_dump(mode="json") for failure in failures]})
     return worst(list(states.values()))
 
 
@@ -257,11 +266,17 @@ async def _print_lines(client: Client, batch: str, lines: Sequence[Line], ended:
         print_json(line.model_dump(mode="json"))
 
 
-def _print_status(now: SwarmStatus, *, as_json: bool) -> None:
+async def _main_failures(client: Client, batch: str) -> Sequence[Failures]:
+    return (await read_failures(client, batch))[:_MAX_CAUSES]
+
+
+async def _print_status(client: Client, now: SwarmStatus, *, as_json: bool) -> None:
+    failures = await _main_failures(client, now.batch.id)
     if as_json:
-        print_json(now.model_dump(mode="json", exclude={"batch": {"pages"}}))
+        fields = now.model_dump(mode="json", exclude={"batch": {"pages"}})
+        print_json({**fields, "failures": [failure.model_dump(mode="json") for failure in failures]})
     else:
-        stdout().print(status_line(now), soft_wrap=True)
+        stdout().print(status_line(now), *map(failure_line, failures), sep="\n", soft_wrap=True)
 
 
 def _confirm(file: str, same: Duplicates | None, lines: int, *, as_json: bool) -> None:

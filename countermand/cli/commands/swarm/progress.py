@@ -10,10 +10,12 @@ from rich.table import Table
 from rich.text import Text
 
 from countermand.agents.swarm.line_results import Amounts
+from countermand.agents.swarm.report import Failures
 from countermand.agents.swarm.state import SwarmStatus
 from countermand.agents.turn.ending import Ending
 from countermand.cli.terminal.escaping import one_line
 from countermand.saga.model.money import in_major_units
+from countermand.saga.model.wording import counted
 
 BAR_WIDTH = 24
 """The width of the progress bar in characters."""
@@ -127,6 +129,12 @@ def status_line(now: SwarmStatus) -> str:
     if why:
         parts.append(f"{why}; resume with 'countermand swarm resume {now.batch.id}'")
     return ", ".join(parts)
+
+
+def failure_line(failures: Failures) -> str:
+    """How many lines failed for one kind of cause, and the message of the first."""
+    place = f" at {failures.tool}" if failures.tool else ""
+    return f"  {counted(failures.lines, 'line')} failed{place}: {one_line(failures.message)}"
 
 
 def money(amounts: Amounts) -> str:

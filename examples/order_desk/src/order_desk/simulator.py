@@ -1,7 +1,8 @@
 """The faults that a visitor of the demo can switch on, and what its providers hold."""
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass, field
 from ssl import SSLContext
 from typing import NamedTuple
@@ -65,11 +66,15 @@ class _State(BaseModel):
 
 @dataclass(frozen=True)
 class WorldSimulator:
-    """A ``Simulator`` for the world at a URL."""
+    """A ``Simulator`` for the world at a URL.
+
+    An open request holds each fault that it switches on, so the fault ends with this process, even if that is killed.
+    """
 
     url: str = field(repr=False)
     replies: Mapping[str, str] = field(default_factory=lambda: {"quote_order": "Yes, place it"})
     _tls: SSLContext = field(default_factory=httpx2.create_ssl_context)
+    _held: dict[str, AsyncExitStack] = field(default_factory=dict[str, AsyncExitStack])
 
     async def read(self) -> SimulatorState:
         """The faults, and the effects that have not been undone."""
@@ -96,8 +101,28 @@ class WorldSimulator:
         if not on:
             for fault_id in injected:
                 await self._send("DELETE", f"/faults/{fault_id}")
-        elif not injected:
-            await self._send("POST", "/faults", _FAULTS[fault].request)
+            if held := self._held.pop(fault, None):
+                await held.aclose()
+        elif not (injected and fault in self._held):
+            # Also if another chat has it on, since that may end first.
+            await self._hold(fault)
+
+    async def aclose(self) -> None:
+        """End the faults that this object has switched on."""
+        while self._held:
+            await self._held.popitem()[1].aclose()
+
+    async def _hold(self, fault: str) -> None:
+        async with AsyncExitStack() as stack:
+            with _reaching_the_world():
+                http = await stack.enter_async_context(self._client())
+                request = http.build_request("POST", "/faults/held", json=_FAULTS[fault].request)
+                response = await http.send(request, stream=True)
+                stack.push_async_callback(response.aclose)
+                response.raise_for_status()
+            earlier, self._held[fault] = self._held.get(fault), stack.pop_all()
+        if earlier is not None:
+            await earlier.aclose()
 
     async def _injected(self) -> dict[str, list[str]]:
         """The ids of the world's faults, by the names of ours."""
@@ -108,14 +133,23 @@ class WorldSimulator:
             for name, ours in _FAULTS.items()
         }
 
-    async def _send(self, method: str, path: str, body: JsonObject | None = None) -> bytes:
-        try:
-            async with httpx2.AsyncClient(base_url=self.url, timeout=30, verify=self._tls) as http:
-                return (await http.request(method, path, json=body)).raise_for_status().content
-        except httpx2.HTTPError as error:
-            # The error's own text may have the URL with its token.
-            problem = f"the simulated providers are unavailable ({type(error).__name__}): run 'countermand doctor'"
-            raise CountermandError(problem) from None
+    async def _send(self, method: str, path: str) -> bytes:
+        with _reaching_the_world():
+            async with self._client() as http:
+                return (await http.request(method, path)).raise_for_status().content
+
+    def _client(self) -> httpx2.AsyncClient:
+        return httpx2.AsyncClient(base_url=self.url, timeout=30, verify=self._tls)
+
+
+@contextmanager
+def _reaching_the_world() -> Generator[None]:
+    try:
+        yield
+    except httpx2.HTTPError as error:
+        # The error's own text may have the URL with its token.
+        problem = f"the simulated providers are unavailable ({type(error).__name__}): run 'countermand doctor'"
+        raise CountermandError(problem) from None
 
 
 def simulator_for(team: Team, url: str) -> WorldSimulator | None:

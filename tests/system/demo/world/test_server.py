@@ -2,11 +2,14 @@
 
 import asyncio
 import signal
+from contextlib import aclosing
 from pathlib import Path
 
 import httpx2
 import pytest
 
+from order_desk.simulator import WorldSimulator
+from order_desk.testing import WorldUnderTest
 from tests.support.providers.world_caller import Caller
 from tests.support.servers.world_process import world_process
 
@@ -63,3 +66,15 @@ async def test_the_process_stops_cleanly_on_a_signal(signal_number: signal.Signa
         process.send_signal(signal_number)
 
         assert await asyncio.to_thread(process.wait, 10) == 0
+
+
+async def test_a_switched_fault_does_not_survive_a_kill(tmp_path: Path) -> None:
+    db = tmp_path / "world.db"
+    with world_process("--db", db) as (process, url):
+        async with aclosing(WorldSimulator(url)) as simulator:
+            await simulator.switch("dns", on=True)
+            process.kill()
+            process.wait()
+
+    with world_process("--db", db) as (_, url):
+        assert await WorldUnderTest(url).faults() == []

@@ -1,11 +1,15 @@
 """Control API of the simulator: its state, faults, seed data and clock."""
 
 from typing import get_args
+from uuid import uuid4
 
-from fastapi import APIRouter, Request
+from fastapi import APIRouter, Request, Response
+from starlette.types import Receive, Scope, Send
+from typing_extensions import override
 
 from order_desk.world import cloud, dns, faults, inventory, ledger, mail, payments
 from order_desk.world.errors import ApiError
+from order_desk.world.fault_injection import until_closed
 from order_desk.world.faults import Fault, FaultRequest
 from order_desk.world.ledger import ActiveEffect, LedgerEntry
 from order_desk.world.models.cloud import CloudState
@@ -112,15 +116,48 @@ async def clock(request: Request, body: AdvanceClock) -> Settings:
     return simulation.settings
 
 
-@router.post("/faults")
-async def add_fault(request: Request, body: FaultRequest) -> Fault:
-    """Add a fault."""
+def _check(body: FaultRequest) -> None:
     if not known_operation(body.operation):
         raise ApiError(422, "parameter_invalid", f"operation: {unknown_operation(body.operation)}")
     if body.kind == "stale" and not wires.operations().get(body.operation):
         raise ApiError(422, "parameter_invalid", f"kind: {body.operation} has no stale reads.")
+
+
+@router.post("/faults")
+async def add_fault(request: Request, body: FaultRequest) -> Fault:
+    """Add a fault."""
+    _check(body)
     with _simulation(request).changing_faults() as call:
         return faults.add(call.session, body)
+
+
+class _Holding(Response):
+    """A response that starts once its fault is on, and removes the fault when its connection closes."""
+
+    def __init__(self, simulation: Simulation, fault: FaultRequest) -> None:
+        super().__init__()
+        self._simulation = simulation
+        self._fault = fault
+
+    @override
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        holder = uuid4().hex
+        with self._simulation.changing_faults() as call:
+            faults.hold(call.session, self._fault, holder)
+        try:
+            await send({"type": "http.response.start", "status": self.status_code})
+            await until_closed(self._simulation, Request(scope, receive))
+            await send({"type": "http.response.body"})
+        finally:
+            with self._simulation.changing_faults() as call:
+                faults.release(call.session, holder)
+
+
+@router.post("/faults/held")
+async def hold_fault(request: Request, body: FaultRequest) -> Response:
+    """Add a fault that ends when the client disconnects, which a killed client does too."""
+    _check(body)
+    return _Holding(_simulation(request), body)
 
 
 @router.get("/faults")

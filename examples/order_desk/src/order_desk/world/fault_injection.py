@@ -62,18 +62,25 @@ async def _disconnect(simulation: Simulation, request: Request, fault: Fault) ->
     At once for ``drop`` and ``reset``; otherwise when the client disconnects or the server stops.
     """
     transport = cast("asyncio.Transport", request.state.transport)
-    disconnected = asyncio.ensure_future(_disconnected(request))
     if fault.kind not in ("drop", "reset"):
-        closing = asyncio.ensure_future(simulation.closing.wait())
-        await asyncio.wait((disconnected, closing), return_when=asyncio.FIRST_COMPLETED)
-        closing.cancel()
+        await until_closed(simulation, request)
     if fault.kind == "reset":
         connection = cast("socket.socket", transport.get_extra_info("socket"))
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
     transport.abort()
-    await disconnected
+    await _disconnected(request)
     # Never sent, but the server would report an error without it.
     return Response()
+
+
+async def until_closed(simulation: Simulation, request: Request) -> None:
+    """Wait until the client disconnects or the server stops."""
+    waits = (asyncio.create_task(_disconnected(request)), asyncio.create_task(simulation.closing.wait()))
+    try:
+        await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for wait in waits:
+            wait.cancel()
 
 
 async def _disconnected(request: Request) -> None:

@@ -1,4 +1,7 @@
-"""Fault injection: which operation fails, how and when. Faults are stored in the database and survive a restart."""
+"""Fault injection: which operation fails, how and when.
+
+Faults are stored in the database and survive a restart, except those that a connection holds.
+"""
 
 import random
 import re
@@ -6,7 +9,7 @@ from http import HTTPStatus
 from typing import Annotated, Literal
 
 from pydantic import AfterValidator, Field
-from sqlalchemy import or_, select
+from sqlalchemy import ForeignKey, delete, or_, select
 from sqlalchemy.orm import Mapped, Session, mapped_column
 
 from order_desk.world.database import Base
@@ -100,6 +103,15 @@ class FaultRow(Base, kw_only=True):
     fired: Mapped[int] = mapped_column(default=0)
 
 
+class HolderRow(Base, kw_only=True):
+    """Names the connection that a fault ends with. A fault's id would not do: it is used again after a removal."""
+
+    __tablename__ = "fault_holders"
+
+    fault_id: Mapped[int] = mapped_column(ForeignKey(FaultRow.id, ondelete="CASCADE"), primary_key=True)
+    holder: Mapped[str]
+
+
 def add(session: Session, request: FaultRequest) -> Fault:
     """Add a fault."""
     row = FaultRow(**request.model_dump())
@@ -114,6 +126,19 @@ def remove(session: Session, fault_id: int) -> None:
     if row is None:
         raise missing("fault", str(fault_id))
     session.delete(row)
+
+
+def hold(session: Session, request: FaultRequest, holder: str) -> None:
+    """Add a fault that ends with its holder."""
+    session.add(HolderRow(fault_id=add(session, request).id, holder=holder))
+
+
+def release(session: Session, holder: str | None = None) -> None:
+    """Remove the faults of a holder; by default those of all holders."""
+    held = select(HolderRow.fault_id)
+    if holder is not None:
+        held = held.where(HolderRow.holder == holder)
+    session.execute(delete(FaultRow).where(FaultRow.id.in_(held)))
 
 
 def listed(session: Session) -> list[Fault]:

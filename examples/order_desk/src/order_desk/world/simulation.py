@@ -37,6 +37,7 @@ class Simulation:
             if session.get(inventory.StockRow, "small") is None:
                 inventory.set_stock(session, catalogue.STOCK)
             self.settings = settings.load(session)
+            faults.release(session)  # their connections ended with the last process
             self._operations_with_faults = faults.operations(session)
 
     def close(self) -> None:
