@@ -10,7 +10,6 @@ from temporalio.common import RetryPolicy
 from temporalio.langgraph import graph
 
 from countermand.saga.model.serving import served_tools
-from order_desk.pack import DEMO
 
 with workflow.unsafe.imports_passed_through():
     from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolMessage
@@ -25,6 +24,7 @@ with workflow.unsafe.imports_passed_through():
     from countermand.saga.execution.activities import heartbeats
     from countermand.saga.model.retries import FORWARD_POLICY, HEARTBEAT_TIMEOUT
     from countermand.saga.model.types import JsonObject, StepContext
+    from order_desk.pack import DEMO
     from order_desk.teams import ORDER_TEAM
 
 PLAIN_GRAPH = "plain-agent"

@@ -17,12 +17,14 @@ from countermand import SagaReport, SagaState, transaction
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.reports import Compensation
 from countermand.saga.recovery.namespace import register_search_attributes
-from order_desk.client import providers_at
 from order_desk.inventory import QuoteOrder, ReserveStock, quote_order, reserve_stock
 from order_desk.payments import AuthorizePayment, authorize_payment
-from order_desk.testing import WorldUnderTest
 from tests.support.servers.namespaces import new_namespace
-from tests.support.toolset import SHARED
+
+with workflow.unsafe.imports_passed_through():
+    from order_desk.client import providers_at
+    from order_desk.testing import WorldUnderTest
+    from tests.support.toolset import SHARED
 
 
 @activity.defn

@@ -20,7 +20,7 @@ from http import HTTPStatus
 from typing import TypeVar
 
 import stripe
-from pydantic import Field, SecretStr
+from pydantic import Field, PositiveFloat, SecretStr
 from pydantic_settings import BaseSettings, SettingsConfigDict
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
@@ -59,7 +59,7 @@ class StripeAccount(BaseSettings):
     api_key: SecretStr = SecretStr("")
     api_base: str = "https://api.stripe.com"
     return_url: str = ""
-    challenge_minutes: float = Field(default=15, gt=0, le=24 * 60)
+    challenge_minutes: PositiveFloat = Field(default=15, le=24 * 60)
     webhook_secret: SecretStr = SecretStr("")
 
 
