@@ -39,7 +39,8 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
     run(*install, *place.glob("*.whl"), cwd=place)
     site = Path(run(python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))", cwd=place).strip())
     # Python ignores .pth files in folders added by another one, so this repository's editable install is not visible.
-    (site / "dependencies.pth").write_text(get_path("purelib"), "utf-8")
+    # The demo's entry points are visible, so its code must be too.
+    (site / "dependencies.pth").write_text(f"{get_path('purelib')}\n{DESK.with_name('order_desk') / 'src'}", "utf-8")
     for program in PROGRAMS:
         (python.parent / program).symlink_to(Path(sys.executable).parent / program)
     return python

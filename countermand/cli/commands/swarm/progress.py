@@ -134,7 +134,8 @@ def status_line(now: SwarmStatus) -> str:
 def failure_line(failures: Failures) -> str:
     """How many lines failed for one kind of cause, and the message of the first."""
     place = f" at {failures.tool}" if failures.tool else ""
-    return f"  {counted(failures.lines, 'line')} failed{place}: {one_line(failures.message)}"
+    reason = one_line(failures.message.removeprefix(f"{failures.tool}: "))
+    return f"  {counted(failures.lines, 'line')} failed{place}: {reason}"
 
 
 def money(amounts: Amounts) -> str:

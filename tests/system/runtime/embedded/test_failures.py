@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import countermand
+import order_desk
 from countermand._extras import install_command
 from countermand.runtime.embedded.connect import wait_until_stopped
 from countermand.runtime.embedded.endpoints import SupervisorReply
@@ -26,7 +27,10 @@ async def test_a_missing_program_is_named_with_the_command_that_installs_it(
     python = tmp_path / "bin" / "python"
     python.parent.mkdir()
     python.symlink_to(sys.executable)
-    modules = (sysconfig.get_path("purelib"), str(Path(countermand.__file__).parent.parent))
+    modules = (
+        sysconfig.get_path("purelib"),
+        *(str(Path(ours.__file__).parents[1]) for ours in (countermand, order_desk)),
+    )
     bare = replace(
         commands,
         cold=True,
