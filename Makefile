@@ -6,6 +6,7 @@ RUN := .venv/.embedded
 DEV := .venv/.dev
 PROGRAMS := .venv/.programs
 DOCS := .venv/.docs
+DEMO := examples/order_desk
 CONDA ?= $(shell command -v micromamba || command -v mamba || command -v conda)
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 # pip would compile on one core. Some packages ship files that are not valid Python, which pip ignores too.
@@ -31,12 +32,12 @@ $(PROGRAMS): | .venv/.created
 		temporalio-cli valkey-server >/dev/null || echo "That failed, so programs from PATH or from wheels are used."
 	@touch $@
 
-$(RUN): requirements/embedded.txt pyproject.toml | .venv/.created $(if $(CONDA),$(PROGRAMS))
+$(RUN): requirements/embedded.txt pyproject.toml $(DEMO)/pyproject.toml | .venv/.created $(if $(CONDA),$(PROGRAMS))
 	@echo "Setting up .venv (once, and when the pins change). This takes about a minute."
 	@echo "[1/3] Installing $$(grep -c '^[a-z]' $<) packages ..."
 	@$(INSTALL) --require-hashes -r requirements/embedded.txt
-	@echo "[2/3] Installing Countermand ..."
-	@$(INSTALL) --no-deps --no-build-isolation -e .
+	@echo "[2/3] Installing Countermand and its demo ..."
+	@$(INSTALL) --no-deps --no-build-isolation -e . -e $(DEMO)
 	@echo "[3/3] Compiling ..."
 	@$(BYTECODE)
 	@touch $@
@@ -49,16 +50,19 @@ $(DEV): requirements/dev.txt $(RUN)
 
 setup: $(DEV) ## set up .venv with everything that development needs
 
+# The exit codes 3 to 8 say how a conversation ended (docs/reference/cli.md). They are not errors of make.
+UNLESS_OUTCOME = || { code=$$?; case $$code in [3-8]) ;; *) exit $$code ;; esac; }
+
 chat: $(RUN) ## chat with the order agent (starts its own servers, needs no configuration)
-	@$(BIN)/countermand chat
+	@$(BIN)/countermand chat $(UNLESS_OUTCOME)
 
 web: $(RUN) ## open sagas, chats and approvals in a browser (starts its own servers)
 	@$(BIN)/countermand web
 
 # Servers of its own, because running ones have a worker without these packs.
 chat-real: $(DEV) ## chat with the order agent on Stripe, AWS and SMTP, as the world simulates them
-	@COUNTERMAND_TOOLS=countermand.demo.order_real:PACK,countermand.demo.simulated_accounts:ACCOUNTS \
-	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat --team order-real
+	@COUNTERMAND_TOOLS=order_desk.order_real:PACK,order_desk.simulated_accounts:ACCOUNTS \
+	COUNTERMAND_STATE_FOLDER=$(CURDIR)/.venv/chat-real $(BIN)/countermand chat --team order-real $(UNLESS_OUTCOME)
 
 # Each test file runs in one process. Four keep two cores busy, because tests often wait for their servers.
 # A test that hangs fails after 5 minutes, with the stacks of its threads.
@@ -131,13 +135,14 @@ fmt: $(DEV) ## format, and fix what ruff can fix
 	$(BIN)/ruff check --fix .
 
 COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url \
-	--no-emit-find-links --no-header --no-annotate $(if $(UPGRADE),--upgrade)
+	--no-emit-find-links --no-header --no-annotate --no-emit-package countermand $(if $(UPGRADE),--upgrade)
+PROJECTS = pyproject.toml $(DEMO)/pyproject.toml requirements/build.in
 
 # The largest set comes first, so that the others get versions that work with every extra.
 pins: $(DEV) ## generate requirements/*.txt from pyproject.toml; UPGRADE=1 takes the newest versions
-	$(COMPILE) --all-extras --group dev -o requirements/dev.txt pyproject.toml requirements/build.in
-	$(COMPILE) --extra embedded -c requirements/dev.txt -o requirements/embedded.txt pyproject.toml requirements/build.in
-	$(COMPILE) --extra postgres --extra protocols --extra telemetry -c requirements/dev.txt -o requirements/image.txt pyproject.toml requirements/build.in requirements/image.in
+	$(COMPILE) --all-extras --group dev -o requirements/dev.txt $(PROJECTS)
+	$(COMPILE) --extra embedded --extra web --extra prices -c requirements/dev.txt -o requirements/embedded.txt $(PROJECTS)
+	$(COMPILE) $(addprefix --extra ,mcp notifications postgres prices scripts telemetry web) -c requirements/dev.txt -o requirements/image.txt $(PROJECTS)
 	$(COMPILE) --group docs -c requirements/dev.txt -o requirements/docs.txt
 
 clean: ## remove .venv and caches

@@ -6,11 +6,11 @@ from collections.abc import AsyncGenerator
 import pytest
 from temporalio.client import Client
 
-from countermand.demo.client import providers_at
-from countermand.demo.testing import DemoEnv, WorldUnderTest
-from countermand.demo.world.server import serve_world
 from countermand.runtime.worker import build_worker
 from countermand.testing.env import SagaEnv, replay_all
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
+from order_desk.world.server import serve_world
 from tests.support.sagas.histories import check_protocol
 
 

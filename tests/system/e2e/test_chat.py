@@ -18,9 +18,9 @@ from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import TurnResult
 from countermand.cli import main
-from countermand.demo.testing import WorldUnderTest
-from countermand.demo.world.control import State
 from countermand.testing.waiting import until
+from order_desk.testing import WorldUnderTest
+from order_desk.world.control import State
 from tests.support.commands import CommandResult, Commands, Running
 from tests.support.sagas.planned_orders import EFFECTS
 
@@ -140,8 +140,9 @@ async def test_without_a_default_model_the_command_says_how_to_choose_one(tmp_pa
         tmp_path / "state",
         {"COUNTERMAND_TOOLS": "tests.support.providers.custom_pack:TOOLS", "PYTHONPATH": str(Path.cwd())},
     )
+    (tmp_path / "team.yaml").write_text("agents: [{name: clerk, instructions: Spend., tools: [spend]}]")
 
-    ran = await commands.run("chat", "-m", "hello")
+    ran = await commands.run("chat", "--team", "team.yaml", "-m", "hello")
 
     assert (ran.code, ran.out) == (2, "")
     assert ran.err == (

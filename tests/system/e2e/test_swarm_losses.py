@@ -11,10 +11,10 @@ from countermand import SagaState
 from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.client import NoSuchSwarm, SwarmUnresponsive
 from countermand.agents.swarm.report import LineReport
-from countermand.demo.testing import WorldUnderTest
 from countermand.runtime.client import connect
 from countermand.saga.model.idempotency_keys import without_execution
 from countermand.testing.waiting import until
+from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands, Running
 from tests.support.toolset import SHARED
 
@@ -41,7 +41,9 @@ def orders(count: int) -> str:
 
 
 async def result_of(world: WorldUnderTest, batch: str, out: str) -> BatchResult:
-    lines = [LineReport.model_validate_json(line) for line in out.splitlines()]
+    *printed, summary = out.splitlines()
+    assert json.loads(summary)["failures"]
+    lines = [LineReport.model_validate_json(line) for line in printed]
     state = await world.state()
     return BatchResult(
         states={line.id: line.saga.state for line in lines},
