@@ -117,8 +117,9 @@ lint: $(DEV) ## check rules and format with ruff
 types: $(DEV) ## check types with basedpyright
 	$(BIN)/basedpyright
 
-contracts: $(DEV) ## check which packages may import which
+contracts: $(DEV) ## check which packages may import which, and that the dependencies are those that the code imports
 	$(BIN)/lint-imports
+	$(BIN)/deptry .
 
 $(DOCS): requirements/docs.txt $(RUN)
 	@$(INSTALL) --require-hashes -r requirements/docs.txt

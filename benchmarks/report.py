@@ -49,6 +49,7 @@ FIGURES = (
     Figure("Your own graph: latency", "own_graph.py", "p50_ratio", 0.6),
     Figure("Your own graph: throughput", "own_graph.py", "throughput_ratio", 1.5),
     Figure("Your own graph in a swarm: throughput", "graph_swarm.py", "throughput_ratio", 1.3),
+    Figure("Guarding your own graph: time at the start", "startup.py", "import_ratio", 0.5),
     Figure("A plan: latency", "saga.py", "p50_ratio"),
     Figure("A plan: throughput", "saga.py", "throughput_ratio"),
     Figure("A team's swarm, instant model: throughput", "swarm.py", "throughput_ratio", 0.8),

@@ -22,7 +22,9 @@ def needs_extra(extra: str, feature: str) -> Generator[None]:
     try:
         yield
     except ImportError as error:
-        if (error.name or "countermand").startswith("countermand"):
+        # The command line's parser raises an error of its own from the original one.
+        original = error.__cause__ if isinstance(error.__cause__, ImportError) else error
+        if (original.name or "countermand").startswith("countermand"):
             raise
         raise ExtraMissing(extra, feature) from error
 

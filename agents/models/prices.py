@@ -1,7 +1,9 @@
 """The cost of model calls: by a file of your own, or by the list prices of the extra ``prices``."""
 
+import logging
 from collections.abc import Mapping
 from decimal import Decimal
+from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -9,6 +11,7 @@ import yaml
 from langchain_core.messages import AIMessage
 from pydantic import Field, TypeAdapter
 
+from countermand._extras import ExtraMissing
 from countermand._input_files import reading_file
 from countermand.agents.models.usage import MILLION, Currency, ModelCost, Usage
 from countermand.saga.model.errors import CountermandError
@@ -89,8 +92,16 @@ def _cost_at(price: ModelPrice, usage: Usage, written: int) -> ModelCost:
     return ModelCost(amount=amount / MILLION, currency=price.currency)
 
 
+@cache
+def _has_list_prices() -> bool:
+    found = find_spec("genai_prices") is not None
+    if not found:
+        logging.getLogger(__name__).warning("%s", ExtraMissing("prices", "showing the cost of model calls"))
+    return found
+
+
 def _list_cost(model: str, usage: Usage, written: int) -> ModelCost | None:
-    if find_spec("genai_prices") is None:
+    if not _has_list_prices():
         return None
     import genai_prices  # noqa: PLC0415 - an optional dependency
 

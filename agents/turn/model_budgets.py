@@ -66,7 +66,10 @@ class BudgetKeeper:
         for budget in (self.budgets.session, self.budgets.day):
             if used.tokens and budget.money is not None and budget.money.currency not in money:
                 currency = budget.money.currency.upper()
-                why = f"{model} has no price in {currency}, which a budget needs: add it to COUNTERMAND_MODEL_PRICES"
+                why = (
+                    f"{model} has no price in {currency}, which a budget needs: add it to COUNTERMAND_MODEL_PRICES "
+                    "(list prices need the extra 'prices')"
+                )
                 raise SagaFailed(Cause(kind=CauseKind.INVALID, message=why))
         if self.budgets.session != Budget():
             self.in_session = self.in_session.plus(used)

@@ -9,7 +9,7 @@ import signal
 import sys
 import traceback
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from difflib import get_close_matches
 from errno import EPIPE
 from importlib.metadata import entry_points, version
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, cast
 from cyclopts import App, CycloptsError, Group, Parameter, UnknownCommandError, UnusedCliTokensError
 
 from countermand._env_file import load_env_file
-from countermand._extras import install_command
+from countermand._extras import ExtraMissing, needs_extra
 from countermand.cli.options.secrets_folder import load_secrets
 from countermand.cli.terminal import interruption
 from countermand.cli.terminal.console import BROKEN_PIPE, ERROR, EXIT_CODES, USAGE, CommandError, stderr
@@ -58,6 +58,9 @@ _GROUPS = {
     for group in [Group.create_ordered(title)]
     for name in names.split()
 }
+_EXTRAS = {"web": "web", "codec": "web", "cache": "mcp"}
+"""The extra that a command needs, if any."""
+
 # The help texts are here so that the overview does not import the commands.
 for _place, _help in (
     (
@@ -247,7 +250,7 @@ def run(arguments: list[str] | None = None, *, ready: Callable[[], None] = lambd
         check_environment(os.environ)
         load_env_file()
         load_secrets(os.environ)  # .env may name the folder
-        command, bound, _ = app.parse_args(given, exit_on_error=False, print_error=False)
+        command, bound = _parse(given)
         ready()
         code = _run(command, bound)
         sys.stdout.flush()
@@ -258,6 +261,14 @@ def run(arguments: list[str] | None = None, *, ready: Callable[[], None] = lambd
     except Exception as error:  # noqa: BLE001 - a bug is reported in one line, too
         return _fail(*_describe(error))
     return code if isinstance(code, int) else 0
+
+
+def _parse(given: list[str]) -> tuple[Callable[..., object], BoundArguments]:
+    """Import the command that the arguments name, and bind them."""
+    extra = _EXTRAS.get(given[0]) if given else None
+    with needs_extra(extra, f"'countermand {given[0]}'") if extra else nullcontext():
+        command, bound, _ = app.parse_args(given, exit_on_error=False, print_error=False)
+    return command, bound
 
 
 def _run(command: Callable[..., object], bound: BoundArguments) -> object:
@@ -276,10 +287,6 @@ def _output_failed(error: OutputBroken) -> int:
     return BROKEN_PIPE if error.errno == EPIPE else _fail(ERROR, f"standard output: {error.strerror}")
 
 
-_EMBEDDED = frozenset({"fastapi", "starlette", "uvicorn"})
-"""The modules of the extra ``embedded``."""
-
-
 def _describe(error: Exception) -> tuple[int, *tuple[str, ...]]:
     """The exit code and the messages for an exception."""
     if isinstance(error, CycloptsError | CommandError):
@@ -293,7 +300,7 @@ def _describe(error: Exception) -> tuple[int, *tuple[str, ...]]:
     from countermand.settings import SettingsInvalid  # noqa: PLC0415
 
     error = unwrapped(error)
-    if isinstance(error, CountermandError):
+    if isinstance(error, CountermandError | ExtraMissing):
         return (USAGE, *error.problems) if isinstance(error, SettingsInvalid) else (ERROR, str(error))
     if isinstance(error, OSError) and error.strerror:
         return ERROR, f"{error.filename or 'input or output'}: {error.strerror}"
@@ -303,11 +310,7 @@ def _describe(error: Exception) -> tuple[int, *tuple[str, ...]]:
         return USAGE, _describe_invalid_value(error.errors()[0])
     if debugging():
         traceback.print_exception(error)
-    if isinstance(error, ModuleNotFoundError) and error.name in _EMBEDDED:
-        message = f"{error.name} is not installed: {install_command('embedded')}"
-    else:
-        message = f"{type(error).__name__}: {as_one_line(error)} (this is a bug; set {DEBUG}=1 to see the traceback)"
-    return ERROR, message
+    return ERROR, f"{type(error).__name__}: {as_one_line(error)} (this is a bug; set {DEBUG}=1 to see the traceback)"
 
 
 def _describe_usage(error: CycloptsError | CommandError) -> str:

@@ -2,4 +2,4 @@
 
 from countermand._lazy import exports
 
-__getattr__, __all__ = exports(__name__)  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi
+__getattr__, __all__ = exports(__name__, extra="telemetry")  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi

@@ -12,7 +12,8 @@ import pytest
         ("countermand", {"temporalio", "langgraph", "langchain_core", "sqlalchemy", "cryptography"}),
         ("countermand.saga.planned", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
         ("countermand.tools.decorator", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
-        ("countermand.runtime.plugin", {"fastmcp", "mcp", "mcp_types"}),
+        ("countermand.application.front_door", {"sqlalchemy", "cryptography", "redis"}),
+        ("countermand.runtime.serving", {"apprise", "fastmcp", "genai_prices", "pydantic_monty", "starlette"}),
     ],
 )
 def test_an_import_does_not_load_unneeded_packages(imported: str, absent: set[str]) -> None:

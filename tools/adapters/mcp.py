@@ -5,15 +5,12 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
-from typing import Literal
+from typing import TYPE_CHECKING, Literal
 
-from fastmcp import Client
-from fastmcp.client.transports import ClientTransport, infer_transport
-from mcp.types import TextContent
-from mcp.types import Tool as McpTool
 from pydantic import TypeAdapter
 from typing_extensions import Unpack
 
+from countermand._extras import ExtraMissing, needs_extra
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import JSON_OBJECT, JsonObject
@@ -28,6 +25,11 @@ from countermand.tools.adapters.external_tools import (
     adapt,
 )
 from countermand.tools.options import Cost, Execution, Guarantees, ToolOptions
+
+if TYPE_CHECKING:
+    from fastmcp import Client
+    from fastmcp.client.transports import ClientTransport
+    from mcp.types import Tool as McpTool
 
 _NAMES = TypeAdapter(list[str])
 _LIST_TIMEOUT = timedelta(seconds=20)
@@ -47,6 +49,8 @@ def from_mcp(
     **options: Unpack[ToolOptions],
 ) -> Tool[Args, ExternalResult]:
     """Declare a tool of an MCP server. Connects to the server immediately to read the schemas of its tools.
+
+    It needs the extra ``mcp``. Tools that ``langchain-mcp-adapters`` has loaded don't: decorate them like any other.
 
     Args:
         server: The server's URL, or the path of its program, as ``fastmcp.Client`` accepts it.
@@ -93,16 +97,20 @@ def from_mcp(
     )
 
 
-def _client(server: str) -> Client[ClientTransport]:
+def _client(server: str) -> "Client[ClientTransport]":
     """A client for a server's URL, or for the path of its program."""
+    with needs_extra("mcp", "from_mcp"):
+        from fastmcp import Client  # noqa: PLC0415
+        from fastmcp.client.transports import ClientTransport, infer_transport  # noqa: PLC0415
+
     return Client[ClientTransport](infer_transport(server if "://" in server else Path(server)))
 
 
 @cache
-def _list_tools(server: str) -> dict[str, McpTool]:
+def _list_tools(server: str) -> "dict[str, McpTool]":
     """The server's tools by name. Cached, because a pack declares many tools of a server that takes long to start."""
 
-    async def ask() -> list[McpTool]:
+    async def ask() -> "list[McpTool]":
         async with asyncio.timeout(_LIST_TIMEOUT.total_seconds()), _client(server) as client:
             return await client.list_tools()
 
@@ -110,16 +118,18 @@ def _list_tools(server: str) -> dict[str, McpTool]:
     with ThreadPoolExecutor(max_workers=1) as thread:
         try:
             return {tool.name: tool for tool in thread.submit(asyncio.run, ask()).result()}
+        except ExtraMissing:
+            raise
         except Exception as error:
             # A transport can raise anything; without the schemas the tool cannot be checked.
             raise ToolDeclarationError(f"could not list the tools of the MCP server {server}: {error}") from error
 
 
-def _external_tool(server: str, client: Client[ClientTransport], tool: McpTool, timeout: timedelta) -> ExternalTool:
+def _external_tool(server: str, client: "Client[ClientTransport]", tool: "McpTool", timeout: timedelta) -> ExternalTool:
     async def call(args: JsonObject) -> JsonObject:
         async with client:
             result = await client.call_tool(tool.name, args, timeout=timeout, raise_on_error=False)
-        text = "\n".join(block.text for block in result.content if isinstance(block, TextContent))
+        text = "\n".join(block.text for block in result.content if block.type == "text")
         if result.is_error:
             raise ExternalToolError(text or f"an error without a message: {result.structured_content or 'no details'}")
         return {"result": text} if result.structured_content is None else result.structured_content

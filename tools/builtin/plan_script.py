@@ -10,6 +10,7 @@ from pydantic import Field
 from pydantic.json_schema import SkipJsonSchema
 from temporalio import activity
 
+from countermand._extras import needs_extra
 from countermand.saga.model.types import Frozen, JsonObject, StepContext
 from countermand.tools.decorator import read_only
 from countermand.tools.scripts.progress import AnsweredCall, ScriptProgress
@@ -57,6 +58,7 @@ class Continuation(Frozen):
 async def continue_script(given: Continuation) -> ScriptProgress:
     """Run a script up to the call that follows the answered ones."""
     # Loaded here, since clients and workflows import this module too.
-    from countermand.tools.scripts.interpreter import run_to_next_call  # noqa: PLC0415
+    with needs_extra("scripts", "run_plan_script"):
+        from countermand.tools.scripts.interpreter import run_to_next_call  # noqa: PLC0415
 
     return await asyncio.to_thread(run_to_next_call, given.script, given.answered)

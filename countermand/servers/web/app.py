@@ -1,8 +1,6 @@
 """The page's application: every address, with its rule."""
 
 import mimetypes
-from collections.abc import Iterator
-from importlib.util import find_spec
 from pathlib import Path
 
 from pydantic import JsonValue
@@ -17,8 +15,8 @@ from countermand.runtime.callback_urls import CALLBACKS
 from countermand.saga.model.types import ANONYMOUS, Effect
 from countermand.saga.records.lines import Search
 from countermand.servers.access.users import GRANTS, Permission
-from countermand.servers.web import actions, audit, callbacks, events, faults, orders, sign_in, uploads
-from countermand.servers.web.endpoints import Endpoint, OfSaga, Unread, guarded, public
+from countermand.servers.web import actions, agui, audit, callbacks, events, faults, orders, sign_in, uploads
+from countermand.servers.web.endpoints import OfSaga, Unread, guarded, public
 from countermand.servers.web.same_origin import SameOrigin
 from countermand.servers.web.site import Call, Site
 
@@ -65,14 +63,6 @@ async def _me(call: Call, _given: Unread) -> JsonValue:
     }
 
 
-def _agui() -> Iterator[Endpoint]:
-    """AG-UI is served if its package is installed."""
-    if find_spec("ag_ui"):
-        from countermand.servers.web import agui  # noqa: PLC0415 - an optional package
-
-        yield guarded("POST /agui", Permission.CHAT, agui.RunAgentInput, agui.run_agent)
-
-
 ENDPOINTS = (
     guarded("GET /api/me", Permission.VIEW, Unread, _me),
     guarded("GET /api/live", Permission.VIEW, Unread, events.stream),
@@ -88,7 +78,7 @@ ENDPOINTS = (
     guarded("POST /api/batches/check", Permission.OPERATE, uploads.Upload, uploads.check, max_bytes=uploads.MAX_BYTES),
     guarded("POST /api/batches", Permission.OPERATE, uploads.Upload, uploads.start, max_bytes=uploads.MAX_BYTES),
     guarded("POST /api/faults", Permission.OPERATE, faults.Switch, faults.switch),
-    *_agui(),
+    guarded("POST /agui", Permission.CHAT, agui.RunAgentInput, agui.run_agent),
     public(f"POST {CALLBACKS}{{token}}", callbacks.callback),
     public("POST /webhooks/stripe", callbacks.stripe_webhook),
     public("GET /api/login", sign_in.methods),

@@ -6,4 +6,4 @@ names are for tools of your own, for example with arguments that come from your 
 
 from countermand._lazy import exports
 
-__getattr__, __all__ = exports(__name__)  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi
+__getattr__, __all__ = exports(__name__, extra="stripe")  # pyright: ignore[reportUnsupportedDunderAll] - see __init__.pyi
