@@ -156,11 +156,12 @@ def _trial_run() -> bool:
         interrupt(state)
         seen.append((task.answer_count, task.next_question()))
 
-    saver, builder = InMemorySaver(), StateGraph(MessagesState).add_node(node).add_node(ToolNode([]))
-    graph: Any = builder.add_edge(START, "node").compile(saver)
+    builder = StateGraph(MessagesState).add_node(node).add_node(ToolNode([]))
+    graph: Any = builder.add_edge(START, "node").compile(InMemorySaver())
     with tracing_context(enabled=False):
         for given in ({"messages": []}, Command(resume=True)):
             graph.invoke(given, {"configurable": {"thread_id": "trial"}})
-    task_id = seen[0][0]
+    # With LANGGRAPH_STRICT_MSGPACK, a graph has a copy of the checkpointer that it was given.
+    task_id, saver = seen[0][0], graph.checkpointer
     expected = [(task_id, False, False, 0, saver), (task_id, True, False, 0, saver), (1, 1)]
     return seen == expected and not (handles_tool_errors(graph, "tools") or is_error_handler(graph, "node"))

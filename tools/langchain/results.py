@@ -4,22 +4,31 @@ import ast
 import base64
 import dataclasses
 import json
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from typing import Any, cast
+from enum import Enum
+from typing import Any, cast, get_args, get_origin, get_type_hints
 
+from langchain_core.documents import Document
 from langchain_core.load import Serializable
+from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage, ToolMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
+from langgraph.types import Command, Send
 from pydantic import BaseModel, JsonValue, PydanticUserError, RootModel, TypeAdapter
 from pydantic_core import to_json
-from typing_extensions import override
+from typing_extensions import is_typeddict, override
 
-from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.tools.adapters.external_tools import ExternalResult
 from countermand.tools.results import Results
 
-_WRAPPED, _LITERAL = "result", "literal"
+_WRAPPED, _LITERAL, _PACKED = "result", "literal", "msgpack"
+
+_ALWAYS_RESTORED = (AIMessage, Command, Document, HumanMessage, RemoveMessage, Send, SystemMessage, ToolMessage)
+"""In addition to the standard library's values that LangGraph considers safe, such as dates, decimals and sets."""
 
 
 def results_for(annotation: object) -> Results:
@@ -34,14 +43,18 @@ def results_for(annotation: object) -> Results:
 
 
 class AnyResults(Results):
-    """Keeps a value as JSON; where that loses its types, also in the format of LangGraph's checkpoints."""
+    """Keeps a value as JSON; where that loses its types, also in the format of LangGraph's checkpoints.
+
+    That format names the classes to call, and a recorded value may be forged. So it can only choose among the classes
+    of the return annotation, those that the tool has returned in this process, and a fixed list.
+    """
 
     def __init__(self, annotation: object) -> None:
         super().__init__(ExternalResult)
         self.fields = set(getattr(annotation, "__required_keys__", ()))
         if dataclasses.is_dataclass(annotation):
             self.fields = {field.name for field in dataclasses.fields(annotation)}
-        self._serializer = JsonPlusSerializer()
+        self._classes = {_name_of(known): known for known in (*_ALWAYS_RESTORED, *_declared_classes(annotation))}
         self._adapter: TypeAdapter[Any] = TypeAdapter(Any)
         with suppress(PydanticUserError):
             self._adapter = TypeAdapter(cast("Any", annotation))
@@ -61,8 +74,11 @@ class AnyResults(Results):
                 return ExternalResult.model_validate(fields)
         exact = None
         with suppress(TypeError, ValueError):
-            kind, packed = self._serializer.dumps_typed(value)
-            exact = [kind, base64.b64encode(packed).decode()]
+            # In a list, every value is packed in the same way.
+            _, packed = JsonPlusSerializer().dumps_typed([value])
+            classes = {_name_of(returned): returned for returned in _classes_in(value)}
+            self._classes = self._classes | classes
+            exact = [_PACKED, base64.b64encode(packed).decode(), *sorted(classes)]
         # That format turns tuples, such as rows, into lists.
         with suppress(Exception):
             exact = [_LITERAL, ascii(value)] if ast.literal_eval(ascii(value)) == value else exact
@@ -75,13 +91,69 @@ class AnyResults(Results):
             return self._from_json(fields)
         if fields[EXACT_VALUE] is None:
             raise ToolRefused("the call's result could not be recorded: return JSON, a dataclass or a pydantic model")
-        kind, packed = fields[EXACT_VALUE]
+        kind, packed, *needed = fields[EXACT_VALUE]
         if kind == _LITERAL:
             return ast.literal_eval(packed)
-        return self._serializer.loads_typed((kind, base64.b64decode(packed)))
+        if unknown := sorted(set(needed) - self._classes.keys()):
+            # An undo is retried: the process that made the call, or a later deployment, may know the class.
+            raise ToolUnavailable(f"the call's result contains a {unknown[0]}: add it to the tool's return type")
+        serializer = JsonPlusSerializer(allowed_msgpack_modules=[*self._classes.values()])
+        (value,) = serializer.loads_typed((_PACKED, base64.b64decode(packed)))
+        return value
 
     def _from_json(self, fields: JsonObject) -> object:
         return self._adapter.validate_json(json.dumps(fields[_WRAPPED] if fields.keys() == {_WRAPPED} else fields))
+
+
+def _name_of(known: type) -> str:
+    return f"{known.__module__}.{known.__name__}"
+
+
+def _declared_classes(annotation: object) -> set[type]:
+    """The records and enumerations in an annotation, also those in the fields of others."""
+    classes: set[type] = set()
+    hints = [annotation]
+    while hints:
+        hint = hints.pop()
+        # A ``Literal`` has members of enumerations as its arguments.
+        hints += [type(hint)] if isinstance(hint, Enum) else get_args(hint)
+        origin = get_origin(hint) or hint
+        if isinstance(origin, type) and origin not in classes and (_is_restored(origin) or is_typeddict(origin)):
+            classes.add(origin)
+            hints += _hints_of_fields(origin)
+    return classes
+
+
+def _hints_of_fields(record: type) -> list[object]:
+    if issubclass(record, BaseModel):
+        return [field.annotation for field in record.model_fields.values()]
+    try:
+        return [*get_type_hints(record).values()]
+    except NameError:
+        # They name something that is imported only for type checkers.
+        return []
+
+
+def _classes_in(value: object) -> Iterator[type]:
+    """The records and enumerations in a value."""
+    if _is_restored(type(value)):
+        yield type(value)
+    parts: Iterable[object] = ()
+    if isinstance(value, Mapping):
+        parts = [*cast("Mapping[object, object]", value).items()]
+    elif isinstance(value, list | tuple | set | frozenset | deque | BaseModel):
+        parts = cast("Iterable[object]", value)
+    elif dataclasses.is_dataclass(value):
+        parts = [getattr(value, field.name) for field in dataclasses.fields(value)]
+    elif isinstance(value, Send):
+        parts = [value.arg]
+    for part in parts:
+        yield from _classes_in(part)
+
+
+def _is_restored(kind: type) -> bool:
+    """Whether LangGraph's format calls this class: a model, an enumeration, a dataclass or a named tuple."""
+    return issubclass(kind, BaseModel | Enum) or dataclasses.is_dataclass(kind) or hasattr(kind, "_asdict")
 
 
 def as_json(value: object) -> JsonValue:

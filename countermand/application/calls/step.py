@@ -22,7 +22,7 @@ from countermand.application.engine.waiting import Mode
 from countermand.saga.driven.application import CallDetails
 from countermand.saga.driven.described import AnyObject, describe
 from countermand.saga.driven.messages import CallRequest, Reply
-from countermand.saga.model.errors import CountermandError, PolicyRefused, ToolRefused
+from countermand.saga.model.errors import CountermandError, PolicyRefused, ToolError, ToolRefused
 from countermand.saga.model.pending import Pending, Queued
 from countermand.saga.model.reports import ApprovalRequest, SagaState
 from countermand.saga.model.sizes import json_bytes, over_limit
@@ -118,7 +118,14 @@ class StepCall:
                     f"another run of this thread has committed saga {transaction.remote.id}"
                 )
             transaction.check_open()
-        return self._refusal(reply) if reply.result is None else self._result(reply.result)
+        if reply.result is None:
+            return self._refusal(reply)
+        try:
+            return self._result(reply.result)
+        except ToolError as error:
+            # The call had its effect. A graph that handles this error would take it for failed, and make another.
+            transaction.failure = transaction.failure or error
+            raise
 
     async def _decide(self, entry: Entry) -> Reply:
         """Send the call until it no longer waits for an approval, or for its provider."""

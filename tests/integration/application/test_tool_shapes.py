@@ -14,12 +14,13 @@ from langchain_core.messages import ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import BaseTool, StructuredTool, Tool, tool
 from langchain_core.utils.function_calling import convert_to_openai_tool
+from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.store.memory import InMemoryStore
-from langgraph.types import Command
+from langgraph.types import Command, interrupt
 from typing_extensions import override
 
-from countermand import Countermand, Frozen, SagaRolledBack, StepContext, compensable, for_graph
-from tests.support.own_graphs import GO, Scripted
+from countermand import Countermand, CountermandError, Frozen, SagaRolledBack, StepContext, compensable, for_graph
+from tests.support.own_graphs import GO, THREAD, Scripted, chain
 
 DAY = date(2030, 1, 1)
 
@@ -160,3 +161,28 @@ def test_a_tool_of_a_pack_works_in_a_graph(sagas: Countermand) -> None:
         agent.invoke(GO)
 
     assert list(held.values()) == [None]
+
+
+def test_a_recorded_result_that_can_not_be_restored_rolls_back_although_its_error_is_handled(
+    sagas: Countermand,
+) -> None:
+    held: list[str] = []
+
+    @compensable(undo=lambda what: held.remove(what))  # noqa: PLW0108 - an undo's parameters have names
+    def hold(what: str) -> object:
+        held.append(what)
+        return object()
+
+    def node(_state: object) -> None:
+        with suppress(CountermandError):
+            hold("seat")
+        interrupt("Go on?")
+
+    graph = chain(node, checkpointer=InMemorySaver())
+    with sagas.transaction():
+        graph.invoke(GO, THREAD)
+
+    with pytest.raises(SagaRolledBack), sagas.transaction():
+        graph.invoke(Command(resume=True), THREAD)
+
+    assert held == []

@@ -1,5 +1,9 @@
 """A LangGraph whose internals may differ is rejected before anything runs."""
 
+import os
+import subprocess
+import sys
+
 import pytest
 
 from countermand import CountermandError
@@ -15,3 +19,9 @@ def test_a_release_that_renames_a_key_is_rejected(monkeypatch: pytest.MonkeyPatc
 
     with pytest.raises(CountermandError, match="does not support"):
         check_supported()
+
+
+def test_the_strict_setting_for_checkpoints_is_supported() -> None:
+    program = "from countermand.application.langgraph_internals import check_supported; check_supported()"
+
+    subprocess.run([sys.executable, "-c", program], env={**os.environ, "LANGGRAPH_STRICT_MSGPACK": "true"}, check=True)
