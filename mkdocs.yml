@@ -70,6 +70,7 @@ nav:
       - docs/concepts/rivals.md
       - docs/concepts/performance.md
   - Reference:
+      - docs/reference/install.md
       - docs/reference/api.md
       - docs/reference/cli.md
       - docs/reference/settings.md
