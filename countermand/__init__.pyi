@@ -86,7 +86,6 @@ from countermand.tools.decorator import Decorator as Decorator
 from countermand.tools.decorator import compensable as compensable
 from countermand.tools.decorator import irreversible as irreversible
 from countermand.tools.decorator import read_only as read_only
-from countermand.tools.langchain.declaring import for_graph as for_graph
 from countermand.tools.langchain.saga_tool import SagaTool as SagaTool
 from countermand.tools.options import Cost as Cost
 from countermand.tools.options import Execution as Execution

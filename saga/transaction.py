@@ -4,9 +4,8 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
-from typing import TypeVar, cast
+from typing import cast
 
-from pydantic import BaseModel
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError, is_cancelled_exception
 
@@ -15,15 +14,12 @@ from countermand.saga.model.errors import PolicyRefused, SagaFailed, SagaRolledB
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import ArgsT, Declared, ResultT
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal, SagaOptions
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.calls import Admitted, Caller, Consent
 from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.session import SessionState
-
-ArgsT = TypeVar("ArgsT", bound=BaseModel)
-ResultT = TypeVar("ResultT", bound=BaseModel)
 
 STATUS = "countermand.status"
 """The query that returns a saga's report."""
@@ -51,7 +47,7 @@ class Saga:
 
     async def run(
         self,
-        tool: Tool[ArgsT, ResultT],
+        tool: Declared[ArgsT, ResultT],
         args: ArgsT | JsonObject,
         *,
         agent: str | None = None,
@@ -79,7 +75,7 @@ class Saga:
         """
 
         async def admit() -> Admitted:
-            call = await self._guard.prepare(tool, args, Caller(agent))
+            call = await self._guard.prepare(tool.declaration, args, Caller(agent))
             return self._guard.admit(call, consent=Consent.waiver(waive_approval))
 
         return cast("ResultT", await self._guard.call(admit))

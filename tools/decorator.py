@@ -9,7 +9,7 @@ from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
 from countermand.saga.model.pending import Pending
-from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
+from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.callbacks import Declaration, complete
 from countermand.tools.functions import Function, call_function, hints_of
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
     from countermand.tools.langchain.saga_tool import SagaTool
 
+_Typed = Callable[[StepContext, ArgsT], Awaitable[ResultT | Pending] | ResultT | Pending]
+
 
 class Decorator:
     """Applies a declaration to a LangChain tool or a function."""
@@ -30,26 +32,27 @@ class Decorator:
         self._declared = declared
 
     @overload
-    def __call__(
-        self, target: Callable[[StepContext, ArgsT], Awaitable[ResultT | Pending] | ResultT | Pending], /
-    ) -> Tool[ArgsT, ResultT]: ...  # pyright: ignore[reportOverlappingOverload]
+    def __call__(self, target: _Typed[ArgsT, ResultT], /) -> "SagaTool[ArgsT, ResultT]": ...
     @overload
     def __call__(self, target: "BaseTool | Function", /) -> "SagaTool": ...
-    def __call__(self, target: "BaseTool | Function", /) -> "AnyTool | SagaTool":
+    def __call__(self, target: "BaseTool | Function", /) -> "SagaTool":
         """Declare the tool. Raises ``ToolDeclarationError``."""
+        from countermand.tools.langchain import declaring  # noqa: PLC0415 - loading LangChain takes a second
+
         if inspect.isroutine(target):
             hints = hints_of(target)
             match [hints.get(name) for name in inspect.signature(target).parameters]:
                 case [context, type() as args] if context is StepContext and issubclass(args, BaseModel):
-                    return self._over_models(target, args, result_type(hints.get("return")))
+                    return declaring.declare_typed(self.define(target))
                 case _:
                     pass
-        from countermand.tools.langchain.declaring import declare  # noqa: PLC0415 - loading LangChain takes a second
+        return declaring.declare(target, self._declared)
 
-        return declare(target, self._declared)
-
-    def _over_models(self, function: Function, args: type[BaseModel], result: object) -> AnyTool:
-        name, refusals = function.__name__, self._declared.refusals or ()
+    def define(self, function: _Typed[ArgsT, ResultT]) -> Tool[ArgsT, ResultT]:
+        """Only the ``Tool`` of a function over models, without loading LangChain. Raises ``ToolDeclarationError``."""
+        name, refusals, hints = function.__name__, self._declared.refusals or (), hints_of(function)
+        args = cast("type[ArgsT]", hints[list(inspect.signature(function).parameters)[1]])
+        result = result_type(hints.get("return"))
         if not (isinstance(result, type) and issubclass(result, BaseModel)):
             raise ToolDeclarationError(
                 f"tool {name!r}: its result must be annotated with a pydantic model, not {result!r}"
@@ -85,8 +88,8 @@ def compensable(
 
     It decorates a LangChain tool or a plain function, sync or async, and returns a LangChain tool. A parameter named
     ``idempotency_key`` gets the step's key, and one of type ``StepContext`` its context; the model sees neither. A
-    function ``(call: StepContext, args: Model) -> Model`` becomes a typed ``Tool``, which does not load LangChain. A
-    ``Toolset`` takes both. A call, an undo and a probe return ``Pending`` while their provider has not finished.
+    function ``(call: StepContext, args: Model) -> Model`` keeps its types for ``Saga.run``, and runs on the worker.
+    A call, an undo and a probe return ``Pending`` while their provider has not finished.
 
     Args:
         undo: Undoes a call, and raises if it can't. It may be repeated, and may run in another process. Its parameters
@@ -196,9 +199,7 @@ def irreversible(
 
 
 @overload
-def read_only(
-    target: Callable[[StepContext, ArgsT], Awaitable[ResultT | Pending] | ResultT | Pending], /
-) -> Tool[ArgsT, ResultT]: ...  # pyright: ignore[reportOverlappingOverload]
+def read_only(target: _Typed[ArgsT, ResultT], /) -> "SagaTool[ArgsT, ResultT]": ...
 @overload
 def read_only(target: "BaseTool | Function", /) -> "SagaTool": ...
 @overload

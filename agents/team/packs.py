@@ -10,7 +10,7 @@ from countermand.agents.team.definition import ChatModel, Team
 from countermand.agents.team.simulator import Simulator
 from countermand.saga.model.errors import CountermandError, ToolDeclarationError
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.tool import AnyTool, Declared
+from countermand.saga.model.tool import Declared
 from countermand.saga.model.toolset import Lifespan, Toolset
 from countermand.saga.model.types import Frozen
 
@@ -62,7 +62,7 @@ class Pack(Toolset):
 
     def __init__(
         self,
-        *members: AnyTool | Declared | Toolset,
+        *members: Declared | Toolset,
         lifespan: Lifespan | None = None,
         teams: Mapping[str, Team] | None = None,
         batch_record: type[BatchRecord] | None = None,

@@ -34,7 +34,7 @@ from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.tool import AnyTool, Declared
+from countermand.saga.model.tool import Declared
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.recovery.revoke import revoke as revoke_saga
@@ -72,7 +72,7 @@ class Countermand:
 
     def __init__(
         self,
-        *tools: AnyTool | Declared | Toolset,
+        *tools: Declared | Toolset,
         name: str | None = None,
         lease: timedelta = timedelta(seconds=30),
         resume_within: timedelta = timedelta(days=1),

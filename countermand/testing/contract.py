@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from typing_extensions import override
 
 from countermand.saga.model.errors import ToolError, ToolUnavailable
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import Declared, Tool
 from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
 from countermand.testing.finishing import finish_call, poll
 
@@ -108,7 +108,7 @@ class Finding(Frozen):
 
 
 async def check_tool(
-    tool: Tool[ArgsT, ResultT], sample: Callable[[], Awaitable[ArgsT]], downstream: Downstream
+    tool: Declared[ArgsT, ResultT], sample: Callable[[], Awaitable[ArgsT]], downstream: Downstream
 ) -> list[Finding]:
     """Call a tool in every way a saga may call it, and compare with the downstream's ledger.
 
@@ -124,6 +124,7 @@ async def check_tool(
 
         assert await check_tool(lend_book, new_loan, DatabaseUnderTest(LIBRARY)) == []
     """
+    tool = tool.declaration
     findings: list[Finding] = []
     scenarios: list[Callable[[_Case[ArgsT, ResultT]], Awaitable[None]]] = [_read]
     if tool.effect is not Effect.READ:

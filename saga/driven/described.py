@@ -11,10 +11,11 @@ from countermand.saga.policy.approvals import describe_undo
 
 AnyObject = RootModel[JsonObject]
 
+_OF_MODELS = {"args", "result", "description", "money"}
+"""A described tool has no models, and ``money`` needs a field of the result's."""
+
 # Functions are the fields that a tool's repr leaves out.
-_DATA = [
-    field for field in fields(Tool) if field.repr and field.init and field.name not in {"args", "result", "description"}
-]
+_DATA = [field for field in fields(Tool) if field.repr and field.init and field.name not in _OF_MODELS]
 _ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in _DATA}
 
 

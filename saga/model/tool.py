@@ -4,9 +4,10 @@ import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any, Generic, Literal, Protocol, TypeAlias, TypeVar
+from typing import Any, Generic, Literal, Protocol, Self, TypeAlias
 
 from pydantic import BaseModel
+from typing_extensions import TypeVar
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.listed_effects import ListedEffect
@@ -16,8 +17,8 @@ from countermand.saga.model.retries import FORWARD_POLICY, LOCK_TIMEOUT, UNDO_PO
 from countermand.saga.model.sizes import MAX_BYTES, STORED_MAX_BYTES
 from countermand.saga.model.types import Effect, Principal, Probed, StepContext, Undone
 
-ArgsT = TypeVar("ArgsT", bound=BaseModel)
-ResultT = TypeVar("ResultT", bound=BaseModel)
+ArgsT = TypeVar("ArgsT", bound=BaseModel, default=Any)
+ResultT = TypeVar("ResultT", bound=BaseModel, default=Any)
 
 Approval = Literal["never", "always", "irreversible"]
 OnFailure = Literal["rollback", "continue"]
@@ -33,7 +34,7 @@ def _running_module() -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Tool(Generic[ArgsT, ResultT]):
-    """A named operation that an agent may call; made by ``@compensable`` and its counterparts, which check it.
+    """A named operation that an agent may call, as a saga runs it: the ``declaration`` of a declared tool.
 
     The attributes not listed here are its options: see ``Cost``, ``Guarantees`` and ``ToolOptions``.
 
@@ -62,7 +63,7 @@ class Tool(Generic[ArgsT, ResultT]):
 
     Example::
 
-        tool = Toolset(book_flight)["book_flight"]
+        tool = book_flight.declaration
         print(tool.effect, tool.undo_name)
     """
 
@@ -130,6 +131,11 @@ class Tool(Generic[ArgsT, ResultT]):
             )
 
     @property
+    def declaration(self) -> Self:
+        """Itself, so that it is accepted wherever a declared tool is."""
+        return self
+
+    @property
     def repeatable(self) -> bool:
         """Whether another attempt can't cause a second effect. A probe is not enough: the first may land after it."""
         return self.idempotent or self.effect is Effect.READ
@@ -158,8 +164,8 @@ class Tool(Generic[ArgsT, ResultT]):
 AnyTool: TypeAlias = Tool[Any, Any]
 
 
-class Declared(Protocol):
-    """A tool of another library that was declared with ``@compensable`` or one of its counterparts.
+class Declared(Protocol[ArgsT, ResultT]):
+    """A tool that was declared with ``@compensable`` or one of its counterparts, or its ``declaration``.
 
     Example::
 
@@ -168,6 +174,6 @@ class Declared(Protocol):
     """
 
     @property
-    def declaration(self) -> AnyTool:
+    def declaration(self) -> Tool[ArgsT, ResultT]:
         """The tool as a saga runs it."""
         ...

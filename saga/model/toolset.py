@@ -3,6 +3,8 @@
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from contextvars import ContextVar
+from typing import Any
+from weakref import WeakValueDictionary
 
 from typing_extensions import override
 
@@ -13,6 +15,12 @@ from countermand.saga.model.tool import AnyTool, Declared, Tool
 Lifespan = Callable[[], AbstractAsyncContextManager[object]]
 
 _entered: ContextVar[tuple[Lifespan, ...]] = ContextVar("lifespans", default=())
+_with_lifespan = WeakValueDictionary[int, AnyTool]()
+
+
+def has_lifespan(tool: AnyTool) -> bool:
+    """Whether a tool is in a toolset with a lifespan, so that it may need connections."""
+    return id(tool) in _with_lifespan
 
 
 class Toolset(Mapping[str, AnyTool]):
@@ -35,17 +43,19 @@ class Toolset(Mapping[str, AnyTool]):
 
     def __init__(
         self,
-        *members: "AnyTool | Declared | Toolset",
+        *members: "Declared | Toolset",
         lifespan: Lifespan | None = None,
         recorded: Callable[[str], AnyTool | None] | None = None,
     ) -> None:
         self._finders = [recorded] if recorded else []
         self._tools: dict[str, AnyTool] = {}
+        self._declared: dict[str, Declared] = {}
         self._lifespans: list[Lifespan] = []
         for member in members:
             self._add(member)
         if lifespan is not None:
             self._lifespans.append(lifespan)
+            _with_lifespan.update({id(tool): tool for tool in self.values()})
         for tool in self.values():
             # Both are types of activities: the undo would run the other tool.
             if tool.undo_name in self._tools:
@@ -53,17 +63,23 @@ class Toolset(Mapping[str, AnyTool]):
                     f"tool {tool.name!r}: its undo {tool.undo_name!r} has the name of a tool: rename one"
                 )
 
-    def _add(self, member: "AnyTool | Declared | Toolset") -> None:
-        member = getattr(member, "declaration", member)
+    def _add(self, member: "Declared | Toolset") -> None:
         if isinstance(member, Toolset):
             self._lifespans += member._lifespans  # noqa: SLF001 - of the same class
             self._finders += member._finders  # noqa: SLF001
-            for tool in member.values():
-                self._add(tool)
-        elif not isinstance(member, Tool):
+            for declared in member.declared:
+                self._add(declared)
+        elif not isinstance(getattr(member, "declaration", None), Tool):
             raise ToolDeclarationError(f"{member!r:.80} is not a tool: use @compensable, @irreversible or @read_only")
-        elif self._tools.setdefault(member.name, member) is not member:
-            raise ToolDeclarationError(f"two different tools are named {member.name!r}: rename one, or leave it out")
+        elif self._tools.setdefault(name := member.declaration.name, member.declaration) is not member.declaration:
+            raise ToolDeclarationError(f"two different tools are named {name!r}: rename one, or leave it out")
+        else:
+            self._declared.setdefault(name, member)
+
+    @property
+    def declared(self) -> list[Any]:
+        """The tools as they were given, for a graph: ``create_agent(model, TOOLS.declared)``."""
+        return list(self._declared.values())
 
     def named(self, name: str) -> AnyTool:
         """Return the tool with this name, which may be one that only ``recorded`` finds.

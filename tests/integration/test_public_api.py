@@ -23,7 +23,7 @@ PUBLIC = {
         Queued Residual ResidualStatus Saga SagaFailed SagaMiddleware SagaOptions SagaReport SagaRolledBack SagaState
         SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
         ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
-        TurnResult Undone Usage Used Verdict callback_url compensable for_graph from_mcp irreversible read_only
+        TurnResult Undone Usage Used Verdict callback_url compensable from_mcp irreversible read_only
         served_tools transaction
     """,
     "countermand.operations": """
@@ -33,10 +33,12 @@ PUBLIC = {
     "countermand.telemetry": "TracingPlugin",
     "countermand.tools.providers.aws": """
         TOOLS AwsAccount Instances Launch find_launch launch list_instances terminate use_account
+        await_load_balancer balance_instances launch_instances read_host_name route_host_name
     """,
-    "countermand.tools.providers.mail": "TOOLS MailAccount SentMail send use_account",
+    "countermand.tools.providers.mail": "TOOLS MailAccount SentMail send send_mail use_account",
     "countermand.tools.providers.stripe": """
         TOOLS CardPayment Charge StripeAccount authorize find_authorization list_holds release use_account
+        capture_card_payment hold_card_payment
     """,
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """

@@ -10,7 +10,7 @@ from countermand.agents.team.packs import Pack
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.serving import tools_of
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import Declared
 from countermand.saga.model.toolset import Toolset
 from countermand.testing.env import replay_all
 from order_desk.client import providers_at
@@ -18,7 +18,7 @@ from order_desk.testing import DemoEnv, WorldUnderTest
 
 
 @asynccontextmanager
-async def served(temporal: Client, world: WorldUnderTest, *tools: AnyTool | Toolset) -> AsyncGenerator[DemoEnv]:
+async def served(temporal: Client, world: WorldUnderTest, *tools: Declared | Toolset) -> AsyncGenerator[DemoEnv]:
     host = temporal.service_client.config.target_host
     client = await Client.connect(
         host, namespace=temporal.namespace, plugins=[CountermandPlugin(Pack(tools_of(temporal), *tools))]

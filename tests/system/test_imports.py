@@ -12,6 +12,7 @@ import pytest
         ("countermand", {"temporalio", "langgraph", "langchain_core", "sqlalchemy", "cryptography"}),
         ("countermand.saga.planned", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
         ("countermand.tools.decorator", {"langgraph", "langchain_core", "sqlalchemy", "cryptography", "redis"}),
+        ("countermand.tools.builtin.toolset", {"langgraph", "langchain_core"}),
         ("countermand.runtime.plugin", {"fastmcp", "mcp", "mcp_types"}),
     ],
 )

@@ -15,7 +15,6 @@ from pydantic import TypeAdapter
 from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import JSON_OBJECT, JsonObject
 from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.adapters.external_tools import (
@@ -27,6 +26,8 @@ from countermand.tools.adapters.external_tools import (
     Probe,
     adapt,
 )
+from countermand.tools.langchain.declaring import declare_typed
+from countermand.tools.langchain.saga_tool import SagaTool
 from countermand.tools.options import Cost, Execution, Guarantees, ToolOptions
 
 _NAMES = TypeAdapter(list[str])
@@ -45,7 +46,7 @@ def from_mcp(
     guarantees: Guarantees | None = None,
     cost: Cost | Literal["free"] | None = None,
     **options: Unpack[ToolOptions],
-) -> Tool[Args, ExternalResult]:
+) -> "SagaTool[Args, ExternalResult]":
     """Declare a tool of an MCP server. Connects to the server immediately to read the schemas of its tools.
 
     Args:
@@ -60,7 +61,7 @@ def from_mcp(
         options: See ``ToolOptions``.
 
     Returns:
-        The declared tool, for a ``Toolset``.
+        The declared tool, for a graph or a ``Toolset``.
 
     Raises:
         ToolDeclarationError: The server does not respond or has no such tool, the tool could not be undone, or a schema
@@ -79,7 +80,7 @@ def from_mcp(
     whose = f"tool {name!r} of {server}, results"
     schemas.compile_validator(results, whose)
     schemas.check_python_patterns(results, whose)
-    return adapt(
+    tool = adapt(
         _external_tool(server, client, listed[name], timeout),
         _external_tool(server, client, listed[undo], timeout) if undo else None,
         ExternalResult,
@@ -91,6 +92,7 @@ def from_mcp(
         cost=cost,
         **options,
     )
+    return declare_typed(tool)
 
 
 def _client(server: str) -> Client[ClientTransport]:

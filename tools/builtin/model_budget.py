@@ -27,7 +27,7 @@ class BudgetExtended(Frozen):
     """The budget is available once more."""
 
 
-@read_only(approval="always")
+@read_only(approval="always").define
 async def extend_model_budget(_call: StepContext, args: ExtendModelBudget) -> BudgetExtended:
     """Make a used-up budget for model calls available once more."""
     # It only reads as far as a saga is concerned: what model calls used stays used, also if the saga is undone.

@@ -35,7 +35,7 @@ class ScriptStarted(Frozen):
     planned_steps: int
 
 
-@read_only
+@read_only().define
 async def run_plan_script(_call: StepContext, args: PlanScript) -> ScriptStarted:
     """Run a Python script that calls your tools, as steps of this transaction.
 

@@ -52,7 +52,7 @@ async def _find_revocation(call: StepContext, args: RevokeTransaction) -> Probed
     execution=Execution(timeout=timedelta(minutes=2)),
     monitoring=Monitoring(summary="Cancellation of an earlier order"),
     trust=Trust(argument_ids={"saga_id": None}),
-)
+).define
 async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> Revoked:
     """Cancel a transaction that was committed earlier in this conversation. Its steps are undone in reverse order."""
     saga_id = await _find_saga(call, args)

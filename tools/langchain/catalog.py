@@ -7,7 +7,10 @@ only supplies undos, probes and prices by name: no model and no workflow can cal
 import inspect
 from collections.abc import Iterable
 
+from temporalio import workflow
+
 from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Effect
 from countermand.tools.functions import Function
 
 _by_name: dict[str, dict[object, AnyTool]] = {}
@@ -25,9 +28,14 @@ def add(tool: AnyTool, code: Function, callbacks: Iterable[Function]) -> None:
         listed[id(tool)] = tool
 
 
-def add_served(tool: AnyTool) -> None:
-    """List a tool of a pack."""
-    _by_name.setdefault(tool.name, {})[id(tool)] = tool
+def add_typed(tool: AnyTool) -> None:
+    """List a tool over pydantic models, unless it was made for one request, or is a copy in a workflow's sandbox."""
+    listed = _by_name.setdefault(tool.name, {})
+    if (tool.module not in {"__main__", ""} or _declared_at_top_level()) and not workflow.unsafe.in_sandbox():
+        listed[id(tool)] = tool
+    elif tool.effect is Effect.READ and not listed:
+        # It has no undo, and says how far its results can be trusted.
+        listed[id(tool)] = tool
 
 
 def tools() -> dict[str, AnyTool]:

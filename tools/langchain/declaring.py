@@ -1,4 +1,4 @@
-"""Makes a ``SagaTool`` of a LangChain tool or a plain function."""
+"""Makes a ``SagaTool`` of a LangChain tool, a plain function or a ``Tool``."""
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
@@ -13,7 +13,7 @@ from pydantic import BaseModel, create_model
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import is_key
-from countermand.saga.model.tool import AnyTool, Tool
+from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.adapters.external_tools import ExternalTool, args_model
@@ -94,24 +94,11 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     )
 
 
-def for_graph(tool: AnyTool) -> SagaTool:
-    """A typed ``Tool`` as LangChain accepts it: a pack's tool, a SQL tool or an MCP tool.
-
-    It runs on the worker, where the connections of its toolset are open. So pass that toolset to ``Countermand``.
-
-    Args:
-        tool: The tool.
-
-    Returns:
-        A tool for ``create_agent``, ``ToolNode`` or ``bind_tools``.
-
-    Example::
-
-        agent = create_agent(model, [for_graph(order_item)], middleware=[sagas.middleware()])
-    """
+def declare_typed(tool: Tool[ArgsT, ResultT]) -> "SagaTool[ArgsT, ResultT]":
+    """Declare a tool over pydantic models. It runs on the worker, where the connections of its toolset are open."""
     schema = tool.args.model_json_schema() | {"title": tool.name}
     shown = StructuredTool(name=tool.name, description=tool.description, args_schema=schema)
-    catalog.add_served(tool)
+    catalog.add_typed(tool)
     return _wrap(
         shown, Definition(tool, Results(tool.result), (), StepParameters(frozenset(), frozenset()), on_worker=True)
     )

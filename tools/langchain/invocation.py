@@ -12,7 +12,7 @@ from langchain_core.tools import BaseTool, StructuredTool
 from langchain_core.tools import Tool as SimpleTool
 from langgraph.types import Command
 
-from countermand.saga.model.errors import ToolUnavailable
+from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
 from countermand.tools.functions import Function, call_function, hints_of
 
 
@@ -78,6 +78,8 @@ def error_in(result: object) -> str | None:
 def as_function(tool: BaseTool) -> Function:
     """A tool as an undo: a function whose parameters are the tool's, including those that only a graph can fill."""
     tool = getattr(tool, "wrapped", tool)
+    if isinstance(tool, StructuredTool) and not (tool.func or tool.coroutine):
+        raise ToolDeclarationError(f"tool {tool.name!r} runs only as a step, so it can't be an undo: pass a function")
 
     async def call(**arguments: object) -> object:
         result = await run_detached(tool, parse(tool, arguments))

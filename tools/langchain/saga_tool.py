@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property, wraps
-from typing import Annotated, Any, Protocol, cast
+from typing import Annotated, Any, Generic, Protocol, cast
 
 from langchain_core.callbacks import AsyncCallbackManagerForToolRun, CallbackManagerForToolRun
 from langchain_core.runnables import RunnableConfig, ensure_config
@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from countermand.saga.execution.late_attempts import in_thread
 from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.functions import Function
 from countermand.tools.langchain.invocation import code_of, is_async, parse, start
@@ -120,7 +120,7 @@ def current_scope(config: RunnableConfig | None = None) -> Scope | None:
     return given or ensure_config().get("configurable", {}).get(SCOPE) or block_scope.get()
 
 
-class SagaTool(BaseTool):
+class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
     """A declared tool. Models, ``ToolNode`` and callbacks see the tool that it wraps; plain code calls it directly.
 
     Example::
@@ -135,7 +135,7 @@ class SagaTool(BaseTool):
     )
 
     @property
-    def declaration(self) -> AnyTool:
+    def declaration(self) -> Tool[ArgsT, ResultT]:
         """The tool as a ``Toolset`` holds it."""
         return self.definition.tool
 

@@ -3,13 +3,13 @@
 import inspect
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Literal, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Literal, get_type_hints
 
 from pydantic import BaseModel
 from typing_extensions import Unpack
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.tool import Tool
+from countermand.saga.model.tool import ArgsT, ResultT
 from countermand.saga.model.types import Probed, StepContext
 from countermand.tools.decorator import compensable, read_only
 from countermand.tools.options import Cost, Execution, Guarantees, ToolOptions
@@ -19,8 +19,8 @@ from countermand.tools.sql.journal import find_by_key, write_once
 from countermand.tools.sql.rows import Rows
 from countermand.tools.sql.transactions import Transactions
 
-ArgsT = TypeVar("ArgsT", bound=BaseModel)
-ResultT = TypeVar("ResultT", bound=BaseModel)
+if TYPE_CHECKING:
+    from countermand.tools.langchain.saga_tool import SagaTool
 
 
 def sql_tool(
@@ -30,7 +30,7 @@ def sql_tool(
     cost: Cost | Literal["free"] | None = None,
     harmless: Sequence[str] = (),
     **options: Unpack[ToolOptions],
-) -> Callable[[Callable[[Rows, ArgsT], ResultT]], Tool[ArgsT, ResultT]]:
+) -> Callable[[Callable[[Rows, ArgsT], ResultT]], "SagaTool[ArgsT, ResultT]"]:
     """Declare a function ``(rows: Rows, args: Args) -> Result`` as a tool named after it.
 
     Each call is one transaction, which ends without any change if the function raises, or if its writes could not be
@@ -46,7 +46,7 @@ def sql_tool(
         options: See ``ToolOptions``.
 
     Returns:
-        A decorator that turns the function into a ``Tool``.
+        A decorator that turns the function into a tool, for a graph or a ``Toolset``.
 
     Raises:
         ToolDeclarationError: The function has other parameters, or lacks annotations.
@@ -65,7 +65,7 @@ def sql_tool(
     if effect != "read":
         options["execution"] = replace(execution, timeout=execution.timeout + execution.lock_timeout)
 
-    def decorate(function: Callable[[Rows, ArgsT], ResultT]) -> Tool[ArgsT, ResultT]:
+    def decorate(function: Callable[[Rows, ArgsT], ResultT]) -> "SagaTool[ArgsT, ResultT]":
         args_model, result_model = _signature(function)
 
         async def forward(call: StepContext, args: ArgsT) -> ResultT:

@@ -21,6 +21,7 @@ from countermand.saga.model.masking import masked
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind, SagaReport, SagaState
 from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.types import ANONYMOUS, Effect, Principal
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.session import SessionState
@@ -130,6 +131,8 @@ class Transaction:
             raise CountermandError(f"tool {tool.name!r} was not called: {self.takes_no_effects}")
         if self._tools.setdefault(tool.name, tool) is not tool and catalog.tools().get(tool.name) is not tool:
             raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
+        if definition.on_worker and has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
+            raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
         if self.keep_open and not (self.on_rollback or self.started):
             raise CountermandError(
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"

@@ -59,6 +59,7 @@ class Engine:
         from countermand.runtime.approver import options_of  # noqa: PLC0415
         from countermand.runtime.serving import serving  # noqa: PLC0415
 
+        self.tools = tools
         self._serve_tools = partial(
             serving, settings, tools, task_queue, activities=[activities.recorded], interceptors=interceptors
         )

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from countermand import Countermand, Execution, SagaRolledBack, ToolRefused, for_graph
+from countermand import Countermand, Execution, SagaRolledBack, ToolRefused
 from tests.integration.tools.sql.conftest import other, url
 from tests.support.own_graphs import GO, Desk, chain
 from tests.support.sql.bank import SCHEMA, set_balance_now
@@ -18,7 +18,7 @@ async def test_a_second_run_finds_the_key_and_the_row_busy(sagas: Countermand, o
     other.run(SCHEMA)
     other.run("INSERT INTO accounts VALUES (1, 100)")
     desk = Desk(locks="thing:{what}", execution=Execution(lock_timeout=timedelta()))
-    calls = [(desk.book, {"what": "map"}), (for_graph(set_balance_now), {"account": 1, "amount": 5})]
+    calls = [(desk.book, {"what": "map"}), (set_balance_now, {"account": 1, "amount": 5})]
     holding, tried = asyncio.Event(), asyncio.Event()
 
     async def hold(_state: object) -> None:

@@ -18,7 +18,7 @@ from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command
 from typing_extensions import override
 
-from countermand import Countermand, Frozen, SagaRolledBack, StepContext, compensable, for_graph
+from countermand import Countermand, Frozen, SagaRolledBack, StepContext, compensable
 from tests.support.own_graphs import GO, Scripted
 
 DAY = date(2030, 1, 1)
@@ -155,7 +155,7 @@ def test_a_tool_of_a_pack_works_in_a_graph(sagas: Countermand) -> None:
         held[call.key] = args
         return args
 
-    agent = create_agent(Scripted(script=["take_thing:map", "!"]), [for_graph(take_thing)])
+    agent = create_agent(Scripted(script=["take_thing:map", "!"]), [take_thing])
     with pytest.raises(SagaRolledBack), sagas.transaction():
         agent.invoke(GO)
 

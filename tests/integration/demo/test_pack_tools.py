@@ -36,7 +36,7 @@ async def test_an_unavailable_provider_can_request_a_retry_delay(world: WorldUnd
     await world.fault("inventory.reserve", "http_503", retry_after_s=7)
 
     with pytest.raises(ToolUnavailable) as caught:
-        await reserve_stock.forward(step(9), args)
+        await reserve_stock.declaration.forward(step(9), args)
 
     assert caught.value.retry_after == timedelta(seconds=7)
 
@@ -59,7 +59,7 @@ async def test_a_key_in_use_is_retried_after_a_delay(world: WorldUnderTest) -> N
 
 async def test_a_key_used_with_other_arguments_may_have_had_an_effect(world: WorldUnderTest) -> None:
     await forward(reserve_stock, step(9), await reservation_args())
-    other = await quote_order.forward(step(1), ORDER.model_copy(update={"quantity": 1}))
+    other = await quote_order.declaration.forward(step(1), ORDER.model_copy(update={"quantity": 1}))
 
     with pytest.raises(ToolUnavailable, match="other parameters"):
         await forward(reserve_stock, step(9), ReserveStock(quote_id=other.quote_id))
@@ -69,7 +69,7 @@ async def test_a_key_used_with_other_arguments_may_have_had_an_effect(world: Wor
 
 async def test_amounts_come_from_the_quote(world: WorldUnderTest) -> None:
     quote = await quoted()
-    made = await authorize_payment.forward(step(2), AuthorizePayment(quote_id=quote.quote_id))
+    made = await authorize_payment.declaration.forward(step(2), AuthorizePayment(quote_id=quote.quote_id))
 
     assert made.total == quote.total
     assert [effect.amount for effect in await world.active_effects()] == [quote.total.amount]
@@ -81,15 +81,15 @@ async def test_a_declined_card_is_refused_with_the_providers_message(world: Worl
     args = AuthorizePayment(quote_id=await for_quote(), card_token="tok_insufficient_funds")  # noqa: S106 - a test card
 
     with pytest.raises(ToolRefused, match="insufficient_funds"):
-        await authorize_payment.forward(step(2), args)
+        await authorize_payment.declaration.forward(step(2), args)
 
     assert await world.active_effects() == []
 
 
 async def test_undoing_an_authorization_refunds_a_payment_captured_since(world: WorldUnderTest) -> None:
     args = await authorization_args()
-    made = await authorize_payment.forward(step(9), args)
-    await capture_payment.forward(step(10), CapturePayment(payment_id=made.payment_id))
+    made = await authorize_payment.declaration.forward(step(9), args)
+    await capture_payment.declaration.forward(step(10), CapturePayment(payment_id=made.payment_id))
 
     first = await undo(authorize_payment, step(9), args, made)
     again = await undo(authorize_payment, step(9), args, made)
@@ -101,9 +101,9 @@ async def test_undoing_an_authorization_refunds_a_payment_captured_since(world: 
 
 async def test_capture_and_authorization_are_undone_in_reverse_order(world: WorldUnderTest) -> None:
     args = await authorization_args()
-    made = await authorize_payment.forward(step(9), args)
+    made = await authorize_payment.declaration.forward(step(9), args)
     taken = CapturePayment(payment_id=made.payment_id)
-    await capture_payment.forward(step(10), taken)
+    await capture_payment.declaration.forward(step(10), taken)
 
     assert (await undo(capture_payment, step(10), taken)).effective
     assert not (await undo(authorize_payment, step(9), args)).effective
@@ -116,7 +116,7 @@ async def test_an_undo_restores_the_previous_route(world: WorldUnderTest) -> Non
     await world.seed(records=[{"name": ORDER.hostname, "values": ["192.0.2.7"], "ttl": 60}])
     before = (await world.state()).dns.records
     args = await balancers()
-    route = await register_domain_route.forward(step(9), args)
+    route = await register_domain_route.declaration.forward(step(9), args)
     assert len(route.addresses) == 2
 
     await undo(register_domain_route, step(9), args, route)
@@ -139,7 +139,7 @@ async def test_a_cluster_is_ready_when_the_tool_returns(world: WorldUnderTest) -
     args = await cluster_args()
     await world.seed(provision_delay_s=0.3)
 
-    made = await provision_cluster.forward(step(9), args)
+    made = await provision_cluster.declaration.forward(step(9), args)
 
     assert made.status == "ready"
 
@@ -150,7 +150,7 @@ async def test_the_probe_finds_a_cluster_and_waits_until_it_is_ready(world: Worl
     await world.seed(provision_delay_s=0.3)
     await world.fault("cloud.get_cluster", kind, nth=1)
     with pytest.raises(ToolUnavailable):
-        await provision_cluster.forward(step(9), args)
+        await provision_cluster.declaration.forward(step(9), args)
 
     found = await probe(provision_cluster, step(9), args)
 
@@ -162,7 +162,7 @@ async def test_the_probe_finds_a_cluster_and_waits_until_it_is_ready(world: Worl
 async def test_the_confirmation_goes_to_the_customer_and_lists_what_was_ordered(world: WorldUnderTest) -> None:
     quote = await quoted()
 
-    await send_confirmation.forward(step(9), SendConfirmation(quote_id=quote.quote_id))
+    await send_confirmation.declaration.forward(step(9), SendConfirmation(quote_id=quote.quote_id))
 
     (message,) = (await world.state()).mail.messages
     assert message.to == [ORDER.email]

@@ -3,7 +3,7 @@
 import pytest
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import Effect, ProbeAnswer, Probed
 from order_desk.inventory import quote_order
 from order_desk.pack import DEMO
@@ -22,12 +22,12 @@ from tests.support.providers.demo_packs import (
 pytestmark = pytest.mark.usefixtures("providers")
 
 each_compensable = pytest.mark.parametrize(
-    ("tool", "operation", "arguments"), COMPENSABLE, ids=[case[0].name for case in COMPENSABLE]
+    ("tool", "operation", "arguments"), COMPENSABLE, ids=[case[0].declaration.name for case in COMPENSABLE]
 )
 each_effect = pytest.mark.parametrize(
     ("tool", "operation", "arguments"),
     COMPENSABLE + IRREVERSIBLE,
-    ids=[case[0].name for case in COMPENSABLE + IRREVERSIBLE],
+    ids=[case[0].declaration.name for case in COMPENSABLE + IRREVERSIBLE],
 )
 
 
@@ -40,12 +40,12 @@ def test_every_tool_with_an_effect_is_tested() -> None:
     ours = list(DEMO.values())
 
     effects = {tool.name for tool in ours if tool.effect is not Effect.READ}
-    assert effects == {tool.name for tool, _, _ in COMPENSABLE + IRREVERSIBLE}
+    assert effects == {tool.declaration.name for tool, _, _ in COMPENSABLE + IRREVERSIBLE}
 
 
 @each_effect
 async def test_a_duplicate_call_has_one_effect_and_the_same_result(
-    world: WorldUnderTest, tool: AnyTool, operation: str, arguments: Arguments
+    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
 
@@ -58,7 +58,7 @@ async def test_a_duplicate_call_has_one_effect_and_the_same_result(
 
 @each_effect
 async def test_the_probe_reports_not_landed_then_landed_with_the_result(
-    tool: AnyTool, operation: str, arguments: Arguments
+    tool: Declared, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
     assert await probe(tool, step(9), args) == Probed(ProbeAnswer.NOT_LANDED)
@@ -70,7 +70,7 @@ async def test_the_probe_reports_not_landed_then_landed_with_the_result(
 
 @each_effect
 async def test_the_probe_reports_unknown_after_a_500_during_execution(
-    world: WorldUnderTest, tool: AnyTool, operation: str, arguments: Arguments
+    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
     await world.fault(operation, "http_500", effect="after")
@@ -83,7 +83,7 @@ async def test_the_probe_reports_unknown_after_a_500_during_execution(
 @each_compensable
 @pytest.mark.parametrize("known", [True, False])
 async def test_an_undo_restores_the_previous_state_and_a_second_one_changes_nothing(
-    world: WorldUnderTest, tool: AnyTool, operation: str, arguments: Arguments, *, known: bool
+    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments, *, known: bool
 ) -> None:
     args = await arguments()
     before = await world.active_effects()
@@ -103,7 +103,7 @@ async def test_an_undo_restores_the_previous_state_and_a_second_one_changes_noth
 
 @each_compensable
 async def test_an_undo_before_the_call_is_a_no_op_and_the_late_call_is_refused(
-    world: WorldUnderTest, tool: AnyTool, operation: str, arguments: Arguments
+    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
 
@@ -117,7 +117,7 @@ async def test_an_undo_before_the_call_is_a_no_op_and_the_late_call_is_refused(
 
 @each_compensable
 async def test_a_call_after_its_undo_is_refused(
-    world: WorldUnderTest, tool: AnyTool, operation: str, arguments: Arguments
+    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
     await forward(tool, step(9), args)
@@ -132,7 +132,7 @@ async def test_a_call_after_its_undo_is_refused(
 
 @each_compensable
 async def test_a_retried_undo_reports_the_original_outcome(
-    world: WorldUnderTest, tool: AnyTool, operation: str, arguments: Arguments
+    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments
 ) -> None:
     args = await arguments()
     await forward(tool, step(9), args)
@@ -157,7 +157,7 @@ async def test_a_retried_undo_reports_the_original_outcome(
 @pytest.mark.parametrize("kind", ["http_500", "http_502", "http_503", "http_429", "drop", "reset"])
 @pytest.mark.parametrize("effect", ["before", "after"])
 async def test_a_call_that_may_have_had_an_effect_is_unavailable_and_never_refused(  # noqa: PLR0917 - a grid of cases
-    world: WorldUnderTest, tool: AnyTool, operation: str, arguments: Arguments, kind: str, effect: str
+    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments, kind: str, effect: str
 ) -> None:
     args = await arguments()
     await world.fault(operation, kind, effect=effect)
@@ -170,7 +170,7 @@ async def test_a_call_that_may_have_had_an_effect_is_unavailable_and_never_refus
 @each_effect
 @pytest.mark.parametrize("kind", ["decline", "http_400", "http_404", "http_422"])
 async def test_a_refusal_is_trusted_only_if_the_provider_recorded_no_effect(
-    world: WorldUnderTest, tool: AnyTool, operation: str, arguments: Arguments, kind: str
+    world: WorldUnderTest, tool: Declared, operation: str, arguments: Arguments, kind: str
 ) -> None:
     args = await arguments()
     await world.fault(operation, kind, effect="before", times=1)
@@ -184,6 +184,6 @@ async def test_a_refusal_is_trusted_only_if_the_provider_recorded_no_effect(
 
 def test_every_argument_has_a_description_and_unknown_ones_are_refused() -> None:
     for tool, _, _ in [*COMPENSABLE, *IRREVERSIBLE, (quote_order, "", reservation_args)]:
-        schema = tool.args.model_json_schema()
-        assert schema["additionalProperties"] is False, tool.name
-        assert all("description" in field for field in schema["properties"].values()), tool.name
+        schema = tool.declaration.args.model_json_schema()
+        assert schema["additionalProperties"] is False, tool.declaration.name
+        assert all("description" in field for field in schema["properties"].values()), tool.declaration.name

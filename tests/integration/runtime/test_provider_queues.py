@@ -37,12 +37,12 @@ PLAN = (
 
 
 async def _reserve(call: StepContext, args: ReserveStock) -> Reservation:
-    return await reserve_stock.forward(call, args)
+    return await reserve_stock.declaration.forward(call, args)
 
 
 SERVED = Toolset(
     dataclasses.replace(
-        reserve_stock,
+        reserve_stock.declaration,
         name="rated_reserve",
         forward=_reserve,
         undo_name="rated_release",

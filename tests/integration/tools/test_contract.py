@@ -30,7 +30,7 @@ def _call(name: str) -> StepContext:
 
 
 async def _quote_id() -> str:
-    return (await quote_order.forward(_call("quote"), await an_order())).quote_id
+    return (await quote_order.declaration.forward(_call("quote"), await an_order())).quote_id
 
 
 async def an_order() -> QuoteOrder:
@@ -49,7 +49,7 @@ async def a_capture() -> CapturePayment:
     # A new payment and order for each call: a payment can be captured once, and a quote paid once per order.
     call = _call(uuid.uuid4().hex)
     order = call.model_copy(update={"saga_id": call.key})
-    payment = await authorize_payment.forward(order, await an_authorization())
+    payment = await authorize_payment.declaration.forward(order, await an_authorization())
     return CapturePayment(payment_id=payment.payment_id)
 
 
@@ -58,12 +58,12 @@ async def a_cluster() -> ProvisionCluster:
 
 
 async def a_load_balancer() -> CreateLoadBalancer:
-    made = await provision_cluster.forward(_call("cluster"), await a_cluster())
+    made = await provision_cluster.declaration.forward(_call("cluster"), await a_cluster())
     return CreateLoadBalancer(cluster_id=made.cluster_id)
 
 
 async def a_route() -> RegisterDomainRoute:
-    balancer = await create_load_balancer.forward(_call("balancer"), await a_load_balancer())
+    balancer = await create_load_balancer.declaration.forward(_call("balancer"), await a_load_balancer())
     return RegisterDomainRoute(hostname=HOST, load_balancer_ids=(balancer.load_balancer_id,))
 
 

@@ -34,7 +34,7 @@ def make_charge(account: str) -> Tool[Charge, Charge]:
         charged[call.saga_id].append(account)
         return args
 
-    return charge
+    return charge.declaration
 
 
 CHARGES = {account: make_charge(account) for account in "ab"}

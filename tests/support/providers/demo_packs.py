@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 
 from pydantic import BaseModel
 
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import Probed, StepContext, Undone
 from order_desk.cloud import CreateLoadBalancer, ProvisionCluster, create_load_balancer, provision_cluster
 from order_desk.dns import RegisterDomainRoute, register_domain_route
@@ -25,24 +25,24 @@ def undo_of(call: StepContext) -> StepContext:
     return call.model_copy(update={"key": f"{call.step_key}:undo"})
 
 
-async def forward(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel:
-    result: BaseModel = await tool.forward(call, args)
+async def forward(tool: Declared, call: StepContext, args: BaseModel) -> BaseModel:
+    result: BaseModel = await tool.declaration.forward(call, args)
     return result
 
 
-async def undo(tool: AnyTool, call: StepContext, args: BaseModel, result: BaseModel | None = None) -> Undone:
-    assert tool.undo is not None
-    return await tool.undo(undo_of(call), args, result)
+async def undo(tool: Declared, call: StepContext, args: BaseModel, result: BaseModel | None = None) -> Undone:
+    assert tool.declaration.undo is not None
+    return await tool.declaration.undo(undo_of(call), args, result)
 
 
-async def probe(tool: AnyTool, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
-    assert tool.probe is not None
-    probed: Probed[BaseModel] = await tool.probe(call, args)
+async def probe(tool: Declared, call: StepContext, args: BaseModel) -> Probed[BaseModel]:
+    assert tool.declaration.probe is not None
+    probed: Probed[BaseModel] = await tool.declaration.probe(call, args)
     return probed
 
 
 async def quoted() -> Quote:
-    return await quote_order.forward(step(1), ORDER)
+    return await quote_order.declaration.forward(step(1), ORDER)
 
 
 async def for_quote() -> str:
@@ -50,17 +50,17 @@ async def for_quote() -> str:
 
 
 async def payment() -> CapturePayment:
-    made = await authorize_payment.forward(step(2), AuthorizePayment(quote_id=await for_quote()))
+    made = await authorize_payment.declaration.forward(step(2), AuthorizePayment(quote_id=await for_quote()))
     return CapturePayment(payment_id=made.payment_id)
 
 
 async def cluster() -> CreateLoadBalancer:
-    made = await provision_cluster.forward(step(2), ProvisionCluster(quote_id=await for_quote()))
+    made = await provision_cluster.declaration.forward(step(2), ProvisionCluster(quote_id=await for_quote()))
     return CreateLoadBalancer(cluster_id=made.cluster_id)
 
 
 async def balancers() -> RegisterDomainRoute:
-    made = [await create_load_balancer.forward(step(no), await cluster()) for no in (3, 4)]
+    made = [await create_load_balancer.declaration.forward(step(no), await cluster()) for no in (3, 4)]
     return RegisterDomainRoute(
         hostname=ORDER.hostname, load_balancer_ids=tuple(balancer.load_balancer_id for balancer in made)
     )
@@ -83,7 +83,7 @@ async def mail_args() -> SendConfirmation:
 
 
 Arguments = Callable[[], Awaitable[BaseModel]]
-COMPENSABLE: list[tuple[AnyTool, str, Arguments]] = [
+COMPENSABLE: list[tuple[Declared, str, Arguments]] = [
     (reserve_stock, "inventory.reserve", reservation_args),
     (authorize_payment, "payments.authorize", authorization_args),
     (capture_payment, "payments.capture", payment),
@@ -91,4 +91,4 @@ COMPENSABLE: list[tuple[AnyTool, str, Arguments]] = [
     (create_load_balancer, "cloud.create_load_balancer", cluster),
     (register_domain_route, "dns.register", balancers),
 ]
-IRREVERSIBLE: list[tuple[AnyTool, str, Arguments]] = [(send_confirmation, "mail.send", mail_args)]
+IRREVERSIBLE: list[tuple[Declared, str, Arguments]] = [(send_confirmation, "mail.send", mail_args)]

@@ -122,7 +122,7 @@ async def mail_later(call: StepContext, args: Item) -> Item:
 @irreversible(approval="never")
 async def mail_now(call: StepContext, args: Item) -> Item:
     """Sends a mail."""
-    return await mail_later.forward(call, args)
+    return await mail_later.declaration.forward(call, args)
 
 
 SLOW_BANK = Toolset(slow_transfer, blind_transfer, book_item, mail_later, mail_now)

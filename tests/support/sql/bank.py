@@ -54,7 +54,7 @@ def insert_card(rows: Rows, args: Posting) -> Posting:
     return args
 
 
-add_locked = replace(add_amount, name="add_locked", locks=("account:{account}",))
+add_locked = replace(add_amount.declaration, name="add_locked", locks=("account:{account}",))
 
 
 def step(tool: str, account: int, amount: int = 0) -> PlannedStep:

@@ -57,7 +57,7 @@ async def call(write: Write, harmless: Sequence[str] = ()) -> Callable[[], Await
 
     saga_id = uuid.uuid4().hex
     context = StepContext(saga_id=saga_id, step_no=1, key=f"{saga_id}:1")
-    await tool.forward(context, Nothing())
-    undo = tool.undo
+    await tool.declaration.forward(context, Nothing())
+    undo = tool.declaration.undo
     assert undo is not None
     return lambda: undo(context, Nothing(), None)

@@ -15,7 +15,7 @@ from temporalio.worker import Replayer, Worker
 
 from countermand import SagaOptions
 from countermand.runtime.plugin import CountermandPlugin
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import JsonObject
 from countermand.testing.contract import check_tool
 from examples import reference_article
@@ -125,7 +125,7 @@ async def test_a_cancelled_order_is_rolled_back_and_returns_a_result(
     ],
     ids=lambda given: getattr(given, "name", ""),
 )
-async def test_its_tools_fulfil_the_contract(tool: AnyTool, args: BaseModel, world: WorldUnderTest) -> None:
+async def test_its_tools_fulfil_the_contract(tool: Declared, args: BaseModel, world: WorldUnderTest) -> None:
     async def sample() -> BaseModel:
         # The example's DNS tool requires an unused host name.
         if isinstance(args, RegisterDomain):

@@ -27,11 +27,11 @@ async def _forget(call: StepContext, args: ReserveStock, result: object) -> Undo
 
 
 async def _reserve(call: StepContext, args: ReserveStock) -> Reservation:
-    return await reserve_stock.forward(call, args)
+    return await reserve_stock.declaration.forward(call, args)
 
 
 LEAKY = dataclasses.replace(
-    reserve_stock,
+    reserve_stock.declaration,
     name="leaky_reserve",
     forward=_reserve,
     undo=_forget,
@@ -101,7 +101,7 @@ async def find_seat(call: StepContext, _args: TakeSeat) -> Probed[Seat]:
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
 )
-async def take_seat(call: StepContext, _args: TakeSeat) -> Seat:
+async def claim_seat(call: StepContext, _args: TakeSeat) -> Seat:
     """Take the only seat."""
     if SEATS - {call.key}:
         raise ToolRefused("the seat is taken")
@@ -109,17 +109,17 @@ async def take_seat(call: StepContext, _args: TakeSeat) -> Seat:
     return Seat()
 
 
-SERVED = Toolset(LEAKY, take_seat)
+SERVED = Toolset(LEAKY, claim_seat)
 
 
 async def test_a_fault_that_no_run_reaches_is_an_error(saga_env: DemoEnv) -> None:
-    plan = Plan(steps=(PlannedStep(tool="take_seat"),))
+    plan = Plan(steps=(PlannedStep(tool="claim_seat"),))
 
     async def free_the_seat() -> None:
         SEATS.clear()
 
     # The first run takes the seat for good, and all others are refused.
-    with pytest.raises(AssertionError, match=r"after its effect: not reached \(take_seat: the seat is taken\)"):
+    with pytest.raises(AssertionError, match=r"after its effect: not reached \(claim_seat: the seat is taken\)"):
         await prove_rollback(saga_env, plan, stage=saga_env.world.reset, snapshot=saga_env.world.snapshot)
     assert len(await prove_rollback(saga_env, plan, stage=free_the_seat, snapshot=saga_env.world.snapshot)) == len(
         Moment

@@ -44,7 +44,7 @@ class Hotel:
             self.guests.add(call.key)
             return args
 
-        return book
+        return book.declaration
 
 
 @pytest.mark.parametrize(

@@ -7,3 +7,8 @@ from countermand.tools.providers.aws.instances import launch as launch
 from countermand.tools.providers.aws.instances import list_instances as list_instances
 from countermand.tools.providers.aws.instances import terminate as terminate
 from countermand.tools.providers.aws.tools import TOOLS as TOOLS
+from countermand.tools.providers.aws.tools import await_load_balancer as await_load_balancer
+from countermand.tools.providers.aws.tools import balance_instances as balance_instances
+from countermand.tools.providers.aws.tools import launch_instances as launch_instances
+from countermand.tools.providers.aws.tools import read_host_name as read_host_name
+from countermand.tools.providers.aws.tools import route_host_name as route_host_name

@@ -7,3 +7,5 @@ from countermand.tools.providers.stripe.payments import authorize as authorize
 from countermand.tools.providers.stripe.payments import find_authorization as find_authorization
 from countermand.tools.providers.stripe.payments import release as release
 from countermand.tools.providers.stripe.tools import TOOLS as TOOLS
+from countermand.tools.providers.stripe.tools import capture_card_payment as capture_card_payment
+from countermand.tools.providers.stripe.tools import hold_card_payment as hold_card_payment

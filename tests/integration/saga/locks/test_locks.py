@@ -57,8 +57,10 @@ async def append_text(_call: StepContext, args: Text) -> Text:
 
 SERVED = Toolset(
     append_text,
-    replace(append_text, name="append_now", lock_timeout=timedelta()),
-    replace(append_text, name="engrave", effect=Effect.IRREVERSIBLE, undo=None, undo_name=None, approval="never"),
+    replace(append_text.declaration, name="append_now", lock_timeout=timedelta()),
+    replace(
+        append_text.declaration, name="engrave", effect=Effect.IRREVERSIBLE, undo=None, undo_name=None, approval="never"
+    ),
     pauses.pause_saga,
 )
 

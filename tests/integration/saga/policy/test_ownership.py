@@ -77,9 +77,9 @@ async def test_providers_report_the_things_of_another_account_as_missing(saga_en
     mallory = StepContext(saga_id="mallory/t1", step_no=1, key="mallory/t1:1", session="mallory")
 
     with pytest.raises(ToolRefused, match="No payment has the id"):
-        await capture_payment.forward(mallory, CapturePayment(payment_id=alices["payment"]))
+        await capture_payment.declaration.forward(mallory, CapturePayment(payment_id=alices["payment"]))
     with pytest.raises(ToolRefused, match="No cluster has the id"):
-        await create_load_balancer.forward(mallory, CreateLoadBalancer(cluster_id=alices["cluster"]))
+        await create_load_balancer.declaration.forward(mallory, CreateLoadBalancer(cluster_id=alices["cluster"]))
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, Toolset, compensable, for_graph
+from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, Toolset, compensable
 from countermand.operations import Completion, complete
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
@@ -30,7 +30,7 @@ TOOLS = Toolset(SLOW_BANK, take_seat)
 
 
 def _agent(sagas: Countermand) -> Any:  # noqa: ANN401 - LangGraph's types are partly unknown
-    tools = [*map(for_graph, SLOW_BANK.values())]
+    tools = SLOW_BANK.declared
     return create_agent(
         Obedient(script=()), tools, middleware=[sagas.middleware(keep_open=HOUR)], checkpointer=InMemorySaver()
     )

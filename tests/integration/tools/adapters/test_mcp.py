@@ -130,7 +130,7 @@ async def test_an_adapted_tool_fulfils_the_contract_if_its_server_does(shop: Sho
     )
 
     async def sample() -> Args:
-        return tool.args.model_validate({"amount": 149})
+        return tool.declaration.args.model_validate({"amount": 149})
 
     assert await check_tool(tool, sample, shop) == []
 
@@ -145,16 +145,16 @@ async def test_the_model_neither_sees_nor_sets_the_key(shop: Shop) -> None:
         cost="free",
     )
 
-    assert list(tool.args.model_json_schema()["properties"]) == ["amount"]
+    assert list(tool.declaration.args.model_json_schema()["properties"]) == ["amount"]
     with pytest.raises(ValidationError, match="'idempotency_key': Countermand sets the idempotency keys"):
-        tool.args.model_validate({"amount": 1, "idempotency_key": "mine"})
+        tool.declaration.args.model_validate({"amount": 1, "idempotency_key": "mine"})
 
 
 async def test_invalid_arguments_are_refused_with_the_field_before_any_call(shop: Shop) -> None:
     tool = from_mcp(shop.url, "charge", undo="refund_charge", cost="free")
 
     with pytest.raises(ValidationError, match=r'amount\n.*"much" is not of type "integer"'):
-        tool.args.model_validate({"amount": "much"})
+        tool.declaration.args.model_validate({"amount": "much"})
     assert shop.ledger == []
 
 

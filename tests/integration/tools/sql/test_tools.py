@@ -10,7 +10,7 @@ from pydantic import BaseModel
 from sqlalchemy import create_engine
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import ProbeAnswer, StepContext
 from countermand.testing.contract import check_tool
 from countermand.testing.databases import DatabaseUnderTest
@@ -26,9 +26,9 @@ def new_call() -> StepContext:
     return StepContext(saga_id=f"s{number}", step_no=1, key=f"s{number}:1")
 
 
-async def undo(tool: AnyTool, call: StepContext, args: BaseModel) -> bool:
-    assert tool.undo is not None
-    undone = await tool.undo(call.model_copy(update={"key": f"{call.key}:undo"}), args, None)
+async def undo(tool: Declared, call: StepContext, args: BaseModel) -> bool:
+    assert tool.declaration.undo is not None
+    undone = await tool.declaration.undo(call.model_copy(update={"key": f"{call.key}:undo"}), args, None)
     return undone.effective
 
 
@@ -45,7 +45,7 @@ def write(shop: DatabaseUnderTest, statement: str) -> None:
     [(sell, Sell(order_no=7, item="lamp")), (rework, Rework(id=1)), (list_stock, Nothing())],
     ids=["sell", "rework", "list_stock"],
 )
-async def test_a_tool_keeps_the_contract(tool: AnyTool, args: BaseModel, shop: DatabaseUnderTest) -> None:
+async def test_a_tool_keeps_the_contract(tool: Declared, args: BaseModel, shop: DatabaseUnderTest) -> None:
     async def sample() -> BaseModel:
         fill(shop.database.url)
         return args
@@ -55,7 +55,7 @@ async def test_a_tool_keeps_the_contract(tool: AnyTool, args: BaseModel, shop: D
 
 async def test_an_undo_restores_values_of_every_type(shop: DatabaseUnderTest) -> None:
     before, call = await shop.snapshot(), new_call()
-    await rework.forward(call, Rework(id=1))
+    await rework.declaration.forward(call, Rework(id=1))
     assert await shop.snapshot() != before
 
     assert await undo(rework, call, Rework(id=1))
@@ -65,7 +65,7 @@ async def test_an_undo_restores_values_of_every_type(shop: DatabaseUnderTest) ->
 
 async def test_a_row_that_another_program_changed_since_is_not_overwritten(shop: DatabaseUnderTest) -> None:
     call, args = new_call(), Sell(order_no=7, item="lamp")
-    await sell.forward(call, args)
+    await sell.declaration.forward(call, args)
     write(shop, "UPDATE items SET stock = 7 WHERE id = 1")
     before = await shop.snapshot()
 
@@ -79,7 +79,7 @@ async def test_calls_on_one_row_are_undone_latest_first(shop: DatabaseUnderTest)
     start = await shop.snapshot()
     calls = {new_call(): Sell(order_no=no, item="lamp") for no in (7, 8)}
     for call, args in calls.items():
-        await sell.forward(call, args)
+        await sell.declaration.forward(call, args)
     (first, second), (one, other) = calls, calls.values()
 
     with pytest.raises(ToolRefused, match=f"items 1 was changed since by {second.key}"):
@@ -92,10 +92,10 @@ async def test_calls_on_one_row_are_undone_latest_first(shop: DatabaseUnderTest)
 
 async def test_what_another_program_wrote_before_a_call_is_what_its_undo_restores(shop: DatabaseUnderTest) -> None:
     first, second, args = new_call(), new_call(), Sell(order_no=7, item="lamp")
-    await sell.forward(first, args)
+    await sell.declaration.forward(first, args)
     write(shop, "UPDATE items SET stock = 50 WHERE id = 1")
     before = await shop.snapshot()
-    await sell.forward(second, Sell(order_no=8, item="lamp"))
+    await sell.declaration.forward(second, Sell(order_no=8, item="lamp"))
 
     assert await undo(sell, second, args)
 
@@ -109,7 +109,7 @@ async def test_concurrent_calls_lose_no_change_and_are_all_undone(shop: Database
     calls = {new_call(): Sell(order_no=10 + no, item="lamp") for no in range(16)}
 
     # Each call arrives twice.
-    sold = await asyncio.gather(*(sell.forward(call, args) for call, args in [*calls.items()] * 2))
+    sold = await asyncio.gather(*(sell.declaration.forward(call, args) for call, args in [*calls.items()] * 2))
 
     assert sorted(one.stock for one in sold) == sorted([*range(84, 100)] * 2)
     # The calls finished in any order, and only the latest one can be undone.
@@ -131,11 +131,11 @@ async def test_a_call_concurrent_with_its_undo_leaves_nothing(shop: DatabaseUnde
     for no in range(10):
         call, args = new_call(), Sell(order_no=20 + no, item="lamp")
 
-        await asyncio.gather(sell.forward(call, args), undo(sell, call, args), return_exceptions=True)
+        await asyncio.gather(sell.declaration.forward(call, args), undo(sell, call, args), return_exceptions=True)
 
         assert await shop.snapshot() == start
-        assert sell.probe is not None
-        assert (await sell.probe(call, args)).answer is ProbeAnswer.NOT_LANDED
+        assert sell.declaration.probe is not None
+        assert (await sell.declaration.probe(call, args)).answer is ProbeAnswer.NOT_LANDED
 
 
 WRONG: dict[str, tuple[Callable[[Rows], object], str]] = {
@@ -201,13 +201,13 @@ async def test_a_read_cannot_write(shop: DatabaseUnderTest) -> None:
 async def test_a_wrong_url_is_reported(url: str, error: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(DATABASE.variable, url)
     with pytest.raises(ToolRefused, match=error):
-        await list_stock.forward(new_call(), Nothing())
+        await list_stock.declaration.forward(new_call(), Nothing())
 
 
 async def test_a_missing_file_is_reported_and_not_created(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(DATABASE.variable, f"sqlite:///{tmp_path}/typo.db")
     with pytest.raises(ToolUnavailable, match=r"typo.db does not exist"):
-        await list_stock.forward(new_call(), Nothing())
+        await list_stock.declaration.forward(new_call(), Nothing())
 
 
 def test_a_function_without_rows_is_rejected() -> None:

@@ -139,10 +139,11 @@ def calling(tool: str) -> Bundle:
 async def test_a_custom_tool_does_not_run_without_the_option(tmp_path: Path) -> None:
 
     async def reserve(call: StepContext, args: ReserveStock) -> Reservation:
-        return await reserve_stock.forward(call, args)
+        return await reserve_stock.declaration.forward(call, args)
 
     tools = Pack(
-        SHARED, dataclasses.replace(reserve_stock, name="reserve_in_our_store", forward=reserve, list_effects=None)
+        SHARED,
+        dataclasses.replace(reserve_stock.declaration, name="reserve_in_our_store", forward=reserve, list_effects=None),
     )
 
     with pytest.raises(BundleInvalid, match=r"step 2 calls the custom tool reserve_in_our_store, .* --own-tools"):

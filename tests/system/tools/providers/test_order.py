@@ -80,10 +80,10 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
     waiting = await saga_env.world.fault("stripe.capture_payment_intent", "http_429", retry_after_s=60)
     order = await saga_env.start_plan(*UNTIL_THE_MAIL)
     await until(lambda: saga_env.world.fired(waiting))
-    found = await read_host_name.forward(a_call(), ReadHostName(hostname="ada.example.dev"))
+    found = await read_host_name.declaration.forward(a_call(), ReadHostName(hostname="ada.example.dev"))
     elsewhere = Target(address="other.example.net", zone_id="Z2FDTNDATAQYW2")
     changed = RouteHostName(hostname="ada.example.dev", targets=(elsewhere,), replaces=found.records)
-    await route_host_name.forward(a_call(), changed)
+    await route_host_name.declaration.forward(a_call(), changed)
 
     await order.cancel()
     report = await order.result()
@@ -95,7 +95,7 @@ async def test_a_host_name_that_was_changed_meanwhile_is_a_residual_of_its_saga(
     await decide(saga_env.client, report.id, Decision(step_no=ROUTE, choice=Choice.DONE_BY_HAND, by="grace"))
     await saga_env.client.get_workflow_handle(f"residuals/{report.id}").result()
     assert await in_effect(saga_env) == [("route53", "record")]
-    now = await read_host_name.forward(a_call(), ReadHostName(hostname="ada.example.dev"))
+    now = await read_host_name.declaration.forward(a_call(), ReadHostName(hostname="ada.example.dev"))
     assert "other.example.net." in str(now.records)
 
 

@@ -4,7 +4,7 @@ import pytest
 
 from countermand import Policy, StepContext
 from countermand.saga.execution.step import Step
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import Declared
 from countermand.saga.policy.completeness import irreversible_steps_if_whole
 from order_desk.dns import register_domain_route as route
 from order_desk.inventory import reserve_stock as reserve
@@ -25,8 +25,10 @@ from order_desk.payments import authorize_payment as pay
         ((reserve, pay, mail, route), None),
     ],
 )
-def test_a_task_is_whole_if_each_begun_group_has_just_ended(calls: tuple[AnyTool, ...], expected: int | None) -> None:
-    steps = [Step(tool=tool, call=StepContext(saga_id="s", step_no=1, key="s:1"), args={}) for tool in calls]
+def test_a_task_is_whole_if_each_begun_group_has_just_ended(calls: tuple[Declared, ...], expected: int | None) -> None:
+    steps = [
+        Step(tool=tool.declaration, call=StepContext(saga_id="s", step_no=1, key="s:1"), args={}) for tool in calls
+    ]
 
     assert irreversible_steps_if_whole(Policy(all_or_none=((reserve.name, pay.name, mail.name),)), steps) == expected
     assert irreversible_steps_if_whole(Policy(), steps) is None

@@ -26,8 +26,8 @@ async def look_up(_step: StepContext, args: Refund) -> Payment:
 def test_an_id_behind_an_alias_must_be_owned(field: str) -> None:
     declared = read_only(trust=Trust(argument_ids={"from": "account"}))(look_up)
 
-    assert foreign_id(declared, {field: "x"}, [], [declared]) == f"{field} 'x'"
-    assert foreign_id(declared, {field: "x"}, ["payment/x", "account/x"], [declared]) is None
+    assert foreign_id(declared.declaration, {field: "x"}, [], [declared.declaration]) == f"{field} 'x'"
+    assert foreign_id(declared.declaration, {field: "x"}, ["payment/x", "account/x"], [declared.declaration]) is None
 
 
 def test_the_keys_of_a_mapping_of_ids_must_be_owned() -> None:
@@ -39,8 +39,14 @@ def test_the_keys_of_a_mapping_of_ids_must_be_owned() -> None:
         """Show the merge of payments into others."""
         return Payment(id=min(args.payment_ids))
 
-    assert foreign_id(merge, {"payment_ids": {"theirs": "a"}}, ["payment/a"], [merge]) == "payment_ids 'theirs'"
-    assert foreign_id(merge, {"payment_ids": {"b": "a"}}, ["payment/a", "payment/b"], [merge]) is None
+    assert (
+        foreign_id(merge.declaration, {"payment_ids": {"theirs": "a"}}, ["payment/a"], [merge.declaration])
+        == "payment_ids 'theirs'"
+    )
+    assert (
+        foreign_id(merge.declaration, {"payment_ids": {"b": "a"}}, ["payment/a", "payment/b"], [merge.declaration])
+        is None
+    )
 
 
 def test_a_misspelled_argument_is_rejected() -> None:

@@ -33,13 +33,13 @@ async def a_launch() -> LaunchInstances:
 
 
 async def launched() -> BalanceInstances:
-    made = await launch_instances.forward(a_call(), await a_launch())
+    made = await launch_instances.declaration.forward(a_call(), await a_launch())
     return BalanceInstances(instance_ids=made.instance_ids)
 
 
 async def a_route() -> RouteHostName:
-    balancer = await balance_instances.forward(a_call(), await launched())
-    found = await read_host_name.forward(a_call(), ReadHostName(hostname=HOST))
+    balancer = await balance_instances.declaration.forward(a_call(), await launched())
+    found = await read_host_name.declaration.forward(a_call(), ReadHostName(hostname=HOST))
     return RouteHostName(
         hostname=HOST,
         targets=(balancer.target,),
@@ -63,7 +63,7 @@ async def test_an_instance_that_is_not_yet_visible_is_found_and_terminated(world
     args, call = await a_launch(), a_call()
     await world.fault("ec2.RunInstances", "drop", effect="after", nth=1)
     with pytest.raises(ToolUnavailable):
-        await launch_instances.forward(call, args)
+        await launch_instances.declaration.forward(call, args)
     hidden = await world.fault("ec2.DescribeInstances", "stale", times=2, delay_s=3600)
     undone = await terminate_instances(undo_of(call), args, None)
     assert isinstance(undone, Undone)
@@ -74,16 +74,16 @@ async def test_an_instance_that_is_not_yet_visible_is_found_and_terminated(world
 
 async def test_a_launch_after_its_undo_is_refused(world: WorldUnderTest) -> None:
     args, call = await a_launch(), a_call()
-    made = await launch_instances.forward(call, args)
+    made = await launch_instances.declaration.forward(call, args)
     await terminate_instances(undo_of(call), args, made)
     with pytest.raises(ToolRefused, match="terminated"):
-        await launch_instances.forward(again(call), args)
+        await launch_instances.declaration.forward(again(call), args)
     assert await world.active_effects() == []
 
 
 async def test_an_undo_waits_until_the_instances_are_terminated(world: WorldUnderTest) -> None:
     args, call = await a_launch(), a_call()
-    made = await launch_instances.forward(call, args)
+    made = await launch_instances.declaration.forward(call, args)
     await world.seed(terminate_delay_s=40)
     assert isinstance(await terminate_instances(undo_of(call), args, made), Pending)
     await world.advance_clock(60)
@@ -97,25 +97,25 @@ async def test_a_partly_created_load_balancer_is_listed_and_completed_by_the_nex
     args, call = await launched(), a_call()
     await world.fault(failing, "http_400", nth=1)
     with pytest.raises(ToolUnavailable, match="in part"):
-        await balance_instances.forward(call, args)
-    assert balance_instances.list_effects is not None
-    assert [effect.key for effect in await balance_instances.list_effects()] == [call.step_key]
-    assert balance_instances.probe is not None
-    assert (await balance_instances.probe(call, args)).answer is ProbeAnswer.UNKNOWN
-    made = await balance_instances.forward(again(call), args)
-    assert (await balance_instances.probe(call, args)).result == made
+        await balance_instances.declaration.forward(call, args)
+    assert balance_instances.declaration.list_effects is not None
+    assert [effect.key for effect in await balance_instances.declaration.list_effects()] == [call.step_key]
+    assert balance_instances.declaration.probe is not None
+    assert (await balance_instances.declaration.probe(call, args)).answer is ProbeAnswer.UNKNOWN
+    made = await balance_instances.declaration.forward(again(call), args)
+    assert (await balance_instances.declaration.probe(call, args)).result == made
 
 
 async def test_a_record_that_was_changed_since_is_left_and_reported(world: WorldUnderTest) -> None:
     first, call = await a_route(), a_call()
-    made = await route_host_name.forward(call, first)
+    made = await route_host_name.declaration.forward(call, first)
     # Another saga routes the same host name before the first one is undone.
     second, other = await a_route(), a_call()
-    await route_host_name.forward(other, second)
+    await route_host_name.declaration.forward(other, second)
     with pytest.raises(ToolRefused, match="was changed since, and is left as it is"):
         await restore_host_name(undo_of(call), first, made)
     with pytest.raises(ToolRefused, match="InvalidChangeBatch"):
-        await route_host_name.forward(a_call(), first)
+        await route_host_name.declaration.forward(a_call(), first)
     assert (await restore_host_name(undo_of(other), second, None)).effective
     assert (await restore_host_name(undo_of(call), first, made)).effective
     assert [one for one in await world.active_effects() if one.kind == "record"] == []
@@ -125,31 +125,31 @@ async def test_a_route_is_done_once_all_servers_have_it(world: WorldUnderTest) -
     args = await a_route()
     await world.seed(propagation_delay_s=0.5)
     asked = await world.fault("route53.GetChange", "slow", delay_s=0)
-    await finish_call(route_host_name, a_call(), args)
+    await finish_call(route_host_name.declaration, a_call(), args)
     assert await world.fired(asked) > 1
 
 
 async def test_a_load_balancer_is_awaited(world: WorldUnderTest) -> None:
     args = await launched()
     await world.seed(provision_delay_s=0.5)
-    balancer = await balance_instances.forward(a_call(), args)
+    balancer = await balance_instances.declaration.forward(a_call(), args)
     wanted = AwaitLoadBalancer(load_balancer_arn=balancer.load_balancer_arn)
     asked = await world.fault("elbv2.DescribeLoadBalancers", "slow", delay_s=0)
-    await finish_call(await_load_balancer, a_call(), wanted)
+    await finish_call(await_load_balancer.declaration, a_call(), wanted)
     assert await world.fired(asked) > 1
 
 
 async def test_throttling_is_retried_later(world: WorldUnderTest) -> None:
     await world.fault("ec2.RunInstances", "http_503", nth=1)
     with pytest.raises(ToolUnavailable, match="RequestLimitExceeded") as throttled:
-        await launch_instances.forward(a_call(), await a_launch())
+        await launch_instances.declaration.forward(a_call(), await a_launch())
     assert throttled.value.retry_after
 
 
 async def test_a_route_replaces_no_record_of_another_host(world: WorldUnderTest) -> None:
-    await route_host_name.forward(a_call(), await a_route())
+    await route_host_name.declaration.forward(a_call(), await a_route())
     theirs = (await a_route()).model_copy(update={"hostname": "grace.example.dev"})
     before = await world.ledger()
     with pytest.raises(ToolRefused, match="is not an address of grace"):
-        await route_host_name.forward(a_call(), theirs)
+        await route_host_name.declaration.forward(a_call(), theirs)
     assert await world.ledger() == before

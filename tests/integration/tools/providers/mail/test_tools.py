@@ -25,16 +25,16 @@ async def test_a_mail_whose_answer_was_lost_is_not_sent_again(world: WorldUnderT
     call = a_call()
     await world.fault("smtp.send", "drop", effect="after", nth=1)
     with pytest.raises(ToolUnavailable, match="may have been sent"):
-        await send_mail.forward(call, await a_mail())
+        await send_mail.declaration.forward(call, await a_mail())
     with pytest.raises(ToolUnavailable, match="not sent again"):
-        await send_mail.forward(again(call), await a_mail())
+        await send_mail.declaration.forward(again(call), await a_mail())
     assert await world.operations() == ["smtp.send"]
 
 
 async def test_a_mail_that_the_server_rejects_was_not_sent(world: WorldUnderTest) -> None:
     await world.fault("smtp.send", "http_503", nth=1)
     with pytest.raises(ToolRefused, match="not sent"):
-        await send_mail.forward(a_call(), await a_mail())
+        await send_mail.declaration.forward(a_call(), await a_mail())
     assert await world.ledger() == []
 
 

@@ -123,11 +123,11 @@ async def test_a_refund_is_pending_then_succeeds_then_fails(saga_env: DemoEnv, w
 
 
 async def test_an_expired_authorization_is_named(world: WorldUnderTest) -> None:
-    held = await hold_card_payment.forward(a_call(), HoldCardPayment.model_validate(hold("visa").args))
+    held = await hold_card_payment.declaration.forward(a_call(), HoldCardPayment.model_validate(hold("visa").args))
     await world.advance_clock(8 * 86_400)
 
     with pytest.raises(ToolRefused, match="has expired: hold the amount again"):
-        await capture_card_payment.forward(a_call(), CaptureCardPayment(payment_id=held.payment_id))
+        await capture_card_payment.declaration.forward(a_call(), CaptureCardPayment(payment_id=held.payment_id))
 
 
 async def test_an_old_payment_is_listed_if_its_refund_has_failed(

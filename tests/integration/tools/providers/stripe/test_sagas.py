@@ -27,7 +27,7 @@ async def test_a_payment_is_undone_wherever_its_saga_fails(saga_env: DemoEnv) ->
 async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: DemoEnv, real_tools: Toolset) -> None:
     async with served(isolated_env.client, isolated_env.world, real_tools) as env:
         kept, stray = await env.run_plan(HOLD, CAPTURE), StepContext(saga_id="stray", step_no=1, key="stray:1")
-        held = await hold_card_payment.forward(stray, HoldCardPayment.model_validate(HOLD.args))
+        held = await hold_card_payment.declaration.forward(stray, HoldCardPayment.model_validate(HOLD.args))
         findings = (await reconcile(env.client)).findings
 
     assert kept.state is SagaState.COMMITTED

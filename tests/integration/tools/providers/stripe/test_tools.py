@@ -30,7 +30,7 @@ async def a_hold(method: str = "pm_card_visa") -> HoldCardPayment:
 
 
 async def a_capture(method: str = "pm_card_visa", **part: Money) -> CaptureCardPayment:
-    held = await hold_card_payment.forward(a_call(), await a_hold(method))
+    held = await hold_card_payment.declaration.forward(a_call(), await a_hold(method))
     return CaptureCardPayment(payment_id=held.payment_id, **part)
 
 
@@ -51,7 +51,7 @@ async def test_a_charge_whose_answer_was_lost_is_refunded_once(kind: str, world:
     args, call = await a_capture(), a_call()
     await world.fault(CAPTURE, kind, effect="after", nth=1)
     with pytest.raises(ToolUnavailable):
-        await capture_card_payment.forward(call, args)
+        await capture_card_payment.declaration.forward(call, args)
     assert finished(await refund_card_payment(undo_of(call), args, None)).effective
     assert finished(await refund_card_payment(again(undo_of(call)), args, None)).effective
     assert await refunded(world) == [18_500]
@@ -59,7 +59,7 @@ async def test_a_charge_whose_answer_was_lost_is_refunded_once(kind: str, world:
 
 async def test_a_refund_is_not_repeated_after_its_key_expired(world: WorldUnderTest) -> None:
     args, call = await a_capture(amount=Money(amount=10_000, currency="usd")), a_call()
-    captured = await capture_card_payment.forward(call, args)
+    captured = await capture_card_payment.declaration.forward(call, args)
     assert captured.total.amount == 10_000
     await world.fault("stripe.create_refund", "drop", effect="after", nth=1)
     with pytest.raises(ToolUnavailable):
@@ -72,7 +72,7 @@ async def test_a_refund_is_not_repeated_after_its_key_expired(world: WorldUnderT
 
 async def test_a_hold_without_a_result_is_found_after_its_key_expired(world: WorldUnderTest) -> None:
     args, call = await a_hold(), a_call()
-    await hold_card_payment.forward(call, args)
+    await hold_card_payment.declaration.forward(call, args)
     await world.advance_clock(2 * DAY)
     # An older payment is not in the list of recent ones, only in the search index.
     await world.fault("stripe.list_payment_intents", "stale", delay_s=3600)
@@ -84,9 +84,9 @@ async def test_a_stored_server_error_without_an_effect_is_retried_with_the_next_
     args, call = await a_hold(), a_call()
     fault = await world.fault(CREATE, "http_500", nth=1)
     with pytest.raises(ToolUnavailable):
-        await hold_card_payment.forward(call, args)
-    held = await hold_card_payment.forward(again(call), args)
-    assert await hold_card_payment.forward(again(again(call)), args) == held
+        await hold_card_payment.declaration.forward(call, args)
+    held = await hold_card_payment.declaration.forward(again(call), args)
+    assert await hold_card_payment.declaration.forward(again(again(call)), args) == held
     assert await world.fired(fault) == 1
     assert [one.key for one in await world.ledger()] == [f"{call.key}:2"]
     assert finished(await release_card_payment(undo_of(call), args, None)).effective
@@ -95,7 +95,7 @@ async def test_a_stored_server_error_without_an_effect_is_retried_with_the_next_
 async def test_an_undo_waits_for_a_charge_that_is_still_in_progress(world: WorldUnderTest) -> None:
     args, call = await a_hold(), a_call()
     fault = await world.fault(CREATE, "slow", nth=1, delay_s=3)
-    late = asyncio.ensure_future(hold_card_payment.forward(call, args))
+    late = asyncio.ensure_future(hold_card_payment.declaration.forward(call, args))
     await until(lambda: world.fired(fault))
     with pytest.raises(ToolUnavailable) as waiting:
         await release_card_payment(undo_of(call), args, None)
@@ -108,19 +108,19 @@ async def test_an_undo_waits_for_a_charge_that_is_still_in_progress(world: World
 async def test_a_declined_card_is_refused_and_leaves_nothing(world: WorldUnderTest) -> None:
     args, call = await a_hold("pm_card_visa_chargeDeclinedInsufficientFunds"), a_call()
     with pytest.raises(ToolRefused, match="declined"):
-        await hold_card_payment.forward(call, args)
+        await hold_card_payment.declaration.forward(call, args)
     assert not finished(await release_card_payment(undo_of(call), args, None)).effective
     assert await world.ledger() == []
 
 
 async def test_disputed_and_refunded_payments_are_told_apart() -> None:
     disputed, call = await a_capture("pm_card_createDispute"), a_call()
-    captured = await capture_card_payment.forward(call, disputed)
+    captured = await capture_card_payment.declaration.forward(call, disputed)
     with pytest.raises(ToolRefused, match="charged back"):
         await refund_card_payment(undo_of(call), disputed, captured)
 
     args, first = await a_capture(), a_call()
-    captured = await capture_card_payment.forward(first, args)
+    captured = await capture_card_payment.declaration.forward(first, args)
     await refund_card_payment(undo_of(first), args, captured)
     by_hand = first.model_copy(update={"key": f"{first.step_key}:undo:by-hand"})
     undone = finished(await refund_card_payment(by_hand, args, captured))
@@ -130,21 +130,23 @@ async def test_disputed_and_refunded_payments_are_told_apart() -> None:
 async def test_the_rate_limit_is_respected(world: WorldUnderTest) -> None:
     await world.fault(CREATE, "http_429", nth=1, retry_after_s=7)
     with pytest.raises(ToolUnavailable) as limited:
-        await hold_card_payment.forward(a_call(), await a_hold())
+        await hold_card_payment.declaration.forward(a_call(), await a_hold())
     assert limited.value.retry_after is not None
     assert limited.value.retry_after.total_seconds() == 7
 
 
 async def test_the_probe_reports_what_landed(world: WorldUnderTest) -> None:
     args, call = await a_hold(), a_call()
-    assert hold_card_payment.probe is not None
-    assert (await hold_card_payment.probe(call, args)).answer is ProbeAnswer.NOT_LANDED
-    held = await hold_card_payment.forward(call, args)
-    assert (await hold_card_payment.probe(call, args)).result == held
+    assert hold_card_payment.declaration.probe is not None
+    assert (await hold_card_payment.declaration.probe(call, args)).answer is ProbeAnswer.NOT_LANDED
+    held = await hold_card_payment.declaration.forward(call, args)
+    assert (await hold_card_payment.declaration.probe(call, args)).result == held
     assert len(await world.ledger()) == 1
 
 
 async def test_a_part_in_another_currency_is_not_captured(world: WorldUnderTest) -> None:
     with pytest.raises(ToolRefused, match="holds USD"):
-        await capture_card_payment.forward(a_call(), await a_capture(amount=Money(amount=5000, currency="jpy")))
+        await capture_card_payment.declaration.forward(
+            a_call(), await a_capture(amount=Money(amount=5000, currency="jpy"))
+        )
     assert CAPTURE not in await world.operations()

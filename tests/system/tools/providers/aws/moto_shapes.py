@@ -74,21 +74,23 @@ async def test_moto_accepts_every_request_and_its_responses_are_understood(moto:
     await call("route53", "create_hosted_zone", Response, Name="example.dev", CallerReference="shapes")
 
     launching, launch = a_call(), LaunchInstances(image_id=IMAGE, instance_type="t3.small", count=2)
-    instances = await launch_instances.forward(launching, launch)
+    instances = await launch_instances.declaration.forward(launching, launch)
     balancing, balance = a_call(), BalanceInstances(instance_ids=instances.instance_ids)
-    balancer = await balance_instances.forward(balancing, balance)
-    await finish_call(await_load_balancer, a_call(), AwaitLoadBalancer(load_balancer_arn=balancer.load_balancer_arn))
-    before = await read_host_name.forward(a_call(), ReadHostName(hostname=HOST))
+    balancer = await balance_instances.declaration.forward(balancing, balance)
+    await finish_call(
+        await_load_balancer.declaration, a_call(), AwaitLoadBalancer(load_balancer_arn=balancer.load_balancer_arn)
+    )
+    before = await read_host_name.declaration.forward(a_call(), ReadHostName(hostname=HOST))
     routing = a_call()
     route = RouteHostName(hostname=HOST, targets=(balancer.target,), replaces=before.records)
-    routed = await route_host_name.forward(routing, route)
+    routed = await route_host_name.declaration.forward(routing, route)
 
-    assert balance_instances.probe is not None
-    assert route_host_name.probe is not None
-    assert (await balance_instances.probe(balancing, balance)).result == balancer
-    assert (await route_host_name.probe(routing, route)).answer is ProbeAnswer.LANDED
+    assert balance_instances.declaration.probe is not None
+    assert route_host_name.declaration.probe is not None
+    assert (await balance_instances.declaration.probe(balancing, balance)).result == balancer
+    assert (await route_host_name.declaration.probe(routing, route)).answer is ProbeAnswer.LANDED
     tools = (launch_instances, balance_instances, route_host_name)
-    listed = [await tool.list_effects() for tool in tools if tool.list_effects is not None]
+    listed = [await tool.declaration.list_effects() for tool in tools if tool.declaration.list_effects is not None]
     assert [[effect.key for effect in effects] for effects in listed] == [
         [step.step_key] for step in (launching, balancing, routing)
     ]
@@ -96,4 +98,8 @@ async def test_moto_accepts_every_request_and_its_responses_are_understood(moto:
     assert (await restore_host_name(undo_of(routing), route, routed)).effective
     assert finished(await delete_balancer(undo_of(balancing), balance, balancer)).effective
     assert finished(await terminate_instances(undo_of(launching), launch, instances)).effective
-    assert [await tool.list_effects() for tool in tools if tool.list_effects is not None] == [[], [], []]
+    assert [await tool.declaration.list_effects() for tool in tools if tool.declaration.list_effects is not None] == [
+        [],
+        [],
+        [],
+    ]
