@@ -11,6 +11,8 @@ from typing import cast, get_args, get_origin
 
 import pytest
 
+from countermand import SagaTool
+
 ROOT = Path(__file__).parents[2]
 PUBLIC = {
     "countermand": """
@@ -100,7 +102,8 @@ def exported() -> dict[str, object]:
 def signatures() -> Iterator[tuple[str, object]]:
     """Each annotation of the public functions, fields, properties and methods, with its place."""
     public = exported()
-    for name in public.keys() - OPAQUE:
+    tools = {name for name, value in public.items() if isinstance(value, SagaTool)}
+    for name in public.keys() - OPAQUE - tools:
         parts = {name: public[name]}
         for member, value in vars(public[name]).items() if isinstance(public[name], type) else ():
             if member == "__init__" or not member.startswith("_"):

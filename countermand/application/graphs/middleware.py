@@ -111,7 +111,7 @@ def _note_blocked_calls(request: ModelRequest[Any]) -> None:
         if message.status == "error":
             errors[message.tool_call_id] = message
     if errors and isinstance(message, AIMessage) and isinstance(scope := current_scope(), CallScope):
-        declared = {tool.name: tool for tool in request.tools if isinstance(tool, SagaTool)}
+        declared: dict[str, SagaTool] = {tool.name: tool for tool in request.tools if isinstance(tool, SagaTool)}
         for call in message.tool_calls:
             if call["id"] in errors and call["name"] in declared:
                 scope.note_blocked(declared[call["name"]], call, errors[call["id"]])

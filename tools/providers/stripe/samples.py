@@ -11,5 +11,7 @@ async def held_payment() -> CaptureCardPayment:
     """A payment of 10 US dollars on Stripe's test card, to capture."""
     saga_id = f"sample-{uuid.uuid4().hex[:12]}"
     args = HoldCardPayment(amount=Money(amount=1000, currency="usd"), payment_method="pm_card_visa")
-    held = await hold_card_payment.forward(StepContext(saga_id=saga_id, step_no=1, key=f"{saga_id}:1"), args)
+    held = await hold_card_payment.declaration.forward(
+        StepContext(saga_id=saga_id, step_no=1, key=f"{saga_id}:1"), args
+    )
     return CaptureCardPayment(payment_id=held.payment_id)

@@ -27,7 +27,7 @@ class OrderLine(BatchRecord, inventory.QuoteOrder):
 
 def make_stub(persona: str) -> "BaseChatModel":
     """Create the stub model; see ``order_desk.stub.model.make_stub``."""
-    # Clients load this pack too, and langchain's base class alone takes a second.
+    # Clients load this pack too, and the stub needs LangChain's chat models, which are slow to load.
     from order_desk.stub import model  # noqa: PLC0415
 
     return model.make_stub(persona)
