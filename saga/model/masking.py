@@ -69,7 +69,6 @@ def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> st
     return _ADDRESS.sub(ADDRESS, _CARD_TOKEN.sub(SECRET, masked(text)))
 
 
-@lru_cache(maxsize=256)
 @contextmanager
 def without_logs_of(*loggers: str) -> Generator[None]:
     """Drop what a library logs during our own call, where that would show a secret. Its other records are untouched."""
@@ -86,6 +85,7 @@ def _is_not_silenced(record: logging.LogRecord) -> bool:
     return record.name not in _silenced.get()
 
 
+@lru_cache(maxsize=256)
 def secret_field(model: type[BaseModel]) -> str | None:
     """The first field, at any depth, that is secret by type (``SecretStr``) or by name; None if there is none."""
     return _secret_in(model.model_json_schema())
