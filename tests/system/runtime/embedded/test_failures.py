@@ -29,7 +29,7 @@ async def test_a_missing_program_is_named_with_the_command_that_installs_it(
     python.symlink_to(sys.executable)
     modules = (
         sysconfig.get_path("purelib"),
-        *(str(Path(ours.__file__).parents[1]) for ours in (countermand, order_desk)),
+        *(str(Path(ours.__path__[0]).parent) for ours in (countermand, order_desk)),
     )
     bare = replace(
         commands,
