@@ -49,7 +49,7 @@ _NAMES_A_SECRET = re.compile(r"(?:KEY|TOKEN|SECRET|PASSWORD)$")
 _MIN_SECRET = 8
 """Shorter values of environment variables are not masked: they would match ordinary words."""
 
-_silenced = ContextVar[tuple[str, ...]]("silenced", default=())
+_silenced = ContextVar("silenced", default="")
 
 
 def masked(text: str) -> str:
@@ -70,11 +70,13 @@ def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> st
 
 
 @contextmanager
-def without_logs_of(*loggers: str) -> Generator[None]:
+def without_logs_of(package: str) -> Generator[None]:
     """Drop what a library logs during our own call, where that would show a secret. Its other records are untouched."""
-    for name in loggers:
-        logging.getLogger(name).addFilter(_is_not_silenced)
-    token = _silenced.set(loggers)
+    # A logger's filter does not apply to its children.
+    for name in [*logging.root.manager.loggerDict]:
+        if name.partition(".")[0] == package:
+            logging.getLogger(name).addFilter(_is_not_silenced)
+    token = _silenced.set(package)
     try:
         yield
     finally:
@@ -82,7 +84,7 @@ def without_logs_of(*loggers: str) -> Generator[None]:
 
 
 def _is_not_silenced(record: logging.LogRecord) -> bool:
-    return record.name not in _silenced.get()
+    return record.name.partition(".")[0] != _silenced.get()
 
 
 @lru_cache(maxsize=256)

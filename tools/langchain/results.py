@@ -124,7 +124,7 @@ def _declared_classes(annotation: object) -> set[type]:
     return classes
 
 
-def _hints_of_fields(record: type) -> list[object]:
+def _hints_of_fields(record: type[object]) -> list[object]:
     if issubclass(record, BaseModel):
         return [field.annotation for field in record.model_fields.values()]
     try:
@@ -151,7 +151,7 @@ def _classes_in(value: object) -> Iterator[type]:
         yield from _classes_in(part)
 
 
-def _is_restored(kind: type) -> bool:
+def _is_restored(kind: type[object]) -> bool:
     """Whether LangGraph's format calls this class: a model, an enumeration, a dataclass or a named tuple."""
     return issubclass(kind, BaseModel | Enum) or dataclasses.is_dataclass(kind) or hasattr(kind, "_asdict")
 

@@ -168,7 +168,10 @@ def test_a_recorded_result_that_can_not_be_restored_rolls_back_although_its_erro
 ) -> None:
     held: list[str] = []
 
-    @compensable(undo=lambda what: held.remove(what))  # noqa: PLW0108 - an undo's parameters have names
+    def release(what: str) -> None:
+        held.remove(what)
+
+    @compensable(undo=release)
     def hold(what: str) -> object:
         held.append(what)
         return object()

@@ -48,6 +48,7 @@ class Booking(TypedDict):
 
 
 TICKET = Ticket(Seat(7, Cabin.ECONOMY), date(2030, 1, 1))
+COMMAND: Command[Any] = Command(update={"messages": [ToolMessage("booked", tool_call_id="1")]}, goto=[])
 
 
 def stored(annotation: object, value: object) -> BaseModel:
@@ -63,7 +64,7 @@ def stored(annotation: object, value: object) -> BaseModel:
         (dict[object, Fare], {1: Fare(price=Decimal(1))}),
         (Any, {"day": date(2030, 1, 1), "prices": {Decimal("9.50")}}),
         (Any, bytearray(b"\xff")),
-        (Any, Command(update={"messages": [ToolMessage("booked", tool_call_id="1")]}, goto=[])),
+        (Any, COMMAND),
     ],
 )
 def test_another_process_restores_declared_and_common_types(annotation: object, value: object) -> None:

@@ -84,9 +84,6 @@ class Refused(ToolRefused):
 
 _account: ContextVar[Callable[[], AwsAccount]] = ContextVar("account", default=AwsAccount)
 
-_LOGGERS_OF_HEADERS = ("botocore.auth", "botocore.endpoint")
-"""Their debug messages contain the session token of temporary credentials."""
-
 
 def use_account(account: Callable[[], AwsAccount]) -> AbstractContextManager[None]:
     """Inside, take the account from a function; it is called for each request.
@@ -130,7 +127,8 @@ async def call_all(service: str, operation: str, model: type[ResponseT], **param
 async def _answered(operation: str, send: Callable[[], object]) -> object:
     try:
         # boto3 has no asynchronous interface. A cancelled call ends in its thread, by the client's timeouts.
-        with without_logs_of(*_LOGGERS_OF_HEADERS):
+        # Its debug messages contain the session token of temporary credentials.
+        with without_logs_of("botocore"):
             return await asyncio.to_thread(send)
     except ClientError as error:
         raise _refused_or_unavailable(operation, error) from None

@@ -8,7 +8,7 @@ from countermand.agents.swarm.state import StopAfter
 from countermand.operations import Choice, Decision, decide
 from countermand.saga.model.workflow_ids import RESIDUALS
 from order_desk.testing import DemoEnv
-from tests.integration.agents.swarm.test_workflow import batch, captured_by_saga, orders
+from tests.system.agents.swarm.test_workflow import batch, captured_by_saga, orders
 
 
 @pytest.mark.parametrize("lines", [1, 2], ids=["ended", "paused"])
