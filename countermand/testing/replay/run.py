@@ -6,12 +6,16 @@ from itertools import zip_longest
 from pathlib import Path
 
 from pydantic import JsonValue
+from temporalio import activity
 from temporalio.client import WorkflowFailureError, WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
-from temporalio.worker import Worker
+from temporalio.exceptions import ApplicationError
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor, Worker
+from typing_extensions import override
 
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.history.steps import RecordedStep, recorded_steps
+from countermand.saga.model.activity_inputs import REFUSED, StepInput, UndoInput
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, JsonObject
@@ -76,7 +80,9 @@ async def rerun(
         )
     history = first.as_history()
     recorded = await first.steps(tools)
-    _check_tools(recorded, tools, may_act)
+    guard = _ActingGuard(tools, may_act)
+    for step in recorded:
+        guard.check(step.no, step.tool)
     given = history.events[0].workflow_execution_started_event_attributes.input.payloads
     args: list[JsonValue] = await pydantic_data_converter.decode(given)
     queue, others = _queues(history)
@@ -84,26 +90,61 @@ async def rerun(
         playback = Playback(await read_recording(history))
         async with AsyncExitStack() as stack:
             for name in (queue, *others):
-                worker = Worker(client, task_queue=name, workflows=workflows, interceptors=[playback])
+                worker = Worker(client, task_queue=name, workflows=workflows, interceptors=[playback, guard])
                 await stack.enter_async_context(worker)
             saga = await client.start_workflow(first.workflow_type, args=args, id=bundle.saga_id, task_queue=queue)
             with suppress(WorkflowFailureError):
                 # A workflow may fail after its rollback; the report is available either way.
                 await saga.result()
+            if guard.refusal is not None:
+                raise guard.refusal
             report: SagaReport = await saga.query("countermand.status", result_type=SagaReport)
         current = await recorded_steps((await saga.fetch_history()).events, pydantic_data_converter)
     return RerunResult(saga=report, differences=tuple(_compare(recorded, current)))
 
 
-def _check_tools(steps: Sequence[RecordedStep], tools: Toolset, may_act: Collection[str]) -> None:
-    """Reject tools that would act on a real system."""
-    for step in steps:
-        tool = tools[step.tool]
-        if not (tool.name in may_act or tool.name in BUILTIN or tool.effect is Effect.READ):
-            raise BundleInvalid(
-                f"step {step.no} calls the custom tool {step.tool}, which would act again on the system it is "
+class _ActingGuard(Interceptor):
+    """Stops the calls and undos that would act on a real system.
+
+    It checks each activity, because a bundle's workflow and input can lead to other steps than its history shows.
+    """
+
+    def __init__(self, tools: Toolset, may_act: Collection[str]) -> None:
+        self._forbidden = {name for name, tool in tools.items() if tool.effect is not Effect.READ} - {
+            *may_act,
+            *BUILTIN,
+        }
+        self.refusal: BundleInvalid | None = None
+
+    def check(self, step_no: int, tool: str) -> None:
+        """Raise ``BundleInvalid`` if the tool may not act."""
+        if tool in self._forbidden:
+            self.refusal = BundleInvalid(
+                f"step {step_no} calls the custom tool {tool}, which would act again on the system it is "
                 "configured for: configure a test system, and pass --own-tools"
             )
+            raise self.refusal
+
+    @override
+    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
+        return _GuardedActivity(next, self)
+
+
+class _GuardedActivity(ActivityInboundInterceptor):
+    def __init__(self, inner: ActivityInboundInterceptor, guard: _ActingGuard) -> None:
+        super().__init__(inner)
+        self._guard = guard
+
+    @override
+    async def execute_activity(self, input: ExecuteActivityInput) -> object:
+        given: object = input.args[0] if input.args else None
+        if isinstance(given, StepInput | UndoInput):
+            tool = given.tool if isinstance(given, UndoInput) else activity.info().activity_type
+            try:
+                self._guard.check(given.call.step_no, tool)
+            except BundleInvalid as refusal:
+                raise ApplicationError(str(refusal), type=REFUSED, non_retryable=True) from None
+        return await super().execute_activity(input)
 
 
 def _queues(history: WorkflowHistory) -> tuple[str, set[str]]:

@@ -7,12 +7,13 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from countermand import CauseKind, SagaState, StepContext
+from countermand import CauseKind, SagaState, StepContext, Toolset, Undone
 from countermand.agents.team.packs import Pack
 from countermand.saga.model.errors import ToolMissing
-from countermand.testing.replay.bundle import Bundle, BundleInvalid, record, save
+from countermand.testing.replay.bundle import Bundle, BundleInvalid, load, record, save
 from countermand.testing.replay.check import check
 from order_desk.inventory import Reservation, ReserveStock, reserve_stock
+from order_desk.pack import DEMO
 from order_desk.rerun import WorldRerun, run_in_world
 from order_desk.testing import DemoEnv
 from order_desk.world.faults import FaultRequest
@@ -148,6 +149,26 @@ async def test_a_custom_tool_does_not_run_without_the_option(tmp_path: Path) -> 
 
     with pytest.raises(BundleInvalid, match=r"step 2 calls the custom tool reserve_in_our_store, .* --own-tools"):
         await run_in_world(saved(calling("reserve_in_our_store"), tmp_path), tools)
+
+
+async def test_a_bundle_that_hides_its_steps_undoes_nothing_without_the_option(tmp_path: Path) -> None:
+    undone: list[str] = []
+
+    async def undo(call: StepContext, _args: object, _result: object) -> Undone:
+        undone.append(call.key)
+        return Undone(effective=True)
+
+    tools = Toolset(*(dataclasses.replace(tool, undo=undo) for tool in DEMO.values() if tool.undo))
+    # Only the start of the revocation, whose input has the steps to undo.
+    revocation = load(FOLDER / "revoked.json").runs[1]
+    events = revocation.history["events"]
+    assert isinstance(events, list)
+    forged = Bundle(saga_id="forged", runs=(revocation.model_copy(update={"history": {"events": events[:1]}}),))
+
+    with pytest.raises(BundleInvalid, match="--own-tools"):
+        await run_in_world(saved(forged, tmp_path), tools)
+
+    assert undone == []
 
 
 async def test_a_missing_tool_is_named(tmp_path: Path) -> None:
