@@ -9,10 +9,10 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.revoke import NotRevocable, revoke
 from order_desk.testing import DemoEnv, WorldUnderTest
-from tests.integration.saga.execution.test_healing import TRANSFER, Bank
 from tests.integration.saga.recovery.test_recovery import recovered, terminated_at
 from tests.support.sagas.planned_orders import MAIL, ORDER_PLAN
 from tests.support.served_tools import served
+from tests.system.saga.execution.test_healing import TRANSFER, Bank
 
 
 async def test_revoking_a_committed_saga_undoes_all_but_the_mail(saga_env: DemoEnv) -> None:
