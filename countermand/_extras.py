@@ -8,12 +8,15 @@ from contextlib import contextmanager
 from importlib.metadata import requires
 from importlib.util import find_spec
 
+_CONFLICTS = {"mcp": ", which can't share an environment with langchain-mcp-adapters or Chainlit"}
+"""Neither pip nor uv refuses an install that breaks a package which is already there."""
+
 
 class ExtraMissing(ImportError):
     """A feature needs packages that are not installed. The message has the command that installs them."""
 
     def __init__(self, extra: str, feature: str) -> None:
-        super().__init__(f"{feature} needs the extra {extra!r}: {install_command(extra)}")
+        super().__init__(f"{feature} needs the extra {extra!r}{_CONFLICTS.get(extra, '')}: {install_command(extra)}")
 
 
 @contextmanager

@@ -153,7 +153,7 @@ for _place, _help in (
         The exit code is that of the worst line: 0 committed, 5 no effect, 2 invalid line, 3 compensated, 4 needs
         attention, 1 error.
 
-        Example: countermand swarm run orders.jsonl
+        Example: countermand swarm run orders.jsonl --graph app:agent
         """,
     ),
     (
@@ -178,7 +178,7 @@ for _place, _help in (
         "tool:tool",
         """Check a tool against the account it acts on.
 
-        Example: countermand tool check hold_card_payment --help
+        Example: countermand tool check book_seat '{"seat": "7A"}'
         """,
     ),
     (

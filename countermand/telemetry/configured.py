@@ -1,10 +1,11 @@
 """Traces that are exported because the environment says so."""
 
+import logging
 import os
 
 from temporalio.client import Plugin
 
-from countermand._extras import needs_extra
+from countermand._extras import ExtraMissing, needs_extra
 
 _ENDPOINTS = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 
@@ -12,15 +13,17 @@ _ENDPOINTS = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT
 def tracing_plugins() -> list[Plugin]:
     """The plugin that exports traces, if OpenTelemetry's standard variables name a collector.
 
-    Raises:
-        ExtraMissing: The extra ``telemetry`` is not installed.
+    Without the extra ``telemetry``, this only warns: the variables may be meant for the application's own traces.
     """
     named = next((name for name in _ENDPOINTS if os.environ.get(name)), None)
     if named is None:
         return []
-    with needs_extra("telemetry", named):
-        from countermand.telemetry.export import export_traces  # noqa: PLC0415
-        from countermand.telemetry.tracing import TracingPlugin  # noqa: PLC0415
-
+    try:
+        with needs_extra("telemetry", f"exporting the traces of sagas to {named}"):
+            from countermand.telemetry.export import export_traces  # noqa: PLC0415
+            from countermand.telemetry.tracing import TracingPlugin  # noqa: PLC0415
+    except ExtraMissing as missing:
+        logging.getLogger(__name__).warning("%s", missing)
+        return []
     export_traces()
     return [TracingPlugin()]

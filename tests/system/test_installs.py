@@ -41,10 +41,10 @@ class Environment:
     def install(self, *arguments: str | Path, given: str = "") -> None:
         uv("pip", "install", "--python", self.folder, *arguments, given=given)
 
-    def python(self, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    def python(self, *arguments: str | Path, **given: str) -> subprocess.CompletedProcess[str]:
         # Every process of the embedded servers would compile all modules again.
         variables = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-        variables["COUNTERMAND_STATE_FOLDER"] = str(self.folder / "state")
+        variables |= {"COUNTERMAND_STATE_FOLDER": str(self.folder / "state"), **given}
         command = [self.folder / "bin" / "python", *arguments]
         return subprocess.run(command, cwd=self.folder, env=variables, capture_output=True, text=True, check=False)
 
@@ -121,12 +121,17 @@ def test_the_base_install_runs_undoes_and_audits_and_names_what_it_lacks(environ
 
     verified = environment.python("-m", "countermand", "audit", "verify")
     assert verified.returncode == 0, verified.stderr
+    # The application's own traces may go there.
+    listed = environment.python(
+        "-m", "countermand", "saga", "list", OTEL_EXPORTER_OTLP_ENDPOINT="http://localhost:4318"
+    )
+    assert listed.returncode == 0, listed.stderr
     chat = environment.python("-m", "countermand", "chat")
     assert (chat.returncode, chat.stderr.count("\n"), "--graph app:agent" in chat.stderr) == (2, 1, True)
     for arguments, package in NEEDS_EXTRA.items():
         ran = environment.python(*arguments)
         *traceback, message = ran.stderr.splitlines()
-        assert package in message.partition("pip install")[2], ran.stderr
+        assert package in message.rpartition("pip install")[2], ran.stderr
         assert (ran.returncode, bool(traceback)) == (1, arguments[0] == "-c"), ran.stderr
 
 

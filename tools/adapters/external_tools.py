@@ -10,9 +10,8 @@ finds its effect; otherwise it is in doubt, and a person decides. A call without
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import Annotated, Literal, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias, TypeVar
 
-from jsonschema_rs import Validator
 from pydantic import AfterValidator, BaseModel, ConfigDict, JsonValue, RootModel
 from typing_extensions import Unpack, override
 
@@ -25,6 +24,9 @@ from countermand.tools.adapters import json_schema as schemas
 from countermand.tools.declaration import with_options
 from countermand.tools.functions import Function, call_function
 from countermand.tools.options import Cost, Guarantees, ToolOptions
+
+if TYPE_CHECKING:
+    from jsonschema_rs import Validator
 
 Args: TypeAlias = RootModel[JsonObject]
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -65,7 +67,7 @@ class ExternalTool:
     call: Callable[[JsonObject], Awaitable[JsonObject]]
 
     @cached_property
-    def validator(self) -> Validator:
+    def validator(self) -> "Validator":
         """Validates its arguments, idempotency keys included. Raises ``ToolDeclarationError``."""
         return schemas.compile_validator(self.schema, f"tool {self.name!r} of {self.origin}, arguments")
 

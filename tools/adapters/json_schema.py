@@ -8,16 +8,19 @@ import json
 import re
 from collections.abc import Iterator
 from itertools import islice
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 from urllib.parse import quote
 
-from jsonschema_rs import ReferencingError, Registry, ValidationError, ValidationErrorKind, Validator, validator_for
+from jsonschema_rs import ReferencingError, ValidationError, ValidationErrorKind, validator_for
 from pydantic import JsonValue
 from pydantic_core import InitErrorDetails, PydanticCustomError
 from pydantic_core import ValidationError as PydanticValidationError
 
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.types import JsonObject
+
+if TYPE_CHECKING:  # older releases have it only in their type stubs
+    from jsonschema_rs import Validator
 
 Path = tuple[str | int, ...]
 
@@ -31,12 +34,13 @@ _ALTERNATIVES = ("anyOf", "oneOf", "then", "else")
 _OTHER_PROPERTIES = {"additionalProperties", "unevaluatedProperties", "patternProperties", "propertyNames"}
 _APPLICATORS = {"$ref", "$dynamicRef", "allOf", "anyOf", "oneOf", "if", "dependentSchemas", "dependencies", "not"}
 
+_OWN_URI = "urn:countermand:schema"
 _MAX_ERRORS = 8
 _MAX_MESSAGE_LENGTH = 300
 """Maximum characters of one error message, which quotes the model's input."""
 
 
-def compile_validator(schema: JsonObject, of: str) -> Validator:
+def compile_validator(schema: JsonObject, of: str) -> "Validator":
     """Compile a schema; ``of`` names it in errors.
 
     Raises:
@@ -73,7 +77,7 @@ def check_python_patterns(schema: JsonObject, of: str) -> None:
                 ) from error
 
 
-def check_args(validator: Validator, value: JsonObject) -> JsonObject:
+def check_args(validator: "Validator", value: JsonObject) -> JsonObject:
     """Validate a call's arguments against their schema.
 
     Raises:
@@ -163,15 +167,16 @@ def _subschemas(schema: JsonObject) -> Iterator[tuple[Path, JsonObject]]:
 
 def _unresolved(schema: JsonObject) -> Iterator[tuple[Path, str]]:
     """Every ``$ref`` that does not resolve, unused ones included, with its path and the reason."""
-    own = schema.get("$id")
-    base = own if isinstance(own, str) else "urn:countermand:schema"
+
+    def retrieve(uri: str) -> JsonObject:
+        return schema if uri == _OWN_URI else _refuse_to_fetch(uri)
+
     for path, part in _subschemas(schema):
         if isinstance(ref := part.get("$ref"), str):
             # A validator resolves only the references that it uses, so one is compiled for each place.
-            place = {"$ref": f"{base.removesuffix('#')}#{quote(_pointer(path)) if path else ''}"}
+            place = {"$ref": f"{_OWN_URI}#{quote(_pointer(path)) if path else ''}"}
             try:
-                registry = Registry([(base, schema)], retriever=_refuse_to_fetch)
-                validator_for(place, registry=registry, retriever=_refuse_to_fetch)
+                validator_for(place, retriever=retrieve)
             except (ReferencingError, ValueError) as error:
                 if not isinstance(error, ValidationError) or isinstance(error.kind, ValidationErrorKind.Referencing):
                     reason = _shortened(str(error).partition("\n")[0])

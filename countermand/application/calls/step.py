@@ -20,7 +20,7 @@ from countermand.application.calls.tool_interrupts import skip_answers
 from countermand.application.calls.transaction import Transaction, logger
 from countermand.application.engine.waiting import Mode
 from countermand.saga.driven.application import CallDetails
-from countermand.saga.driven.described import AnyObject, describe
+from countermand.saga.driven.described import describe
 from countermand.saga.driven.messages import CallRequest, Reply
 from countermand.saga.model.errors import CountermandError, PolicyRefused, ToolError, ToolRefused
 from countermand.saga.model.pending import Pending, Queued
@@ -233,10 +233,9 @@ class StepCall:
 def _recorded_arguments(invocation: Invocation) -> JsonObject:
     """The arguments without the injected ones, as the undo will read them. Raises ``PolicyRefused``."""
     tool, given = invocation.tool.declaration, invocation.chosen
-    if invocation.tool.definition.on_worker:
+    # LangChain validates arguments only against a pydantic model, not against a JSON schema.
+    if invocation.tool.definition.on_worker or issubclass(tool.args, RootModel):
         args = parse_arguments(tool.args, to_jsonable_python(given))
-    elif issubclass(tool.args, RootModel):
-        args = AnyObject(to_jsonable_python(given))
     else:
         fields = tool.args.model_fields
         args = tool.args.model_construct(

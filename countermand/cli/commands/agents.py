@@ -25,7 +25,7 @@ agents = App(name="agents")
 def show(*, team: TeamChoice = None, json_output: Json = False) -> int:
     """Show a team, and its handoffs as a Mermaid diagram.
 
-    Example: countermand agents show --team four
+    Example: countermand agents show --team team.yaml
     """
     settings = Settings()
     chosen, tools = resolve_team(team, settings), load_tools(settings.tools)

@@ -22,7 +22,7 @@ for _place, _name, _help in (
 
         Compares the order, arguments and results of all activities and child workflows, including compensations.
 
-        Example: countermand replay check tests/integration/testing/replay/bundles/*.json
+        Example: countermand replay check bundles/*.json
         """,
     ),
 ):

@@ -36,8 +36,7 @@ async def check(
 
     This has real effects. Use a test account.
 
-    Example: countermand tool check hold_card_payment '{"amount": {"amount": 1000, "currency": "usd"},
-    "payment_method": "pm_card_visa"}'
+    Example: countermand tool check book_seat '{"seat": "7A"}'
     """
     settings = Settings()
     tools = load_tools(settings.tools)

@@ -19,7 +19,8 @@ from langgraph.store.memory import InMemoryStore
 from langgraph.types import Command, interrupt
 from typing_extensions import override
 
-from countermand import Countermand, CountermandError, Frozen, SagaRolledBack, StepContext, compensable
+from countermand import Countermand, CountermandError, Frozen, JsonObject, SagaRolledBack, StepContext, compensable
+from countermand.testing import ScriptedModel
 from tests.support.own_graphs import GO, THREAD, Scripted, chain
 
 DAY = date(2030, 1, 1)
@@ -189,3 +190,27 @@ def test_a_recorded_result_that_can_not_be_restored_rolls_back_although_its_erro
         graph.invoke(Command(resume=True), THREAD)
 
     assert held == []
+
+
+@pytest.mark.parametrize("invalid", [{}, {"what": 5}, {"what": "seat", "why": "a holiday"}])
+def test_the_model_can_correct_arguments_that_do_not_fit_a_json_schema(sagas: Countermand, invalid: JsonObject) -> None:
+    held: list[object] = []
+
+    def release(what: str) -> None:
+        held.remove(what)
+
+    def hold(**given: object) -> None:
+        held.append(given.get("what"))
+
+    schema = {"type": "object", "properties": {"what": {"type": "string"}}, "required": ["what"]}
+    declared = compensable(undo=release)(
+        StructuredTool(name="hold", description="Hold.", args_schema=schema, func=hold)
+    )
+    model = ScriptedModel.calling("hold", invalid, {"what": "seat"})
+
+    messages = create_agent(model, [declared], middleware=[sagas.middleware()]).invoke(GO)["messages"]
+
+    assert ([message.status for message in messages if message.type == "tool"], held) == (
+        ["error", "success"],
+        ["seat"],
+    )

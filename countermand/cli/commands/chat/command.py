@@ -55,7 +55,7 @@ def chat(
     ] = False,
     session: Annotated[str | None, Parameter(help="Continue this session, or start one with this name.")] = None,
     model: Annotated[
-        str | None, Parameter(help="stub[:persona], script:PATH, cassette:PATH or provider:model.")
+        str | None, Parameter(help="provider:model, script:PATH, cassette:PATH, or a model of a pack.")
     ] = None,
     team: Annotated[str | None, Parameter(help="The team of a new session: a team of a pack, or a YAML file.")] = None,
     graph: GraphChoice = None,

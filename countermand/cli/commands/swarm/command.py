@@ -82,7 +82,7 @@ async def run(
 ) -> int:
     """Run a batch file, or resume it. No line takes effect twice.
 
-    Example: countermand swarm run orders.jsonl
+    Example: countermand swarm run orders.jsonl --graph app:agent
     """
     if not 1 <= concurrency <= MAX_CONCURRENCY:
         raise CommandError(f"--concurrency {concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
