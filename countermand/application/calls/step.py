@@ -234,8 +234,9 @@ def _recorded_arguments(invocation: Invocation) -> JsonObject:
     """The arguments without the injected ones, as the undo will read them. Raises ``PolicyRefused``."""
     tool, given = invocation.tool.declaration, invocation.chosen
     # LangChain validates arguments only against a pydantic model, not against a JSON schema.
-    if invocation.tool.definition.on_worker or issubclass(tool.args, RootModel):
-        args = parse_arguments(tool.args, to_jsonable_python(given))
+    has_json_schema = issubclass(tool.args, RootModel)
+    if invocation.tool.definition.on_worker or has_json_schema:
+        args = parse_arguments(invocation.tool.declaration.args, to_jsonable_python(given))
     else:
         fields = tool.args.model_fields
         args = tool.args.model_construct(

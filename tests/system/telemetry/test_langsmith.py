@@ -26,7 +26,7 @@ async def main():
         async with Worker(client, task_queue="traced"):
             env = SagaEnv(client, "traced")
             await (await env.start_turn(TEXT)).result()
-        await check_workflows(env.client, env.started)
+        await env.replay()
     get_cached_client().flush()
 
 asyncio.run(main())

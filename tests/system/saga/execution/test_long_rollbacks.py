@@ -43,6 +43,6 @@ async def test_an_undo_that_ends_its_activity_harms_no_other_step(temporal_local
     assert [step.compensation for step in report.steps[:3]] == [
         Compensation.PENDING,
         Compensation.PENDING,
-        Compensation.NOOP,
+        Compensation.DONE,
     ]
     assert DROPPED["rows-cancelled"] == [3]

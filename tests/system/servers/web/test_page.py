@@ -214,6 +214,8 @@ async def test_a_batch_is_uploaded_checked_and_watched(page: Page, served: Serve
     await expect(page.locator(".upload")).to_contain_text("Valid")
     assert await served.world.ledger() == []
     await page.get_by_role("button", name="Start 3 orders").click()
+    # Until then the page lists the batches of other tests, each with a legend.
+    await page.wait_for_url("**/swarms/*")
     await expect(page.locator(".legend")).to_contain_text("3 of 3 lines ended")
     await expect(page.locator(".legend")).to_contain_text("2 committed")
     await expect(page.locator("[data-key=l2] .badge")).to_have_text("Rolled back")

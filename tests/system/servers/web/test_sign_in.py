@@ -17,9 +17,6 @@ from countermand.settings import Settings
 from tests.support.servers.oidc_provider import oidc_provider
 from tests.support.servers.web_servers import DEADLINE, ORDER, Served, with_policy
 
-# oidc-provider-mock uses deprecated parts of Authlib.
-pytestmark = pytest.mark.filterwarnings("ignore::authlib.deprecate.AuthlibDeprecationWarning")
-
 expect.set_options(timeout=DEADLINE)
 
 
