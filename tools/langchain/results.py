@@ -152,8 +152,9 @@ def _classes_in(value: object) -> Iterator[type]:
 
 
 def _is_restored(kind: type[object]) -> bool:
-    """Whether LangGraph's format calls this class: a model, an enumeration, a dataclass or a named tuple."""
-    return issubclass(kind, BaseModel | Enum) or dataclasses.is_dataclass(kind) or hasattr(kind, "_asdict")
+    """Whether LangGraph's format calls this class. It knows models, secrets and named tuples by their methods."""
+    has_method = any(hasattr(kind, name) for name in ("model_dump", "dict", "get_secret_value", "_asdict"))
+    return has_method or issubclass(kind, Enum) or dataclasses.is_dataclass(kind)
 
 
 def as_json(value: object) -> JsonValue:

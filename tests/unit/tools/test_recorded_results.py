@@ -14,7 +14,7 @@ import ormsgpack
 import pytest
 from langchain_core.messages import ToolMessage
 from langgraph.types import Command
-from pydantic import BaseModel
+from pydantic import BaseModel, SecretStr, v1
 from typing_extensions import TypedDict
 
 from countermand import ExternalResult, ToolUnavailable
@@ -42,6 +42,10 @@ class Fare(BaseModel):
     cabin: Cabin = Cabin.ECONOMY
 
 
+class OldFare(v1.BaseModel):
+    price: int
+
+
 class Booking(TypedDict):
     tickets: list[Ticket]
     fare: Fare | None
@@ -61,6 +65,7 @@ def stored(annotation: object, value: object) -> BaseModel:
     [
         (Booking, {"tickets": [TICKET], "fare": Fare(price=Decimal("9.50"))}),
         (list[Ticket] | None, [TICKET]),
+        (dict[object, SecretStr], {1: SecretStr("pin")}),
         (dict[object, Fare], {1: Fare(price=Decimal(1))}),
         (Any, {"day": date(2030, 1, 1), "prices": {Decimal("9.50")}}),
         (Any, bytearray(b"\xff")),
@@ -69,6 +74,13 @@ def stored(annotation: object, value: object) -> BaseModel:
 )
 def test_another_process_restores_declared_and_common_types(annotation: object, value: object) -> None:
     assert AnyResults(annotation).restore(stored(annotation, value)) == value
+
+
+def test_a_model_of_pydantic_1_keeps_its_class() -> None:
+    here = AnyResults(Any)
+
+    # Such a model equals its dictionary, so the comparison needs its text.
+    assert repr(here.restore(here.record([OldFare(price=9), date(2030, 1, 1)]))).startswith("[OldFare(price=9)")
 
 
 def test_an_undeclared_class_is_restored_only_by_a_process_whose_tool_has_returned_it() -> None:
