@@ -277,6 +277,7 @@ async def test_a_page_catches_up_after_every_interruption(
 
 async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Served) -> None:
     await served.world.fault("dns.register", "http_503")
+    await served.world.fault("cloud.terminate_cluster", "decline")
     ticket = await served.say(served.order())
     team = ORDER_TEAM.model_copy(update={"policy": Policy(approvals={"reserve_stock": "always"})})
     await served.say(served.order(), team=team)
@@ -296,7 +297,7 @@ async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Se
         "/sagas": ".list",
         f"/sagas/{ticket.saga_id}": ".turn",
         "/approvals": ".approval",
-        "/residuals": ".empty, .card",
+        "/residuals": ".residual",
         "/swarms": ".empty, .card",
     }.items():
         await page.goto(path)
@@ -305,5 +306,6 @@ async def test_pages_are_accessible_and_fit_a_phone(browser: Browser, served: Se
             await page.emulate_media(color_scheme=theme)
             violations = Findings.model_validate((await Axe().run(page)).response).violations
             assert [rule.id for rule in violations if rule.impact in {"serious", "critical"}] == [], (path, theme)
+        await page.locator(".residual > p").evaluate_all("all => all.forEach((one) => one.append('x'.repeat(200)))")
         assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth"), path
     await context.close()
