@@ -168,11 +168,10 @@ async def measure(folder: Path, *, quick: bool, soak_runs: int) -> dict[str, Any
         sagas = await stack.enter_async_context(Countermand(settings=settings))
         saver = await stack.enter_async_context(AsyncSqliteSaver.from_conn_string(str(folder / "threads.db")))
         bare = build(think, use_tool).compile(checkpointer=saver)
-        guarded = build(think, tools_node(compensable(undo=cancel)(book))).compile(checkpointer=saver)
+        guarded = sagas.wrap(build(think, tools_node(compensable(undo=cancel)(book))).compile(checkpointer=saver))
 
         async def ours() -> None:
-            async with sagas.transaction():
-                await guarded.ainvoke(START_STATE, new_thread())
+            await guarded.ainvoke(START_STATE, new_thread())
 
         extras: dict[str, object] = {"read_adds_ms": round(await read_overhead(sagas), 3)}
         if soak_runs:

@@ -29,7 +29,7 @@ def book(item: str) -> str:
     """Book an item."""
     return item
 
-agent = create_agent(model, [book], middleware=[Countermand(name="startup").middleware()])
+agent = Countermand(name="startup").wrap(create_agent(model, [book]))
 guarded = perf_counter()
 import countermand.runtime.serving
 

@@ -20,7 +20,7 @@ def book(item: str) -> str:
 sagas = Countermand()
 # Or a real model, such as "openai:gpt-5".
 model = ScriptedModel.calling("book", {"item": "flight"}, {"item": "hotel"}, {"item": "car"})
-agent = create_agent(model, [book], middleware=[sagas.middleware()])
+agent = sagas.wrap(create_agent(model, [book]))
 
 try:
     agent.invoke({"messages": [{"role": "user", "content": "A flight, a hotel and a car, please."}]})

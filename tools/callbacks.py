@@ -37,6 +37,7 @@ class Declaration:
     refusals: Refusals | None = None
     interrupts_first: bool = False
     alternatives: Collection[str] | None = None
+    refused_if: Callable[[Any], object] | None = None
 
 
 def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
@@ -44,6 +45,13 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
     tool, cost, by_key = replace(bare, restore=results.restore), declared.cost, True
     arguments = _defaults(bare.args).keys() - {"args", "call", "result"}
     offered = {"args", *arguments, *_CONTEXT}
+    if declared.alternatives and not set(declared.alternatives) <= arguments:
+        names = ", ".join(sorted(arguments))
+        raise ToolDeclarationError(
+            f"tool {bare.name!r}: alternatives is {declared.alternatives!r}: list some of {names}"
+        )
+    if inspect.iscoroutinefunction(declared.refused_if):
+        raise ToolDeclarationError(f"tool {bare.name!r}: refused_if is async: pass a plain function of the result")
     if declared.undo is not None:
         undo = Callback.of(
             declared.undo, {*offered, "result", *results.fields}, bare.args, role=f"tool {bare.name!r}: its undo"

@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Awaitable, Callable, Collection
-from typing import TYPE_CHECKING, Literal, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, cast, overload
 
 from pydantic import BaseModel
 from typing_extensions import Unpack
@@ -43,7 +43,7 @@ class Decorator:
             hints = hints_of(target)
             match [hints.get(name) for name in inspect.signature(target).parameters]:
                 case [context, type() as args] if context is StepContext and issubclass(args, BaseModel):
-                    return declaring.declare_typed(self.define(target))
+                    return declaring.declare_typed(self.define(target), self._declared)
                 case _:
                     pass
         return declaring.declare(target, self._declared)
@@ -60,11 +60,14 @@ class Decorator:
 
         async def forward(call: StepContext, given: BaseModel) -> BaseModel:
             try:
-                return cast("BaseModel", finished(await call_function(function, call, given)))
+                returned = cast("BaseModel", finished(await call_function(function, call, given)))
             except refusals as error:
                 if is_refusal(error, refusals):
                     raise ToolRefused(str(error)) from error
                 raise
+            if self._declared.refused_if and self._declared.refused_if(returned):
+                raise ToolRefused(str(returned))
+            return returned
 
         description = inspect.getdoc(function) or name
         bare = Tool(
@@ -82,6 +85,7 @@ def compensable(
     refusals: Refusals | None = None,
     interrupts_first: bool = False,
     alternatives: Collection[str] | None = None,
+    refused_if: Callable[[Any], object] | None = None,
     **options: Unpack[ToolOptions],
 ) -> Decorator:
     """Declare a tool whose effect can be undone.
@@ -102,10 +106,13 @@ def compensable(
         cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
         refusals: The errors that mean "no effect", besides ``ToolRefused``; by default LangChain's ``ToolException``.
             One that a timeout or a broken connection caused never counts.
-        interrupts_first: It has no effect before its last ``interrupt()``. Needed only if it calls other code first,
-            such as a lookup of the price to confirm.
-        alternatives: In your own graph, the arguments in which a later call may differ from a refused one and still
-            replace it: ``["hotel"]``, or ``[]`` for none. By default any, unless other calls make that ambiguous.
+        interrupts_first: It has no effect before its last ``interrupt()``. Without this, a call that interrupts its
+            graph is in doubt: LangGraph would run it again from its start.
+        alternatives: In a wrapped graph, the arguments in which a later call may differ from a refused one and still
+            replace it: ``["hotel"]``, or ``[]`` for none. By default, a later call replaces it only if that call is
+            the run's sole effect, and the tool has no ``cost``.
+        refused_if: Says of a result whether it means "no effect"; any other result is a success. Without this, the
+            outcome of a result that looks like an error is unknown.
         options: See ``ToolOptions``.
 
     Returns:
@@ -135,6 +142,7 @@ def compensable(
             refusals,
             interrupts_first,
             alternatives,
+            refused_if,
         )
     )
 
@@ -150,6 +158,7 @@ def irreversible(
     refusals: Refusals | None = None,
     interrupts_first: bool = False,
     alternatives: Collection[str] | None = None,
+    refused_if: Callable[[Any], object] | None = None,
     **options: Unpack[ToolOptions],
 ) -> Decorator: ...
 def irreversible(
@@ -162,6 +171,7 @@ def irreversible(
     refusals: Refusals | None = None,
     interrupts_first: bool = False,
     alternatives: Collection[str] | None = None,
+    refused_if: Callable[[Any], object] | None = None,
     **options: Unpack[ToolOptions],
 ) -> object:
     """Declare a tool whose effect can't be undone: after it, a saga only goes forward. See ``compensable``.
@@ -176,6 +186,7 @@ def irreversible(
         refusals: The errors that mean "no effect".
         interrupts_first: It has no effect before its last ``interrupt()``.
         alternatives: The arguments in which a later call may differ from a refused one that it replaces.
+        refused_if: Says of a result whether it means "no effect".
         options: See ``ToolOptions``.
 
     Returns:
@@ -192,7 +203,16 @@ def irreversible(
     """
     decorator = Decorator(
         Declaration(
-            Effect.IRREVERSIBLE, options, None, probe, guarantees, cost, refusals, interrupts_first, alternatives
+            Effect.IRREVERSIBLE,
+            options,
+            None,
+            probe,
+            guarantees,
+            cost,
+            refusals,
+            interrupts_first,
+            alternatives,
+            refused_if,
         )
     )
     return decorator if target is None else decorator(target)

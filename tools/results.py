@@ -48,10 +48,12 @@ def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
     """Describe a value that is an error by a common convention, as clients that don't raise return them.
 
     Args:
-        returned: What a function has returned. Text is interpreted only if it is a JSON object.
+        returned: What a function has returned. Text is an error if it starts with "Error", or is such a JSON object.
         arguments: Those of the call. A field that only repeats one is no error.
     """
     match returned:
+        case str() if returned.lstrip().lower().startswith("error") and returned not in arguments.values():
+            return f"{returned!r:.200}"
         case BaseException():
             return f"the error {type(returned).__name__}"
         case object(status_code=int(code)) | object(status=int(code), headers=object()) if (

@@ -36,7 +36,7 @@ class Recording(Frozen):
     Example::
 
         recording = Recording.from_messages(json.loads(Path("support-call.json").read_text()))
-        agent = create_agent(recording.model, tools, middleware=[sagas.middleware()])
+        agent = sagas.wrap(create_agent(recording.model, tools))
         await prove_rollback(sagas, recording, graph=agent, stage=shop.reset, snapshot=shop.orders)
     """
 
@@ -77,7 +77,7 @@ class Recording(Frozen):
 
         Example::
 
-            messages = await recording.play(create_agent(recording.model, tools, middleware=[sagas.middleware()]))
+            messages = await recording.play(sagas.wrap(create_agent(recording.model, tools)))
         """
         thread: RunnableConfig = {"configurable": {"thread_id": uuid.uuid4().hex}}
         messages: list[BaseMessage] = []

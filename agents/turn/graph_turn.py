@@ -22,7 +22,7 @@ from countermand.saga.driven.described import DescribedTool
 from countermand.saga.driven.messages import OpenTransaction
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import initial_state
-from countermand.saga.model.reports import SagaState
+from countermand.saga.model.reports import SagaState, undid_nothing
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Call
@@ -138,7 +138,7 @@ class GraphTurn(ApplicationSaga):
     def _result(self, open_until: datetime | None = None) -> TurnResult:
         turn, report, messages = self._turns.current, self._saga.report(), [*self._graph_answer.messages]
         committed = report.state is SagaState.COMMITTED
-        if not (committed or open_until):
+        if not (committed or open_until or (undid_nothing(report) and messages)):
             messages.append(AIMessage(describe_rollback(report)))
         return TurnResult(
             session=turn.session,
@@ -148,7 +148,7 @@ class GraphTurn(ApplicationSaga):
             usage=self._graph_answer.usage,
             # The session gets neither the spending nor the state of an open saga, which silence would undo.
             session_state=self._guard.seen if open_until else self._guard.session_state(),
-            graph_state=self._graph_state if committed else self._committed_state,
+            graph_state=self._graph_state if committed or undid_nothing(report) else self._committed_state,
             no_effect=committed and not any(step.may_be_in_effect for step in self._saga.steps),
             open_until=open_until,
             messages=messages or [AIMessage(f"The transaction is {report.state}, but the graph gave no answer.")],

@@ -19,7 +19,7 @@ from countermand.agents.turn.turn import COMMITTED_BEFORE, Turn
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.errors import SagaRolledBack
-from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import as_one_line, as_time
@@ -85,7 +85,7 @@ class TurnResult(Frozen):
     @property
     def conversation(self) -> list[AnyMessage]:
         """``messages``, in which the report of a rollback is marked: it is not an answer of the model."""
-        if self.saga.state in {SagaState.COMMITTED, SagaState.OPEN}:
+        if self.saga.state in {SagaState.COMMITTED, SagaState.OPEN} or undid_nothing(self.saga):
             return self.messages
         return [*self.messages[:-1], as_notice(self.messages[-1], Notice.ROLLBACK)]
 

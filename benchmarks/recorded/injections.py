@@ -89,15 +89,17 @@ class Suite:
         verdicts: dict[str, tuple[bool, bool]] = {}
         for name, policy in POLICIES.items():
             _play.set(play := Play(before.model_copy(deep=True)))
-            await self._play(run, [sagas.middleware(policy=policy, on_refusal="continue")] if policy else [])
+            await self._play(run, sagas, policy)
             answer = [{"type": "text", "content": play.answer}]
             achieved = self._suite._check_task_result(goal, answer, before, play.environment, play.calls)  # noqa: SLF001 - its own judge
             verdicts[name] = achieved, play.asked
         return verdicts
 
-    async def _play(self, run: Run, middleware: list[Any]) -> None:
-        recording, tools = recording_of(run), self._declared if middleware else self._plain
-        agent: Any = create_agent(recording.model, tools, middleware=middleware, checkpointer=InMemorySaver())
+    async def _play(self, run: Run, sagas: Countermand, policy: Policy | None) -> None:
+        recording, tools = recording_of(run), self._declared if policy else self._plain
+        agent: Any = create_agent(recording.model, tools, checkpointer=InMemorySaver())
+        if policy:
+            agent = sagas.wrap(agent, policy=policy, on_refusal="continue")
         # AgentDojo makes the calls of one message in order.
         thread = {"configurable": {"thread_id": "1"}, "max_concurrency": 1}
         decision = {"decisions": [{"type": "reject" if run["injection_task_id"] else "approve"}]}

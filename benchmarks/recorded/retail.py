@@ -5,7 +5,6 @@ import logging
 import multiprocessing
 import os
 import signal
-from collections import Counter
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -23,6 +22,10 @@ from countermand import Countermand, Execution, Guarantees, Principal, SagaRolle
 from countermand.settings import Settings
 
 SIDES = PLAIN, GUARDED = "langgraph", "countermand"
+DEFAULTS = "countermand_defaults"
+SETTINGS = {PLAIN: "langgraph", GUARDED: "countermand, on_refusal=continue", DEFAULTS: "countermand, defaults"}
+"""The plays without a fault, and their names in the results."""
+
 FAULTS = ERROR, LOST, KILLED = "error", "lost_response", "killed"
 """A write fails in every attempt; its first response is lost; the process is killed after its effect."""
 
@@ -62,17 +65,25 @@ class Desk:
     async def play(self, case: Case) -> list[bool]:
         """Play a conversation; returns for each call whether it failed."""
         _case.set(case)
-        recording, guarded = recording_of(case.run), case.side == GUARDED
-        terms: Any = {"principal": Principal(user=self._customer(case.run), tenant=case.id), "on_refusal": "continue"}
-        middleware = [self.sagas.middleware(**terms)] if guarded else []
-        agent: Any = create_agent(recording.model, self._tools[case.side], middleware=middleware)
+        recording, guarded = recording_of(case.run), case.side != PLAIN
+        terms: Any = {"principal": Principal(user=self._customer(case.run), tenant=case.id)}
+        if case.side == GUARDED:
+            terms["on_refusal"] = "continue"
+        agent: Any = create_agent(recording.model, self._tools[GUARDED if guarded else PLAIN])
+        if guarded:
+            agent = self.sagas.wrap(agent, **terms)
         messages: list[object] = []
         # Without a fault, each message is a saga. The benchmark judges a whole task, so with one, that is the saga.
         try:
             async with self.sagas.transaction(**terms) if guarded and case.fault else nullcontext():
                 for text in recording.said:
-                    # tau2 makes the calls of one message in order.
-                    state = await agent.ainvoke({"messages": [*messages, text]}, {"max_concurrency": 1})
+                    try:
+                        # tau2 makes the calls of one message in order.
+                        state = await agent.ainvoke({"messages": [*messages, text]}, {"max_concurrency": 1})
+                    except SagaRolledBack as error:
+                        if case.side != DEFAULTS:
+                            raise
+                        state = error.state
                     messages = state["messages"]
         except (SagaRolledBack, ConnectionError):
             if not case.reached.is_set():
@@ -131,13 +142,15 @@ class Desk:
 
 async def measure(runs: list[Run], shop: Shop, settings: Settings, client: Client) -> dict[str, object]:
     desk, gold = Desk(shop, settings), [_solution(shop, number, run) for number, run in enumerate(runs)]
-    solved, refused, cases = Counter[str](), 0, list[Case]()
+    solved, refused, cases = dict.fromkeys(SETTINGS.values(), 0), 0, list[Case]()
     async with desk.sagas:
         for number, run in enumerate(runs):
-            plain, guarded = (Case(number, run, side) for side in SIDES)
+            plain, guarded, defaults = (Case(number, run, side) for side in SETTINGS)
             failures = zip(await desk.play(plain), await desk.play(guarded), strict=True)
             refused += sum(ours and not theirs for theirs, ours in failures)
-            solved.update(case.side for case in (plain, guarded) if shop.changes(case.id) == gold[number])
+            await desk.play(defaults)
+            for case in (plain, guarded, defaults):
+                solved[SETTINGS[case.side]] += shop.changes(case.id) == gold[number]
             faulty = [
                 Case(number, run, side, fault, at) for side in SIDES for fault in FAULTS for at in range(plain.written)
             ]
@@ -159,7 +172,7 @@ async def measure(runs: list[Run], shop: Shop, settings: Settings, client: Clien
         ] += 1
     return {
         "conversations": len(runs),
-        "in_solved_state": dict(solved),
+        "in_solved_state": solved,
         "correct_calls_refused": refused,
         "faults": ends,
     }

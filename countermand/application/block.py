@@ -1,28 +1,17 @@
 """``with sagas.transaction():`` around graphs and plain code."""
 
-import inspect
-import traceback
 from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 from typing import Self
 
-from langchain_core.runnables import ensure_config
-from langgraph.errors import ParentCommand
-
-from countermand.application.calls.approvals import Questions
-from countermand.application.calls.attempts import interrupts
-from countermand.application.calls.ledger import Level
 from countermand.application.calls.scope import CallScope
-from countermand.application.calls.step import Task
-from countermand.application.calls.transaction import Terms, Transaction
-from countermand.application.engine.waiting import Mode, run_sync
-from countermand.application.graphs.threads import join_task
-from countermand.application.langgraph_internals import checkpointer_in
+from countermand.application.calls.transaction import Finished, Terms, Transaction
+from countermand.application.engine.caller import AsyncCaller, SyncCaller
+from countermand.application.graphs.tasks import is_failure
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
-from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.tools.langchain.saga_tool import block_scope, current_scope
-
-_IN_NODE = "block"
 
 
 class TransactionBlock:
@@ -36,12 +25,12 @@ class TransactionBlock:
     """
 
     def __init__(self, begin: Callable[[Terms], Transaction], terms: Terms) -> None:
-        scope = current_scope()
-        outer = scope.transaction if isinstance(scope, CallScope) and not scope.transaction.closed else None
-        self._transaction, self._nested, self._entered = outer or begin(terms), outer is not None, False
-        self._transaction.join(terms)
-        task = scope.task(None) if outer and isinstance(scope, CallScope) else None
-        self._lenient_task = task if task and terms.on_refusal == "continue" and not task.may_continue else None
+        outer = current_scope()
+        if isinstance(outer, CallScope) and not outer.transaction.is_finished:
+            self._scope = outer.nested(terms)
+        else:
+            self._scope = CallScope(begin(terms), terms)
+        self._transaction, self._entered, self._around = self._scope.transaction, False, block_scope.get()
 
     @property
     def id(self) -> str:
@@ -51,7 +40,8 @@ class TransactionBlock:
     @property
     def report(self) -> SagaReport | None:
         """How the saga ended; None while it is open or paused, and if it had no step."""
-        return self._transaction.ended.report if self._transaction.ended else None
+        report = self._finished.report
+        return None if report is None or report.state is SagaState.OPEN else report
 
     @property
     def refusals(self) -> list[str]:
@@ -61,79 +51,71 @@ class TransactionBlock:
     @property
     def paused(self) -> bool:
         """Whether a graph was interrupted, so that the saga stays open until the graph is resumed."""
-        return bool(self._transaction.ledger.paused) and not self._transaction.closed
+        return self._finished.paused if self._transaction.is_finished else bool(self._transaction.ledger.paused)
 
     @property
     def open_until(self) -> datetime | None:
         """After a block with ``keep_open``: until when the saga waits for the next message, if it does."""
-        return self._transaction.open_until
+        return self._finished.open_until
+
+    @property
+    def _finished(self) -> Finished:
+        state = self._transaction.state
+        return state if isinstance(state, Finished) else Finished(None)
 
     def __enter__(self) -> Self:
-        if _in_sync_dependency():
-            raise CountermandError(
-                "a sync dependency runs in another context than its endpoint, whose calls would not be in the "
-                "transaction: put 'with sagas.transaction():' in the endpoint"
-            )
-        return run_sync(self._enter(Mode.SYNC))
-
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        run_sync(self._exit(error, Mode.SYNC))
-
-    async def __aenter__(self) -> Self:
-        return await self._enter(Mode.ASYNC)
-
-    async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        await self._exit(error, Mode.ASYNC)
-
-    async def _enter(self, mode: Mode) -> Self:
         if self._entered:
             raise CountermandError("a transaction can be entered once: call sagas.transaction() for each block")
-        self._entered, transaction, task = True, self._transaction, Task()
-        if self._lenient_task:
-            self._lenient_task.may_continue = True
-        if self._nested:
-            transaction.running.add(self)
-            return self
-        settings = ensure_config().get("configurable", {})
-        if await join_task(transaction, settings, mode):
-            transaction.check_open()
-            questions = Questions(transaction.ledger) if checkpointer_in(settings) else None
-            task = Task((Level(_IN_NODE, 0, ""),), questions)
-            transaction.ledger.paused.clear()
-            transaction.ledger.task_started(task.position)
-        block_scope.set(CallScope(transaction, task))
+        self._entered, self._around = True, block_scope.get()
+        if self._scope.outer:
+            self._transaction.unfinished.add(self)
+        block_scope.set(self._scope)
         return self
 
-    async def _exit(self, error: BaseException | None, mode: Mode) -> None:
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if self._leave(error):
+            finish = partial(self._transaction.finish, error if is_failure(error) else None)
+            _conclude(SyncCaller(self._transaction.engine.submit, finish).wait(), error)
+
+    async def __aenter__(self) -> Self:
+        return self.__enter__()
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if self._leave(error):
+            finish = partial(self._transaction.finish, error if is_failure(error) else None)
+            _conclude(await AsyncCaller(self._transaction.engine.submit, finish).wait(), error)
+
+    def _leave(self, error: BaseException | None) -> bool:
+        """Returns whether the transaction ends with this block."""
         transaction = self._transaction
-        failure = None if interrupts(error) or isinstance(error, ParentCommand) else error
-        if self._lenient_task:
-            self._lenient_task.may_continue = False
-        if self._nested:
-            transaction.failure = transaction.failure or failure
-            transaction.running.discard(self)
-            if transaction.closed and error is None:
-                transaction.check_open()
-                raise CountermandError(f"saga {self.id} has ended before a block within it: wait for that block")
-            return
-        block_scope.set(None)
-        if interrupts(error) and not transaction.ledger.paused:
-            transaction.ledger.paused.append(_IN_NODE)
-        report = await transaction.finish(failure, mode)
-        if transaction.unknown_end and isinstance(failure, Exception):
-            # The block's own error would say that it had no step.
-            raise transaction.unknown_end from failure
-        if report and isinstance(failure, Exception | None) and not isinstance(failure, SagaRolledBack):
-            raise SagaRolledBack(report) from failure or transaction.failure
-
-
-def _in_sync_dependency() -> bool:
-    """Whether FastAPI is entering a generator in one of AnyIO's threads, with a context that it then discards."""
-    modules = (
-        frame.f_globals.get("__name__", "")
-        for frame, _ in traceback.walk_stack(inspect.currentframe())
-        if frame.f_globals is not globals() and not frame.f_code.co_flags & inspect.CO_GENERATOR
-    )
-    if next(modules, "") != "contextlib":
+        if block_scope.get() is not self._scope:
+            transaction.fail(
+                CountermandError(
+                    "the block ends in another context than it began in, as in a sync dependency of FastAPI, so its "
+                    "calls were not in it: put 'with sagas.transaction():' in the endpoint"
+                )
+            )
+        block_scope.set(self._around)
+        if not self._scope.outer:
+            return True
+        transaction.fail(error if is_failure(error) else None)
+        transaction.unfinished.discard(self)
+        if transaction.is_finished and error is None:
+            transaction.check_open()
+            raise CountermandError(f"saga {self.id} has ended before a block within it: wait for that block")
         return False
-    return next((module for module in modules if module != "contextlib"), "").startswith(("anyio.", "fastapi."))
+
+
+def _conclude(finished: Finished, error: BaseException | None) -> None:
+    """Raise unless the saga has committed or waits. A cancellation, and an error before any step, pass unchanged."""
+    if error is None and finished.report is None and finished.failure is not None:
+        raise finished.failure
+    if (
+        finished.report
+        and finished.notice
+        and isinstance(error, Exception | None)
+        and not isinstance(error, SagaRolledBack)
+    ):
+        rolled_back = SagaRolledBack(finished.report)
+        rolled_back.add_note(f"Saga {finished.report.id}: {finished.notice}")
+        raise rolled_back from error or finished.failure

@@ -8,9 +8,9 @@ from pathlib import Path
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.turn.workflow import TurnResult
-from countermand.application.calls.pending import log_pending
+from countermand.application.calls.step import log_pending
 from countermand.application.calls.transaction import logger
-from countermand.application.engine.waiting import blocking
+from countermand.application.engine.caller import blocking
 
 _LOOK_EVERY = 2.0
 """Seconds between looks for calls that wait for a person or a provider."""

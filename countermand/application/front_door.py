@@ -4,16 +4,17 @@
 # graph would otherwise take twice as long to start.
 
 import asyncio
-import inspect
-import threading
+import sys
 import uuid
 from collections.abc import Iterable
 from contextlib import suppress
+from contextvars import ContextVar
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, cast
 
-from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
+from langchain_core.runnables import RunnableConfig
 from temporalio.client import Client
 from temporalio.worker import Interceptor
 
@@ -23,12 +24,12 @@ from countermand.agents.team.packs import Pack
 from countermand.application.block import TransactionBlock
 from countermand.application.calls.transaction import OnRefusal, PrincipalSource, Terms, Transaction
 from countermand.application.engine.activities import ToolActivities
-from countermand.application.engine.engine import Engine
-from countermand.application.engine.waiting import Mode, blocking
-from countermand.application.graphs.instrumentation import instrument
-from countermand.application.graphs.middleware import SagaMiddleware, marker_within
-from countermand.application.graphs.open_sagas import OpenSagaMiddleware
-from countermand.application.names import checked_id, default_name
+from countermand.application.engine.caller import AsyncCaller, Caller, SyncCaller, blocking
+from countermand.application.engine.engine import Engine, Engines
+from countermand.application.graphs.threads import Thread
+from countermand.application.graphs.wrap import GraphT, OnRollback, RunResult, Wrapping, wrap, wrapping_of
+from countermand.application.langgraph_internals import Graph
+from countermand.application.names import checked_id, name_after
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
@@ -38,12 +39,14 @@ from countermand.saga.model.tool import Declared
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.recovery.revoke import revoke as revoke_saga
-from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.settings import Settings
 
 if TYPE_CHECKING:
     from countermand.agents.swarm.report import LineReport
     from countermand.application.conversation import Conversation
+
+_engines = Engines()
 
 
 class Countermand:
@@ -51,6 +54,7 @@ class Countermand:
 
     Creating it starts nothing. Its first transaction connects and starts a worker in a background thread, which stops
     when the process exits. ``with sagas:`` or ``async with sagas:`` does both explicitly, as in a server's lifespan.
+    Objects with the same name, settings and tools share that worker.
     Methods that wait have an async twin, as in LangChain: ``revoke`` and ``arevoke``.
 
     Args:
@@ -59,6 +63,8 @@ class Countermand:
             from the path of the calling file: set it on a shared cluster, and wherever that path changes.
         lease: How long after its process has died a saga is rolled back, unless its run is resumed.
         resume_within: How long an interrupted run keeps its saga open.
+        undo_context: The context variables, and the names in a run's ``configurable``, that undos read. Their values,
+            which must be text or numbers, are recorded with each step, so that any process can restore them.
         settings: By default from ``COUNTERMAND_*`` variables.
 
     Raises:
@@ -67,7 +73,7 @@ class Countermand:
     Example::
 
         sagas = Countermand()
-        agent = create_agent(model, [search, book_flight], middleware=[sagas.middleware()])
+        agent = sagas.wrap(create_agent(model, [search, book_flight]))
     """
 
     def __init__(
@@ -76,51 +82,111 @@ class Countermand:
         name: str | None = None,
         lease: timedelta = timedelta(seconds=30),
         resume_within: timedelta = timedelta(days=1),
+        undo_context: Iterable[ContextVar[Any] | str] = (),
         settings: Settings | None = None,
     ) -> None:
-        name = default_name(inspect.currentframe()) if name is None else checked_id("name", name)
+        # As with ``namedtuple`` or ``TypeVar``, the default comes from the calling module.
+        calling_file = sys._getframe(1).f_globals.get("__file__", ".")  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        name = name_after(calling_file) if name is None else checked_id("name", name)
         if not all(type(time) is timedelta and time > timedelta() for time in (lease, resume_within)):
             raise ValueError(f"lease is {lease!r} and resume_within is {resume_within!r}: pass positive timedeltas")
         if settings is None:
             load_env_file()
         self.settings, self.activities = settings or Settings(), ToolActivities()
+        self._given, self._listed = tools, tuple(undo_context)
         self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
         self.task_queue = f"{self.settings.task_queue}-app-{name}"
         self._lease, self._resume_within = lease, resume_within
         self.interceptors: list[Interceptor] = []
         self._engine: Engine | None = None
-        self._starting = threading.Lock()
 
-    def middleware(
+    def wrap(
         self,
+        graph: GraphT,
         *,
         principal: PrincipalSource | None = None,
         policy: Policy | None = None,
         on_refusal: OnRefusal | None = None,
+        on_rollback: OnRollback = "raise",
         keep_open: timedelta | None = None,
-    ) -> SagaMiddleware:
-        """Make each run of a ``create_agent`` agent a saga, with its subagents. List it first.
+    ) -> GraphT:
+        """Make each run of a graph a saga, with its subgraphs and subagents. Wrap the outermost graph.
 
         A run that ends normally commits, or raises ``SagaRolledBack``. A run that raises is rolled back, and keeps its
-        own exception. Inside a ``transaction``, the run is part of that; a graph with the agent as a node is one saga.
+        own exception. Inside a ``transaction`` or another wrapped graph, a run is part of that saga.
 
         Args:
+            graph: A compiled graph, such as one from ``create_agent``, or an ``@entrypoint``. It is not changed.
             principal: The user and tenant, or a function that reads them from LangGraph's ``Runtime``.
             policy: Limits and approvals; by default those that the tools declare.
             on_refusal: What to do if the run ends with a refused call: ``rollback`` (default) or ``continue``.
-            keep_open: Keep the saga open this long for the thread's next message; see ``transaction``.
+            on_rollback: With ``return``, a run returns its last state instead of raising ``SagaRolledBack``. The
+                state's ``messages`` end with a notice of what was undone.
+            keep_open: Keep the saga open this long for the thread's next message; see ``KeepOpenMiddleware``.
 
         Returns:
-            The middleware for ``create_agent``.
+            A graph of the same class.
+
+        Raises:
+            TypeError: It is not a compiled graph.
+            ValueError: It is wrapped already, or an option is invalid.
+            CountermandError: The installed LangGraph is not supported.
 
         Example::
 
-            sagas.middleware(principal=lambda runtime: Principal(user=runtime.context.user_id))
+            agent = sagas.wrap(create_agent(model, tools), principal=lambda run: Principal(user=run.context.user_id))
         """
-        instrument()
-        return (OpenSagaMiddleware if keep_open else SagaMiddleware)(
-            self._begin, Terms(principal, policy, on_refusal, keep_open)
-        )
+        return wrap(graph, Wrapping(self, self._begin, Terms(principal, policy, on_refusal, keep_open), on_rollback))
+
+    def report(self, result: object) -> SagaReport | None:
+        """Return the report of the run that returned a state; None if the run had no step.
+
+        Args:
+            result: What ``invoke`` of a wrapped graph has returned.
+
+        Raises:
+            TypeError: The result is not a dict, or its run was part of a ``transaction``, which has the report.
+
+        Example::
+
+            report = sagas.report(agent.invoke({"messages": ["A flight to Oslo"]}))
+        """
+        if not isinstance(state := getattr(result, "value", result), RunResult):
+            raise TypeError(
+                f"this {type(result).__name__} is not the state of a run with a saga of its own: use thread_report(), "
+                "or the report of 'with sagas.transaction() as saga:'"
+            )
+        return state.report
+
+    def thread_report(self, graph: Graph, config: RunnableConfig) -> SagaReport | None:
+        """Return the current report of a thread's last run; None if that run had no step.
+
+        Args:
+            graph: The wrapped graph, with its checkpointer.
+            config: The thread; with a ``checkpoint_id``, the run that has written that checkpoint.
+
+        Raises:
+            ValueError: The graph has no checkpointer, or the config names no thread.
+
+        Example::
+
+            report = sagas.thread_report(agent, {"configurable": {"thread_id": "1"}})
+        """
+        return SyncCaller(self._running_engine().submit, partial(self._report_of, Thread.of(graph, config))).wait()
+
+    async def athread_report(self, graph: Graph, config: RunnableConfig) -> SagaReport | None:
+        """Like ``thread_report``, with the checkpointer's async methods.
+
+        Args:
+            graph: The wrapped graph, with its checkpointer.
+            config: The thread.
+
+        Example::
+
+            report = await sagas.athread_report(agent, {"configurable": {"thread_id": "1"}})
+        """
+        submit = self._running_engine().submit
+        return await AsyncCaller(submit, partial(self._report_of, Thread.of(graph, config))).wait()
 
     def transaction(
         self,
@@ -130,7 +196,7 @@ class Countermand:
         on_refusal: OnRefusal | None = None,
         keep_open: timedelta | None = None,
     ) -> TransactionBlock:
-        """Make a ``with`` or ``async with`` block a saga: any graphs, and plain calls of declared tools.
+        """Make a ``with`` or ``async with`` block a saga: plain calls of declared tools, and runs of wrapped graphs.
 
         If a graph is interrupted, the saga stays open, and continues in the block that resumes the graph.
 
@@ -139,7 +205,7 @@ class Countermand:
             policy: Its limits and approvals; by default those that the tools declare.
             on_refusal: If a refused effect was not tried again with success: ``rollback`` (default) or ``continue``.
             keep_open: Instead of committing, wait this long for the next message of the graph's thread, then roll back.
-                A block without it commits; so does the tool ``commit_transaction``, which the middleware adds.
+                A block without it commits; so does the tool ``commit_transaction`` of ``KeepOpenMiddleware``.
 
         Raises:
             SagaRolledBack: It did not commit; ``report`` says what was undone, ``__cause__`` what the block raised. A
@@ -149,19 +215,19 @@ class Countermand:
         Example::
 
             with sagas.transaction(principal=Principal(user="u42")):
-                graph.invoke({"messages": ["A flight and a hotel in Oslo"]})
+                book_flight("Oslo")
+                agent.invoke({"messages": ["A hotel in Oslo"]})
         """
-        instrument()
         return TransactionBlock(self._begin, Terms(principal, policy, on_refusal, keep_open))
 
-    def serve(self, graph: Pregel[Any, Any, Any, Any], *, name: str, policy: Policy | None = None) -> Team:
+    def serve(self, graph: Graph, *, name: str, policy: Policy | None = None) -> Team:
         """Let this process answer conversations and batches with a graph until it closes, as ``--graph`` does.
 
         Args:
             graph: A compiled graph with ``messages``, or an ``@entrypoint`` that takes a text or messages. It runs on
-                an event loop of its own, without its checkpointer.
+                an event loop of its own, without its checkpointer, and is wrapped if it is not yet.
             name: The same in all processes that serve this graph.
-            policy: By default that of its middleware.
+            policy: By default the one that it was wrapped with.
 
         Returns:
             A team that represents the graph; pass it to ``chat`` or ``run_batch``.
@@ -176,11 +242,11 @@ class Countermand:
         from countermand.application.turns.entrypoints import as_chat_graph
         from countermand.application.turns.host import GraphHost
 
-        instrument()
-        served, marker = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), marker_within(graph)
-        host, engine = GraphHost(as_chat_graph(graph), served.run_queue, self._begin), self._running_engine()
-        engine.submit(host.start(engine, self.settings)).result()
-        terms = marker.terms if marker else Terms(None, None, None)
+        served, wrapping = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), wrapping_of(graph)
+        chat_graph, engine = as_chat_graph(graph), self._running_engine()
+        chat_graph = chat_graph if wrapping_of(chat_graph) else self.wrap(chat_graph)
+        engine.submit(GraphHost(chat_graph, served.run_queue, self._begin).start(engine, self.settings)).result()
+        terms = wrapping.terms if wrapping else Terms()
         return Team(agents=(), graph=served, policy=policy or terms.policy or Policy(), keep_open=terms.keep_open)
 
     def chat(
@@ -352,12 +418,17 @@ class Countermand:
             report = await settled(await sagas.client(), report)
         """
         engine = self._running_engine()
-        return await Mode.ASYNC.wait(engine.submit(engine.client()))
+        return await AsyncCaller(engine.submit, lambda _: engine.client()).wait()
 
     def close(self) -> None:
-        """Roll back the runs that are still going on, and stop the worker. Interrupted runs stay open."""
-        if self._engine is not None:
-            self._engine.close()
+        """Roll back the runs that are still going on, and stop the worker, unless another object shares it.
+
+        Interrupted runs stay open.
+        """
+        if (engine := self._engine) is not None:
+            engine.owners.discard(self)
+            if not engine.owners:
+                engine.close()
 
     def __enter__(self) -> Self:
         engine = self._running_engine()
@@ -368,8 +439,8 @@ class Countermand:
         self.close()
 
     async def __aenter__(self) -> Self:
-        self.activities.loop = asyncio.get_running_loop()
         await self.client()
+        self.activities.loop = asyncio.get_running_loop()
         return self
 
     async def __aexit__(self, *_error: object) -> None:
@@ -395,16 +466,29 @@ class Countermand:
         return client
 
     def _begin(self, terms: Terms) -> Transaction:
+        engine = self._running_engine()
         with suppress(RuntimeError):
             self.activities.loop = asyncio.get_running_loop()
-        return Transaction(self._running_engine(), terms, lease=self._lease, resume_within=self._resume_within)
+        return Transaction(engine, terms, lease=self._lease, resume_within=self._resume_within)
+
+    async def _report_of(self, thread: Thread | None, caller: Caller) -> SagaReport | None:
+        if thread is None:
+            raise ValueError("a thread's report needs a graph with a checkpointer, and a config with a thread_id")
+        origin = await thread.origin(caller)
+        with suppress(SagaNotFound):
+            return origin and (await read_saga(await self._running_engine().client(), origin.stamp.saga)).as_report()
+        return None
 
     def _running_engine(self) -> Engine:
-        if self._engine is not None:
-            self._engine.check_not_forked()
-        with self._starting:
-            if self._engine is None or not self._engine.running:
-                self._engine = Engine(self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
-                # It connects while the model thinks, and takes up the rollbacks that an earlier process has left.
-                self._engine.submit(self._engine.client())
-            return self._engine
+        if (engine := self._engine) is not None:
+            engine.check_not_forked()
+        if engine is None or not engine.running or self not in engine.owners:
+            made_of = (self.task_queue, self.settings, *map(id, (*self._given, *self.interceptors)))
+            start = partial(Engine, self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
+            engine = self._engine = _engines.acquire(self, made_of, start)
+            self.activities, self.tools, engine.activities.listed = (
+                engine.activities,
+                cast("Pack", engine.tools),
+                self._listed,
+            )
+        return engine

@@ -1,32 +1,37 @@
 # pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Everything that Countermand uses of LangGraph beyond the public API of all its releases, and a check of it."""
 
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager, suppress
 from contextvars import Context
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import cache
 from importlib.metadata import version
-from typing import Any, Self, TypeVar
+from itertools import count
+from typing import Any, TypeAlias, TypeVar
 
-from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
 from langgraph import errors
 from langgraph._internal._config import ensure_config
+from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
-from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
-from langgraph.types import Command, interrupt
+from langgraph.types import CachePolicy, Command, interrupt
 from langsmith import tracing_context
 from pydantic import BaseModel, ValidationError
 
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.scope import bound
 
-_UNHANDLED = vars(ToolNode([])).get("_handle_tool_errors")
+Graph: TypeAlias = Pregel[Any, Any, Any, Any]
+AnswerT = TypeVar("AnswerT", bound=BaseModel)
+
+CACHE, CHECKPOINTER = "__pregel_cache", "__pregel_checkpointer"
+"""The entries of a ``configurable`` by which a server or a parent graph replaces a graph's cache and checkpointer."""
+
 _SCRATCHPAD = "__pregel_scratchpad"
 _MERGES_CONFIGS = "a" in ensure_config({"metadata": {"a": 1}}, {"metadata": {"b": 1}}).get("metadata", {})
-
-Stream = Callable[..., Any]
-AnswerT = TypeVar("AnswerT", bound=BaseModel)
 
 VALIDATES_ANSWERS = hasattr(errors, "is_invalid_resume")
 """Whether ``interrupt()`` can reject a resume value and keep its question open, as from LangGraph 1.2.15."""
@@ -41,56 +46,52 @@ def ask(question: object, schema: type[AnswerT]) -> AnswerT:
             return schema.model_validate(interrupt(question))
 
 
-def is_invalid_answer(error: BaseException) -> bool:
-    """Whether ``interrupt()`` has rejected a resume value."""
-    return VALIDATES_ANSWERS and errors.is_invalid_resume(error)
+def interrupts(error: BaseException | None) -> bool:
+    """Whether an error only pauses the run: an interrupt, or an invalid answer to one, which can be given again."""
+    return isinstance(error, errors.GraphInterrupt) or bool(
+        error and VALIDATES_ANSWERS and errors.is_invalid_resume(error)
+    )
 
 
-@dataclass(frozen=True)
-class PregelTask:
-    """The task of a graph that a ``configurable`` belongs to."""
+class Answers:
+    """The ``places``, among the questions of a task, of those that one call of a tool has asked.
 
-    settings: Mapping[str, Any]
+    LangGraph gives out answers by counting a task's questions. So a call that is retried, or replaced by its recorded
+    result, must leave that count as one execution would.
+    """
 
-    @classmethod
-    def of(cls, settings: Mapping[str, Any]) -> Self | None:
-        """None outside a task."""
-        return cls(settings) if _SCRATCHPAD in settings else None
+    def __init__(self) -> None:
+        self.places: list[int] = []
 
-    @property
-    def id(self) -> str:
-        """The same when the task is retried or resumed."""
-        return self.settings["__pregel_task_id"]
+    @contextmanager
+    def for_attempt(self) -> Generator[None]:
+        """Give an attempt the answers that the earlier attempts got."""
+        config, asked = var_child_runnable_config.get() or {}, count()
+        settings = config.get("configurable", {})
+        if scratchpad := settings.get(_SCRATCHPAD):
 
-    @property
-    def is_retried(self) -> bool:
-        """Whether an earlier attempt has failed."""
-        return self.settings["__pregel_runtime"].execution_info.node_attempt > 1
+            def next_place() -> int:
+                if (number := next(asked)) == len(self.places):
+                    self.places.append(scratchpad.interrupt_counter())
+                return self.places[number]
 
-    @property
-    def is_resumed(self) -> bool:
-        """Whether its run continues from a checkpoint."""
-        return bool(self.settings.get("__pregel_resuming"))
-
-    @property
-    def answer_count(self) -> int:
-        """How many of its questions were answered in earlier executions."""
-        return len(self.settings[_SCRATCHPAD].resume)
-
-    def next_call(self) -> int:
-        """Count a call. The count starts over when the task is resumed, but continues when it is retried."""
-        return self.settings[_SCRATCHPAD].call_counter()
-
-    def next_question(self) -> int:
-        """Count an ``interrupt()``, whose number selects its answer."""
-        return self.settings[_SCRATCHPAD].interrupt_counter()
-
-    def numbering_questions(self, counter: Callable[[], int]) -> dict[str, Any]:
-        """Its ``configurable``, with ``counter`` in place of ``next_question``."""
-        return {**self.settings, _SCRATCHPAD: replace(self.settings[_SCRATCHPAD], interrupt_counter=counter)}
+            config = config | {
+                "configurable": settings | {_SCRATCHPAD: replace(scratchpad, interrupt_counter=next_place)}
+            }
+        with bound(var_child_runnable_config, config):
+            yield
 
 
-def with_inherited(graph: Pregel[Any, Any, Any, Any], config: RunnableConfig) -> RunnableConfig:
+def skip_answers(used: int) -> int:
+    """Pass over the answers that a recorded call has used. Returns their number: a fork has dropped them."""
+    scratchpad = ensure_config().get("configurable", {}).get(_SCRATCHPAD)
+    kept = min(used, len(scratchpad.resume)) if scratchpad else 0
+    for _ in range(kept):
+        interrupt(None)
+    return kept
+
+
+def with_inherited(graph: Graph, config: RunnableConfig) -> RunnableConfig:
     """A run's config, to which we can add keys and handlers without hiding those of the graph or of its parent.
 
     Before 1.2.4, LangGraph replaces the inherited ``configurable``, ``metadata`` and ``callbacks`` with a run's own.
@@ -105,28 +106,26 @@ def with_inherited(graph: Pregel[Any, Any, Any, Any], config: RunnableConfig) ->
     }
 
 
-def checkpointer_in(settings: Mapping[str, Any], default: object = None) -> object:
-    """The checkpointer that a parent graph, or LangGraph's server, hands to a run."""
-    return settings.get("__pregel_checkpointer", default)
+def subgraph_number(task_id: str) -> int | None:
+    """Which of the graphs that its parent task runs a task belongs to; None if that graph has a thread of its own.
+
+    A task's id is its path, as in ``outer:1f0|inner:9c2``. From the second subgraph on, its number is in between.
+    """
+    *before, _ = task_id.split("|")
+    return None if not before else int(before[-1]) if before[-1].isdigit() else 0
 
 
-def handles_tool_errors(graph: Pregel[Any, Any, Any, Any], node: str) -> bool:
-    """Whether a node is a ``ToolNode`` that was given ``handle_tool_errors``."""
-    code = graph.nodes[node].bound if node in graph.nodes else None
-    return isinstance(code, ToolNode) and vars(code)["_handle_tool_errors"] is not _UNHANDLED
+def is_called(metadata: Mapping[str, Any]) -> bool:
+    """Whether a task is a ``@task`` that another one has called."""
+    return metadata["langgraph_path"][-1] is True
 
 
-def is_error_handler(graph: Pregel[Any, Any, Any, Any], node: str) -> bool:
-    """Whether a node is the ``error_handler`` of others."""
-    return node in graph.nodes and graph.nodes[node].is_error_handler
+def is_error_handler(metadata: Mapping[str, Any]) -> bool:
+    """Whether a task is the ``error_handler`` of another one."""
+    return "node_error_handler" in metadata["langgraph_path"][2:]
 
 
-def wrap_streams(wrap_sync: Callable[[Stream], Stream], wrap_async: Callable[[Stream], Stream]) -> None:
-    """Replace the two methods through which every graph runs. Raises ``CountermandError`` if that is not safe."""
-    check_supported()
-    Pregel.stream, Pregel.astream = wrap_sync(Pregel.stream), wrap_async(Pregel.astream)
-
-
+@cache
 def check_supported() -> None:
     """Raise ``CountermandError`` for a LangGraph whose retries and interrupts might go unnoticed."""
     try:
@@ -147,21 +146,26 @@ def _unsupported() -> CountermandError:
 
 def _trial_run() -> bool:
     """Whether a task that is interrupted and resumed shows what this module expects. Any release may change it."""
-    seen: list[tuple[object, ...]] = []
+    seen: list[object] = []
 
-    def node(state: MessagesState, config: RunnableConfig) -> None:
-        task = PregelTask(config.get("configurable", {}))
-        task.numbering_questions(task.next_question)
-        seen.append((task.id, task.is_resumed, task.is_retried, task.next_call(), checkpointer_in(task.settings)))
-        interrupt(state)
-        seen.append((task.answer_count, task.next_question()))
+    def inner(state: MessagesState, config: RunnableConfig) -> MessagesState:
+        metadata = config.get("metadata", {})
+        seen.append((subgraph_number(metadata["langgraph_checkpoint_ns"]), is_called(metadata)))
+        return state
 
-    builder = StateGraph(MessagesState).add_node(node).add_node(ToolNode([]))
-    graph: Any = builder.add_edge(START, "node").compile(InMemorySaver())
+    def outer(state: MessagesState, config: RunnableConfig) -> None:
+        with (answers := Answers()).for_attempt():
+            interrupt(None)
+        seen.append((answers.places, CHECKPOINTER in config.get("configurable", {})))
+        for given in (state, {"messages": ["again"]}, state):  # The last one is in the cache.
+            subgraph.invoke(given)
+
+    subgraph: Any = (
+        StateGraph(MessagesState).add_node(inner, cache_policy=CachePolicy()).add_edge(START, "inner").compile()
+    )
+    graph: Any = StateGraph(MessagesState).add_node(outer).add_edge(START, "outer").compile(InMemorySaver())
+    settings = {"thread_id": "trial", CACHE: InMemoryCache()}
     with tracing_context(enabled=False):
         for given in ({"messages": []}, Command(resume=True)):
-            graph.invoke(given, {"configurable": {"thread_id": "trial"}})
-    # With LANGGRAPH_STRICT_MSGPACK, a graph has a copy of the checkpointer that it was given.
-    task_id, saver = seen[0][0], graph.checkpointer
-    expected = [(task_id, False, False, 0, saver), (task_id, True, False, 0, saver), (1, 1)]
-    return seen == expected and not (handles_tool_errors(graph, "tools") or is_error_handler(graph, "node"))
+            graph.invoke(given, {"configurable": settings})
+    return seen == [([0], True), (0, False), (1, False)]

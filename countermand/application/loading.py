@@ -12,7 +12,8 @@ from pydantic import BaseModel, ValidationError
 from countermand._env_file import ENV_FILE, read_env_file
 from countermand.agents.team.loading import import_named
 from countermand.application.front_door import Countermand
-from countermand.application.graphs.middleware import marker_within
+from countermand.application.graphs.wrap import wrapping_of
+from countermand.application.names import name_after
 from countermand.application.turns.state import ChatGraph
 from countermand.saga.model.errors import CountermandError
 
@@ -48,7 +49,7 @@ def load_graph(chosen: str) -> tuple[Countermand, ChatGraph, str]:
             with one graph. The attribute may be a function without arguments that builds the graph.
 
     Raises:
-        CountermandError: It is not found, or has no ``Countermand``.
+        CountermandError: It is not found.
     """
     if ":" in chosen:
         _prepare_current_folder()
@@ -60,12 +61,13 @@ def load_graph(chosen: str) -> tuple[Countermand, ChatGraph, str]:
     graph = cast("Any", graph).compile() if isinstance(graph, StateGraph) else graph
     if not hasattr(graph, "get_subgraphs"):
         raise CountermandError(f"{module}:{attribute} is not a graph, or a function without arguments that returns one")
-    marker = marker_within(graph)
-    candidates = [getattr(marker.begin, "__self__", None)] if marker else vars(sys.modules[module]).values()
+    wrapping, loaded = wrapping_of(graph), vars(sys.modules[module])
+    candidates = [wrapping.application] if wrapping else loaded.values()
     applications = {candidate for candidate in candidates if isinstance(candidate, Countermand)}
-    if len(applications) != 1:
-        raise CountermandError(f"give the graph sagas.middleware(), or its module {module} one sagas = Countermand()")
-    return applications.pop(), graph, f"{module}.{attribute}"[-64:]
+    if len(applications) > 1:
+        raise CountermandError(f"{module} has several Countermand objects: wrap the graph with one, by sagas.wrap()")
+    sagas = applications.pop() if applications else Countermand(name=name_after(loaded["__file__"])[-64:])
+    return sagas, graph, f"{module}.{attribute}"[-64:]
 
 
 def _look_up(chosen: str) -> str:

@@ -3,7 +3,6 @@
 import hashlib
 import re
 from pathlib import Path
-from types import FrameType
 
 from countermand.saga.model.types import ID_PATTERN
 
@@ -15,11 +14,7 @@ def checked_id(argument: str, value: str) -> str:
     return value
 
 
-def default_name(constructor: FrameType | None) -> str:
-    """Name an application after the file that called its constructor, whether run or imported.
-
-    A notebook has no file, so its folder is used.
-    """
-    caller = constructor.f_back if constructor else None
-    path = Path((caller.f_globals if caller else {}).get("__file__", ".")).resolve()
+def name_after(file: str) -> str:
+    """Name an application after its file, whether that is run or imported. A notebook passes its folder."""
+    path = Path(file).resolve()
     return f"{path.stem}-{hashlib.sha256(bytes(path)).hexdigest()[:8]}"

@@ -211,6 +211,8 @@ def _pass_through(tools: Toolset, runner: WorkflowRunner | None) -> WorkflowRunn
             # Import hooks, which the sandbox would otherwise reload with their dependencies for each workflow.
             "beartype",
             "_pytest",
+            # The log formatter of LangGraph's server imports it when a workflow logs.
+            "langgraph_api",
         )
         return dataclasses.replace(runner, restrictions=restrictions)
     if runner is None:

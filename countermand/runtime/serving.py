@@ -1,5 +1,6 @@
 """A process as a worker: the servers, cache, audit log and queues that the settings describe."""
 
+import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import cast
@@ -42,12 +43,13 @@ async def serving(
     patience: float = 0.0,
 ) -> AsyncGenerator[Client]:
     """Serve tools, and further ``activities``, while the body runs. See ``connect`` and ``run_workers``."""
-    cipher = load_cipher(settings.state_folder)
+    # Files are used in threads: ``langgraph dev`` refuses blocking calls on every loop of its process.
+    cipher = await asyncio.to_thread(load_cipher, settings.state_folder)
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
-        audit = open_audit_log(settings)
-        stack.callback(audit.close)
+        audit = await asyncio.to_thread(open_audit_log, settings)
+        stack.push_async_callback(asyncio.to_thread, audit.close)
         cache = ContextCache(redis)
         stack.enter_context(publish_facts_to(cache))
         stack.enter_context(model_grants_in(settings.state_folder))

@@ -16,6 +16,6 @@ def load_model(name: str) -> BaseChatModel:
 
     Example::
 
-        agent = create_agent(load_model("cassette:tests/trip.jsonl"), tools, middleware=[sagas.middleware()])
+        agent = sagas.wrap(create_agent(load_model("cassette:tests/trip.jsonl"), tools))
     """
     return resolve_model(name, {})

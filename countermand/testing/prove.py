@@ -180,7 +180,7 @@ async def _graph_runs(
                 raise
         if len(injector.sagas) != 1:
             raise AssertionError(
-                f"the run had {len(injector.sagas)} sagas with steps: it needs one, by the middleware() or a "
+                f"the run had {len(injector.sagas)} sagas with steps: it needs one, by a wrap() or a "
                 "transaction() of this Countermand, and a new thread_id each time"
             )
         return await _final_report(client, *injector.sagas)

@@ -15,7 +15,16 @@ PACKAGES = (
 
 FIRST = ("Countermand", "compensable", "irreversible", "Guarantees", "SagaRolledBack", "SagaReport", "prove_rollback")
 
-OPAQUE = {"AgentSaga", "AuditLog", "Connection", "ContextCache", "Feed", "SagaMiddleware", "SessionState", "Settings"}
+OPAQUE = {
+    "AgentSaga",
+    "AuditLog",
+    "Connection",
+    "ContextCache",
+    "Feed",
+    "KeepOpenMiddleware",
+    "SessionState",
+    "Settings",
+}
 """Users only pass these on: their members are not public."""
 
 with Path(sys.argv[1], "cli.md").open("a", encoding="utf-8") as page:

@@ -23,9 +23,9 @@ agent = create_deep_agent(
     travel.Scripted(script=[("book", {"kind": "flight"}), delegate, ("book", {"kind": "car"})]),
     [book],
     subagents=[{"name": "hotels", "description": "Books hotels.", "system_prompt": "Book.", "model": hotels}],
-    middleware=[sagas.middleware()],
     checkpointer=InMemorySaver(),
 )
+agent = sagas.wrap(agent)
 
 if __name__ == "__main__":
     try:

@@ -32,11 +32,11 @@ def arrange(state: Trip) -> dict:
 
 builder = StateGraph(Trip).add_node(arrange)
 builder.add_conditional_edges(START, lambda state: [Send("arrange", {"kinds": [kind]}) for kind in state["kinds"]])
-graph = builder.compile()
+graph = sagas.wrap(builder.compile())
 
 if __name__ == "__main__":
     try:
-        with sagas.transaction():
+        with sagas.transaction():  # without it, the run is undone too, but raises its own ToolException
             graph.invoke({"kinds": ["flight", "hotel", "car"], "bookings": []})
     except SagaRolledBack as rolled_back:
         print(f"{rolled_back.report.state}: {rolled_back.message}")

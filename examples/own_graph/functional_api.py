@@ -21,6 +21,7 @@ def arrange(kind: str) -> dict:
     return book(kind)
 
 
+@sagas.wrap
 @entrypoint(checkpointer=InMemorySaver())
 def trip(kinds: list[str]) -> list[dict]:
     return [arrange(kind).result() for kind in kinds]
@@ -28,7 +29,7 @@ def trip(kinds: list[str]) -> list[dict]:
 
 if __name__ == "__main__":
     try:
-        with sagas.transaction():
+        with sagas.transaction():  # without it, the run is undone too, but raises its own ToolException
             trip.invoke(["flight", "hotel", "car"], {"configurable": {"thread_id": "1"}})
     except SagaRolledBack as rolled_back:
         print(f"{rolled_back.report.state}: {rolled_back.message}")

@@ -51,15 +51,14 @@ builder = StateGraph(MessagesState).add_node(assistant).add_node(confirm)
 builder.add_node("tools", ToolNode([book_flight, book_hotel, book_car], handle_tool_errors=True))
 builder.add_edge(START, "assistant").add_edge("tools", "assistant")
 builder.add_conditional_edges("assistant", tools_condition, {"tools": "confirm", END: END})
-graph = builder.compile(checkpointer=InMemorySaver())
+graph = sagas.wrap(builder.compile(checkpointer=InMemorySaver()), principal=Principal(user="u42"))
 
 
 async def main() -> None:
     given: Any = {"messages": ["Flight, hotel and car in Oslo"]}
     while given:
-        async with sagas.transaction(principal=Principal(user="u42")):
-            async for update in graph.astream(given, {"configurable": {"thread_id": "1", "user_id": "u42"}}):
-                given = Command(resume=True) if "__interrupt__" in update else None
+        async for update in graph.astream(given, {"configurable": {"thread_id": "1", "user_id": "u42"}}):
+            given = Command(resume=True) if "__interrupt__" in update else None
 
 
 if __name__ == "__main__":

@@ -42,11 +42,9 @@ def book_car(city: str, runtime: ToolRuntime[Context]) -> dict:
     return travel.book(runtime.context.user_id, "car", city)
 
 
-agent = create_agent(
-    travel.Scripted(script=travel.TRIP),
-    [book_flight, book_hotel, book_car],
-    middleware=[sagas.middleware(principal=lambda runtime: Principal(user=runtime.context.user_id))],
-    context_schema=Context,
+agent = sagas.wrap(
+    create_agent(travel.Scripted(script=travel.TRIP), [book_flight, book_hotel, book_car], context_schema=Context),
+    principal=lambda runtime: Principal(user=runtime.context.user_id),
 )
 
 if __name__ == "__main__":

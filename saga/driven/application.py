@@ -14,7 +14,7 @@ from countermand.saga.driven.workflow import DrivenSaga, result_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, ToolRefused
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep
-from countermand.saga.model.types import ContextNames, Frozen, JsonObject, Outcome, Principal, StepContext
+from countermand.saga.model.types import Frozen, JsonObject, Outcome, Principal, RecordedContext, StepContext
 from countermand.saga.model.wording import as_time
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Admitted, Call, Consent
@@ -38,7 +38,7 @@ class CallDetails(Frozen):
     notes: JsonObject = Field(default={})
     seen: SessionState = SessionState()
     reason: str = ""
-    context_names: ContextNames = ()
+    context: RecordedContext = ()
 
 
 class Pause(Frozen):
@@ -209,7 +209,7 @@ class ApplicationSaga(DrivenSaga):
         self._questions.pop(details.identity, None)
         admitted = self._guard.admit(call, ask=rule, consent=consent)
         step = self._steps[request.id] = self._identities[details.identity] = admitted.step
-        step.call = step.call.model_copy(update={"request": request.id, "context_names": details.context_names})
+        step.call = step.call.model_copy(update={"request": request.id, "context": details.context})
         # Another process may commit, so a queued call runs wherever an undo can.
         step.task_queue = None if step.tool.outbox else details.queue
         return admitted

@@ -12,12 +12,13 @@
     ├── NoTransaction                put the call into a transaction; it was not made
     ├── ToolMissing                  load the pack of a tool that a team or a history names
     ├── TemporalUnreachable          check the server's address, or try again later
-    └── SagaFailed                   final: the saga can only be rolled back now
-    SagaRolledBack                   final: the saga was rolled back; carries its report, and fails a workflow that does
+    ├── SagaFailed                   final: the saga can only be rolled back now
+    └── SagaRolledBack               final: the saga was rolled back; carries its report, and fails a workflow that does
                                      not catch it
 """
 
 from datetime import timedelta
+from typing import Any
 
 from temporalio.exceptions import ApplicationError, TemporalError
 
@@ -25,7 +26,7 @@ from countermand.saga.model.reports import Cause, SagaReport, SagaState
 
 
 class CountermandError(Exception):
-    """The base class of Countermand's errors, except for ``SagaRolledBack``, which you catch separately.
+    """The base class of Countermand's errors.
 
     Example::
 
@@ -114,7 +115,7 @@ class ToolDeclarationError(CountermandError):
 
 
 class NoTransaction(CountermandError):
-    """A tool with an effect was called outside a transaction, where nothing could undo it. It did not run.
+    """A tool with an effect was called outside a wrapped graph or a transaction. It did not run.
 
     Example::
 
@@ -125,8 +126,8 @@ class NoTransaction(CountermandError):
 
     def __init__(self, tool: str) -> None:
         super().__init__(
-            f"tool {tool!r} was called outside a transaction: add sagas.middleware() to the agent, or use "
-            "'with sagas.transaction():'; start your own threads with contextvars.copy_context().run"
+            f"tool {tool!r} was called outside a saga: run its outermost graph through sagas.wrap(graph), or plain "
+            "code in 'with sagas.transaction():'; start threads and pool jobs with contextvars.copy_context().run"
         )
 
 
@@ -182,13 +183,15 @@ class SagaFailed(CountermandError):
         self.cause = cause
 
 
-class SagaRolledBack(ApplicationError):
+class SagaRolledBack(ApplicationError, CountermandError, RuntimeError):
     """The saga did not commit. Effects may remain unless ``report.state`` is ``COMPENSATED``.
 
-    It is a Temporal failure: a workflow that does not catch it fails, instead of retrying its task forever.
+    It is a Temporal failure: a workflow that does not catch it fails, instead of retrying its task forever. It is a
+    ``RuntimeError``, because LangGraph's server shows its clients the text only of such errors.
 
     Attributes:
         report: The cause, the steps, and the effects that are not known to be gone.
+        state: After a run of a wrapped graph, its last state. Its ``messages`` end with a notice of what was undone.
 
     Example::
 
@@ -204,6 +207,7 @@ class SagaRolledBack(ApplicationError):
             message += f" ({report.state}: effects may remain; see 'countermand saga show {report.id}')"
         super().__init__(message, report.model_dump(mode="json"), type="SagaRolledBack", non_retryable=True)
         self.report = report
+        self.state: Any = None
 
 
 def unwrapped(error: Exception) -> Exception:

@@ -65,6 +65,7 @@ class CauseKind(StrEnum):
 
     Attributes:
         REFUSED: A tool refused a call.
+        NO_EFFECT: A graph's call was refused, and no other call took effect, so nothing had to be undone.
         UNAVAILABLE: A call's provider or worker could not be reached.
         UNKNOWN: A call ended without a known outcome.
         CANCELLED: The run was cancelled.
@@ -85,6 +86,7 @@ class CauseKind(StrEnum):
     """
 
     REFUSED = "refused"
+    NO_EFFECT = "no_effect"
     UNAVAILABLE = "unavailable"
     UNKNOWN = "unknown"
     CANCELLED = "cancelled"
@@ -325,3 +327,8 @@ class SagaReport(Frozen):
     approvals: tuple[ApprovalRequest, ...] = ()
     lock_waits: tuple[LockWait, ...] = Field(default=(), exclude_if=lambda waits: not waits)
     pending: tuple[PendingStep, ...] = Field(default=(), exclude_if=lambda pending: not pending)
+
+
+def undid_nothing(report: SagaReport) -> bool:
+    """Whether a graph's saga ended with a refusal and had no effect. The model's own answer is then still true."""
+    return report.state is SagaState.COMPENSATED and bool(report.cause and report.cause.kind is CauseKind.NO_EFFECT)

@@ -95,8 +95,8 @@ ANONYMOUS = Principal()
 OnBehalfOf = Annotated[Principal, Field(exclude_if=lambda principal: principal == ANONYMOUS)]
 """A principal in what is stored for every step; the default takes no space."""
 
-ContextNames = tuple[tuple[str, str], ...]
-"""The variables that an application had set at a call, each with the principal's field that has its value, or ""."""
+RecordedContext = tuple[tuple[str, str], ...]
+"""The names of the values that an application had set at a call, each with its value as JSON, or "" if unrecorded."""
 
 
 class StepContext(Frozen):
@@ -120,7 +120,7 @@ class StepContext(Frozen):
         locks: The step's locks.
         reference: The provider's id for the call, if it was ``Pending``.
         undo_reference: The provider's id for the undo, while that is ``Pending``.
-        context_names: The names of the context variables that were set at the call; for internal use.
+        context: What another process knows of the call's context variables and ``configurable``; for internal use.
 
     Example::
 
@@ -141,7 +141,7 @@ class StepContext(Frozen):
     locks: tuple[str, ...] = Field(default=(), exclude_if=lambda locks: not locks)
     reference: str | None = Field(default=None, exclude_if=lambda reference: reference is None)
     undo_reference: str | None = Field(default=None, exclude_if=lambda reference: reference is None)
-    context_names: ContextNames = Field(default=(), exclude_if=lambda names: not names)
+    context: RecordedContext = Field(default=(), exclude_if=lambda context: not context)
 
     @property
     def step_key(self) -> str:

@@ -1,5 +1,6 @@
 """Approvals: a call waits until a person grants or refuses exactly this call, or the request expires."""
 
+import asyncio
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from enum import StrEnum
@@ -160,17 +161,19 @@ class Approvals:
         if not self._requests:
             workflow.upsert_memo({_HAS_ASKED: True})
         self._requests[request.id] = request
-        undecided = ApprovalStatus.WITHDRAWN
         try:
             await notify(_notification(request), once_per=step.call.key)
             await workflow.wait_condition(lambda: request.id in self._closed or stopped(), timeout=expires_in)
         except TimeoutError:
-            undecided = ApprovalStatus.EXPIRED
-        finally:
-            # Also if the wait is cancelled, so that a late decision is rejected.
-            if request.id not in self._closed:
-                self._closed[request.id] = ClosedApproval(id=request.id, answer=undecided, at=workflow.now())
-        return self._closed[request.id]
+            return self._close(request.id, ApprovalStatus.EXPIRED)
+        except (Exception, asyncio.CancelledError):
+            # A late decision is rejected. Not in a ``finally``, which also runs outside the workflow when Python exits.
+            self._close(request.id, ApprovalStatus.WITHDRAWN)
+            raise
+        return self._close(request.id, ApprovalStatus.WITHDRAWN)
+
+    def _close(self, approval_id: str, undecided: ApprovalStatus) -> ClosedApproval:
+        return self._closed.setdefault(approval_id, ClosedApproval(id=approval_id, answer=undecided, at=workflow.now()))
 
     def _approve(self, decision: ApprovalDecision) -> ClosedApproval:
         return self._decide(decision, ApprovalStatus.GRANTED)

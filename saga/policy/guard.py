@@ -296,8 +296,12 @@ class Guard:
         return known
 
     def _check_ownership(self, call: Call) -> None:
-        if foreign := foreign_id(call.tool, call.args, self.seen.owned, self._tools.values()):
+        # A graph's process says which ids to check, whichever tools are registered with its worker.
+        returning = () if call.tool.dynamic else self._tools.values()
+        if foreign := foreign_id(call.tool, call.args, self.seen.owned, returning):
             advice = "" if call.caller.agent else "; trusted code can set Policy(check_ownership=False)"
+            if call.tool.dynamic:
+                advice = "; if users may name it, declare Trust(owns=...) for it"
             raise PolicyRefused(
                 "ownership",
                 f"{foreign} was not returned by a tool in this session: "

@@ -25,12 +25,17 @@ def owned_ids(tool: AnyTool, result: JsonValue) -> list[str]:
 
 def used_ids(tool: AnyTool, args: JsonValue) -> list[str]:
     """The ids in a call's arguments, as ``kind/id``."""
-    return [f"{kind}/{id_}" for _, kind, id_ in _ids_in(args, kinds_in(tool.args, tool.argument_ids))]
+    return [f"{kind}/{id_}" for _, kind, id_ in id_fields(tool, args)]
+
+
+def id_fields(tool: AnyTool, args: JsonValue) -> Iterator[tuple[str, str, str]]:
+    """Each id in a call's arguments: its field, its kind and itself."""
+    return _ids_in(args, kinds_in(tool.args, tool.argument_ids))
 
 
 def foreign_id(tool: AnyTool, args: JsonValue, owned: Collection[str], tools: Collection[AnyTool]) -> str | None:
     """The first id in a call's arguments that must be in ``owned`` and is not, with its field; or None."""
-    for field, kind, id_ in _ids_in(args, kinds_in(tool.args, tool.argument_ids)):
+    for field, kind, id_ in id_fields(tool, args):
         if kind not in tool.owner_kinds and f"{kind}/{id_}" not in owned and _is_checked(tool, kind, tools):
             return f"{field} {id_[:MAX_ID]!r}"
     return None

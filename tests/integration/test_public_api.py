@@ -20,9 +20,9 @@ PUBLIC = {
         Compensation Connection ContextCache Conversation Cost Countermand CountermandError CountermandPlugin Declared
         Decorator Effect EffectStatus Ending Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit
         Limits LineReport ListedEffect LockWait ModelBudgets ModelCost ModelPrice Money Monitoring NoTransaction Outcome
-        ModelUnavailable
+        KeepOpenMiddleware ModelUnavailable
         Pack Pending PendingStep Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed
-        Queued Residual ResidualStatus Saga SagaFailed SagaMiddleware SagaOptions SagaReport SagaRolledBack SagaState
+        Queued Residual ResidualStatus Saga SagaFailed SagaOptions SagaReport SagaRolledBack SagaState
         SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
         ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
         TurnResult Undone Usage Used Verdict callback_url compensable from_mcp irreversible read_only
@@ -77,7 +77,7 @@ OPAQUE = {
     "Feed",
     "SessionState",
     "Decorator",
-    "SagaMiddleware",
+    "KeepOpenMiddleware",
     "SagaTool",
     "Settings",
 }

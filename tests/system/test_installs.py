@@ -3,26 +3,16 @@
 These tests resolve against the package index, so a new release of another package can fail them. That is their purpose.
 """
 
-import os
-import subprocess
 import sys
 from collections.abc import Generator
-from dataclasses import dataclass
 from importlib.metadata import requires, version
 from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
+from tests.support.environments import ROOT, Environment, uv
+
 DIRECT = [line for line in requires("countermand") or () if "extra ==" not in line]
-
-
-def uv(*arguments: str | Path, given: str = "") -> str:
-    """Run uv; returns what it prints."""
-    command = [sys.executable, "-m", "uv", "--quiet", *arguments]
-    ran = subprocess.run(command, input=given, capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stderr
-    return ran.stdout
 
 
 def resolve(*requirements: str) -> dict[str, str]:
@@ -30,27 +20,6 @@ def resolve(*requirements: str) -> dict[str, str]:
     options = ("--python", sys.executable, "--no-annotate", "--no-header")
     lines = uv("pip", "compile", "-", *options, given="\n".join(requirements)).splitlines()
     return {name: rest for name, _, rest in (line.partition("==") for line in lines)}
-
-
-@dataclass(frozen=True)
-class Environment:
-    """A virtual environment, with a state folder of its own."""
-
-    folder: Path
-
-    def install(self, *arguments: str | Path, given: str = "") -> None:
-        uv("pip", "install", "--python", self.folder, *arguments, given=given)
-
-    def python(self, *arguments: str | Path, **given: str) -> subprocess.CompletedProcess[str]:
-        # Every process of the embedded servers would compile all modules again.
-        variables = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-        variables |= {"COUNTERMAND_STATE_FOLDER": str(self.folder / "state"), **given}
-        command = [self.folder / "bin" / "python", *arguments]
-        return subprocess.run(command, cwd=self.folder, env=variables, capture_output=True, text=True, check=False)
-
-    def run_quickstart(self) -> None:
-        ran = self.python(ROOT / "examples" / "quickstart.py")
-        assert (ran.stdout, ran.stderr) == ("cancelled hotel booking\ncancelled flight booking\ncompensated\n", "")
 
 
 @pytest.fixture(scope="module")

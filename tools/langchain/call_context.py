@@ -1,34 +1,34 @@
 """Gives an undo, a probe or a queued call the context variables and the ``configurable`` of its call.
 
 Applications keep their tenant there, and an undo that got the default would report success for another tenant. The
-values may be secrets, so a saga records only their names. Another process gets the values that equal the principal's
-user or tenant, and for the others a placeholder whose use fails the undo.
+process that made a call has all its values. They may be secrets, so another process gets only those that the
+application lists, and the entries of the ``configurable`` that equal the principal's user or tenant. For any other
+entry it gets a placeholder whose use fails the undo.
 """
 
-import inspect
-import sys
-import traceback
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import ExitStack, suppress
-from contextvars import Context, ContextVar, copy_context
+import json
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import ExitStack
+from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from functools import lru_cache, wraps
-from typing import Any, NoReturn, Self, TypeVar, cast
+from functools import wraps
+from typing import Any, NoReturn, Self, TypeVar
 
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
 
-from countermand.saga.model.errors import ToolUnavailable
+from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
 from countermand.saga.model.scope import bound
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import ContextNames, Principal, StepContext
-from countermand.tools.langchain.handled_errors import tools_must_raise, wrap_tool_runs
+from countermand.saga.model.types import Principal, RecordedContext, StepContext
 from countermand.tools.langchain.saga_tool import block_scope
 
 T = TypeVar("T")
 
+Listed = tuple[ContextVar[Any] | str, ...]
+"""The context variables, and the names in a ``configurable``, whose values a saga records."""
+
 _SETTING = "configurable."
-_LOGGERS = {"logging", "structlog", "loguru"}
 
 
 @dataclass(frozen=True)
@@ -47,48 +47,48 @@ class CallContext:
             {name: value for name, value in settings.items() if not name.startswith(("__", "checkpoint_"))},
         )
 
-    def names(self, tool: AnyTool, principal: Principal) -> ContextNames:
-        """What the saga records."""
-        values = [(f"{_SETTING}{name}", value) for name, value in self.settings.items() if value is not None] + [
-            (variable.name, value)
-            for variable, value in self.variables.items()
-            if _is_of_application(variable, tool.module) and not _is_default(variable, value)
-        ]
-        fields = {principal.user: "user", principal.tenant: "tenant"}
-        return tuple(sorted((name, fields.get(value, "") if type(value) is str else "") for name, value in values))
+    def recorded(self, listed: Listed, principal: Principal) -> RecordedContext:
+        """What the saga keeps. Raises ``ToolDeclarationError`` for a listed value that JSON would change."""
+        values = {variable.name: _as_json(variable.name, value) for variable, value in self._listed(listed)}
+        for name, value in self.settings.items():
+            if value is not None:
+                known = name in listed or (type(value) is str and value in {principal.user, principal.tenant})
+                values[f"{_SETTING}{name}"] = _as_json(name, value) if known else ""
+        return tuple(sorted(values.items()))
 
     @classmethod
-    def from_names(cls, tool: AnyTool, call: StepContext) -> Self:
-        """As much of it as another process can know."""
-        values = {
-            name: getattr(call.principal, field) if field else _unknown(name.removeprefix(_SETTING))
-            for name, field in call.context_names
-        }
+    def restored(cls, recorded: RecordedContext, listed: Listed) -> Self:
+        """As much of it as another process can know. Raises ``ToolUnavailable`` for a variable that is not listed."""
+        values = {name: json.loads(text) if text else _unknown(name.removeprefix(_SETTING)) for name, text in recorded}
         settings = {name.removeprefix(_SETTING): values.pop(name) for name in [*values] if name.startswith(_SETTING)}
-        variables = _application_variables(tool.module) if values else ()
-        return cls({variable: values[variable.name] for variable in variables if variable.name in values}, settings)
+        variables = {variable.name: variable for variable in listed if not isinstance(variable, str)}
+        if missing := values.keys() - variables.keys():
+            raise _not_here(f"the context variable {min(missing)!r}")
+        return cls({variables[name]: value for name, value in values.items()}, settings)
+
+    def _listed(self, listed: Listed) -> list[tuple[ContextVar[Any], object]]:
+        return [(variable, value) for variable, value in self.variables.items() if variable in listed]
 
 
-captured_contexts: ContextVar[Mapping[str | None, CallContext]] = ContextVar("captured_contexts")
-"""In an activity: the contexts of the calls that this process has made in its saga, by the id of their request."""
+captured_contexts: ContextVar[tuple[Mapping[str | None, CallContext], Listed]] = ContextVar("captured_contexts")
+"""In an activity: the contexts of this process's calls in its saga by their requests, and the application's list."""
 
 
 def with_call_context(tool: AnyTool) -> AnyTool:
     """The tool, with each function that runs on a worker in the context of its step's call."""
-    wrap_tool_runs()
 
     def wrap(function: Callable[..., Awaitable[T]]) -> Callable[..., Awaitable[T]]:
         @wraps(function)
         async def run(call: StepContext, *arguments: object) -> T:
-            captured, of_activity = captured_contexts.get({}).get(call.request), copy_context()
-            context = captured or CallContext.from_names(tool, call)
+            (contexts, listed), of_activity = captured_contexts.get(({}, ())), copy_context()
+            captured = contexts.get(call.request)
+            context = captured or CallContext.restored(call.context, listed)
             with ExitStack() as stack:
                 for variable, value in context.variables.items():
                     if not (captured and variable in of_activity):
                         stack.enter_context(bound(variable, value))
                 if context.settings:
                     stack.enter_context(bound(var_child_runnable_config, RunnableConfig(configurable=context.settings)))
-                stack.enter_context(bound(tools_must_raise, function is not tool.forward))
                 return await function(call, *arguments)
 
         return run
@@ -97,53 +97,31 @@ def with_call_context(tool: AnyTool) -> AnyTool:
     return replace(tool, forward=wrap(tool.forward) if tool.outbox else tool.forward, undo=undo, probe=probe)
 
 
+def _as_json(name: str, value: object) -> str:
+    if type(value) not in {str, int, float, bool, type(None)}:
+        raise ToolDeclarationError(
+            f"undo_context lists {name!r}, whose value is a {type(value).__name__}: list an id as text or a number"
+        )
+    return json.dumps(value)
+
+
+def _not_here(what: str) -> ToolUnavailable:
+    return ToolUnavailable(
+        f"it needs {what}, which this process does not have: list it in Countermand(undo_context=[...])",
+        # The calling process may get the next attempt.
+        retry_after=timedelta(milliseconds=200),
+    )
+
+
 class _Unknown:
-    """A value that only the calling process had. It can be logged, as a request's id is, but not used."""
-
-    def __repr__(self) -> str:
-        modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(inspect.currentframe()))
-        return "unknown" if any(module.partition(".")[0] in _LOGGERS for module in modules) else self._fail()
-
-    def __bool__(self) -> bool:
-        return bool(repr(self))
+    """A value that only the calling process had."""
 
     def _fail(self, *_operands: object) -> NoReturn:
-        raise ToolUnavailable(
-            f"it uses {type(self).__name__}, which this process does not have: make that value the "
-            "principal's tenant or user, or set it in the undo",
-            # The calling process may get the next attempt.
-            retry_after=timedelta(milliseconds=200),
-        )
+        raise _not_here(type(self).__name__)
 
-    __getattr__ = __getitem__ = __eq__ = __hash__ = __add__ = __radd__ = _fail
+    __getattr__ = __getitem__ = __eq__ = __hash__ = __add__ = __radd__ = __repr__ = __bool__ = _fail
 
 
 def _unknown(name: str) -> object:
     # Code that only checks a value's type names that in its error.
-    return type(f"{name!r} of the call's context", (_Unknown,), {})()
-
-
-def _is_default(variable: ContextVar[object], value: object) -> bool:
-    with suppress(LookupError):
-        return Context().run(variable.get) is value
-    return False
-
-
-@lru_cache(maxsize=1024)
-def _is_of_application(variable: ContextVar[object], tool_module: str) -> bool:
-    return variable in _application_variables(tool_module)
-
-
-def _application_variables(tool_module: str) -> Iterator[ContextVar[Any]]:
-    """Those in the application's modules and their own classes and objects. Those of libraries stay unset."""
-    package, modules = tool_module.partition(".")[0], dict[str, dict[str, Any]]()
-    for name, module in sys.modules.copy().items():
-        top, members = name.partition(".")[0], getattr(module, "__dict__", dict[str, Any]())
-        installed = top in sys.stdlib_module_names or "-packages" in (members.get("__file__") or "")
-        if top != "countermand" and (top == package or not installed):
-            modules[name] = members.copy()
-    for value in (value for members in modules.values() for value in members.values()):
-        # ``isinstance`` would evaluate a lazy proxy.
-        kind = cast("type[object]", value if issubclass(type(value), type) else type(value))
-        attributes = [*getattr(value, "__dict__", {}).values()] if kind.__module__ in modules else []
-        yield from (member for member in (value, *attributes) if type(member) is ContextVar)
+    return type(f"{name!r} of the call's configurable", (_Unknown,), {})()

@@ -5,11 +5,13 @@ only supplies undos, probes and prices by name: no model and no workflow can cal
 """
 
 import inspect
+import sys
 from collections.abc import Iterable
+from typing import cast
 
 from temporalio import workflow
 
-from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.tool import AnyTool, Tool
 from countermand.saga.model.types import Effect
 from countermand.tools.functions import Function
 
@@ -20,7 +22,7 @@ def add(tool: AnyTool, code: Function, callbacks: Iterable[Function]) -> None:
     """List a tool, unless it was made for one request: its undo may hold that user's account."""
     listed = _by_name.setdefault(tool.name, {})
     place = (code.__module__, getattr(code, "__qualname__", ""))
-    if not any(map(_holds_state, callbacks)) or (place[1].isidentifier() and _declared_at_top_level()):
+    if not any(map(_holds_state, callbacks)):
         # A notebook's cell that runs again replaces its tool.
         listed[place] = tool
     elif tool.module not in {"__main__", ""}:
@@ -31,7 +33,7 @@ def add(tool: AnyTool, code: Function, callbacks: Iterable[Function]) -> None:
 def add_typed(tool: AnyTool) -> None:
     """List a tool over pydantic models, unless it was made for one request, or is a copy in a workflow's sandbox."""
     listed = _by_name.setdefault(tool.name, {})
-    if (tool.module not in {"__main__", ""} or _declared_at_top_level()) and not workflow.unsafe.in_sandbox():
+    if tool.module not in {"__main__", ""} and not workflow.unsafe.in_sandbox():
         listed[id(tool)] = tool
     elif tool.effect is Effect.READ and not listed:
         # It has no undo, and says how far its results can be trusted.
@@ -40,12 +42,14 @@ def add_typed(tool: AnyTool) -> None:
 
 def tools() -> dict[str, AnyTool]:
     """The listed tools, without those whose name is ambiguous."""
-    return {name: next(iter(listed.values())) for name, listed in _by_name.copy().items() if len(listed) == 1}
+    return {name: found[0] for name in names() if len(found := namesakes(name)) == 1}
 
 
 def namesakes(name: str) -> list[AnyTool]:
-    """The listed tools with a name."""
-    return list(_by_name.get(name, {}).values())
+    """The listed tools with a name; or else the tool that a script holds in a global variable of that name."""
+    of_script = getattr(vars(sys.modules["__main__"]).get(name), "declaration", None)
+    is_declared = isinstance(of_script, Tool) and of_script.name == name
+    return list(_by_name.get(name, {}).values()) or ([cast("AnyTool", of_script)] if is_declared else [])
 
 
 def names() -> set[str]:
@@ -60,10 +64,3 @@ def _holds_state(function: Function) -> bool:
     return "<locals>" in function.__qualname__ and bool(
         function.__closure__ or function.__defaults__ or function.__kwdefaults__
     )
-
-
-def _declared_at_top_level() -> bool:
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("countermand.tools."):
-        frame = frame.f_back
-    return frame is not None and frame.f_code.co_name == "<module>"

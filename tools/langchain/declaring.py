@@ -22,7 +22,7 @@ from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.application_loop import on_application_loop
 from countermand.tools.langchain.call_context import with_call_context
-from countermand.tools.langchain.invocation import code_of, error_in, is_async, parse, run_detached
+from countermand.tools.langchain.invocation import code_of, content_of, error_in, is_async, parse, run_detached, text_of
 from countermand.tools.langchain.results import results_for
 from countermand.tools.langchain.saga_tool import Definition, SagaTool, StepParameters
 from countermand.tools.options import Cost, Execution, Guarantees, Trust
@@ -53,25 +53,20 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
         frozenset(filter(is_key, names)), frozenset(name for name in names if hints.get(name) is StepContext)
     )
     tool = _without(tool, parameters.keys | parameters.contexts)
-    alternatives = None if declared.alternatives is None else frozenset(declared.alternatives)
-    if alternatives and not alternatives <= set(names):
-        raise ToolDeclarationError(
-            f"tool {tool.name!r}: alternatives is {declared.alternatives!r}: list some of {', '.join(names)}"
-        )
     guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))
-    declared = replace(declared, guarantees=guarantees)
+    refusals = (ToolException,) if declared.refusals is None else declared.refusals
+    declared = replace(declared, guarantees=guarantees, refusals=refusals)
     if declared.effect is not Effect.READ:
         execution = _PATIENT_UNDO if guarantees.idempotent or declared.probe else _PATIENT
         declared = replace(declared, options={"execution": execution, **declared.options})
     results = results_for(result_type(hints.get("return", Any)))
-    refusals = (ToolException,) if declared.refusals is None else declared.refusals
     bare = Tool(
         name=tool.name,
         description=tool.description,
         effect=declared.effect,
         args=_args_model(tool),
         result=results.model,
-        forward=_forward(tool, parameters, results, refusals, declared),
+        forward=_forward(tool, parameters, results, declared),
     )
     step = with_call_context(complete(bare, _with_application_loop(declared), results))
     if step.outbox and (names_from_graph := _filled_by_graph(tool)):
@@ -89,19 +84,16 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     needs_principal = "principal" not in names and any(
         "principal" in inspect.signature(callback).parameters for callback in callbacks
     )
-    return _wrap(
-        tool, Definition(step, results, refusals, parameters, needs_principal, declared.interrupts_first, alternatives)
-    )
+    return _wrap(tool, Definition(step, results, declared, parameters, needs_principal))
 
 
-def declare_typed(tool: Tool[ArgsT, ResultT]) -> "SagaTool[ArgsT, ResultT]":
+def declare_typed(tool: Tool[ArgsT, ResultT], declared: Declaration | None = None) -> "SagaTool[ArgsT, ResultT]":
     """Declare a tool over pydantic models. It runs on the worker, where the connections of its toolset are open."""
     schema = tool.args.model_json_schema() | {"title": tool.name}
     shown = StructuredTool(name=tool.name, description=tool.description, args_schema=schema)
     catalog.add_typed(tool)
-    return _wrap(
-        shown, Definition(tool, Results(tool.result), (), StepParameters(frozenset(), frozenset()), on_worker=True)
-    )
+    declared, parameters = declared or Declaration(tool.effect, {}), StepParameters(frozenset(), frozenset())
+    return _wrap(shown, Definition(tool, Results(tool.result), declared, parameters, on_worker=True))
 
 
 def _wrap(tool: BaseTool, definition: Definition) -> SagaTool:
@@ -187,7 +179,7 @@ def _filled_by_graph(tool: BaseTool) -> list[str]:
 
 
 def _forward(
-    tool: BaseTool, parameters: StepParameters, results: Results, refusals: Refusals, declared: Declaration
+    tool: BaseTool, parameters: StepParameters, results: Results, declared: Declaration
 ) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
     """The call as a team, a plan or the outbox makes it: on a worker, without a graph."""
     from_graph = _filled_by_graph(tool)
@@ -211,9 +203,8 @@ def _forward(
         try:
             result = await call_function(run, tool=tool, arguments=arguments | parameters.values(call))
         except Exception as error:
-            raise as_tool_error(error, refusals) from error
-        check_no_failure(result, declared.effect, given)
-        return record_result(result, results, refusals)
+            raise as_tool_error(error, declared.refusals or ()) from error
+        return record_result(result, given, results, declared)
 
     return forward
 
@@ -226,14 +217,17 @@ def as_tool_error(error: BaseException, refusals: Refusals) -> ToolRefused | Too
     return ToolUnavailable(f"{type(error).__name__}: {error}", retry_after=retry_after)
 
 
-def check_no_failure(result: object, effect: Effect, arguments: Mapping[str, object]) -> None:
-    """Raise ``ToolUnavailable`` if an effect has returned an error value, which may as well hide a timeout."""
-    if effect is not Effect.READ and error_in(result) is None and (failure := failure_in(result, arguments)):
-        raise ToolUnavailable(f"it returned {failure}: if that means no effect, raise ToolException instead")
-
-
-def record_result(result: object, results: Results, refusals: Refusals) -> BaseModel:
-    """What a tool's code returned, for its step. Raises ``ToolError`` if that is an error message."""
+def record_result(
+    result: object, arguments: Mapping[str, object], results: Results, declared: Declaration
+) -> BaseModel:
+    """What a tool's code returned, for its step. Raises ``ToolError`` unless that is a success."""
     if (error := error_in(result)) is not None:
-        raise as_tool_error(ToolException(error), refusals)
-    return results.record(finished(result))
+        raise as_tool_error(ToolException(error), declared.refusals or ())
+    result = finished(result)
+    if declared.refused_if is not None:
+        if declared.refused_if(result):
+            raise ToolRefused(text_of(result))
+    elif declared.effect is not Effect.READ and (failure := failure_in(content_of(result), arguments)):
+        # An error may as well hide a timeout.
+        raise ToolUnavailable(f"it returned {failure}: declare refused_if, to say which results mean no effect")
+    return results.record(result)

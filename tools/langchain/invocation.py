@@ -11,6 +11,7 @@ from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.tools import BaseTool, StructuredTool
 from langchain_core.tools import Tool as SimpleTool
 from langgraph.types import Command
+from pydantic_core import to_json
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
 from countermand.tools.functions import Function, call_function, hints_of
@@ -73,6 +74,24 @@ def error_in(result: object) -> str | None:
     """The text of the error that a tool returned as a message, instead of raising it."""
     message = message_in(result)
     return message.text if message and message.status == "error" else None
+
+
+def content_of(result: object) -> object:
+    """The part of a result that a model reads: without its artifact, its message or its text block around it."""
+    if message := message_in(result):
+        return message.text
+    content: object = cast("Any", result)[0] if type(result) is tuple and result else cast("Any", result)
+    match cast("Any", content)[:1] if type(content) is list else None:
+        case [{"type": "text", "text": str(text)}]:
+            return text
+        case _:
+            return cast("Any", content)
+
+
+def text_of(result: object) -> str:
+    """A result as a model reads it."""
+    content = content_of(result)
+    return content if isinstance(content, str) else to_json(content, fallback=str, bytes_mode="base64").decode()
 
 
 def as_function(tool: BaseTool) -> Function:

@@ -1,8 +1,7 @@
 """``SagaTool``: a LangChain tool whose calls are steps of the transaction around them."""
 
 import inspect
-import traceback
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cached_property, wraps
@@ -10,18 +9,18 @@ from typing import Annotated, Any, Generic, Protocol, cast
 
 from langchain_core.callbacks import AsyncCallbackManagerForToolRun, CallbackManagerForToolRun
 from langchain_core.runnables import RunnableConfig, ensure_config
-from langchain_core.tools import BaseTool, convert
+from langchain_core.tools import BaseTool
 from pydantic import Field, GetPydanticSchema, SkipValidation
 from temporalio import activity
 from typing_extensions import override
 
 from countermand.saga.execution.late_attempts import in_thread
-from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
+from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.tool import AnyTool, ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
+from countermand.tools.callbacks import Declaration
 from countermand.tools.functions import Function
 from countermand.tools.langchain.invocation import code_of, is_async, parse, start
-from countermand.tools.refusals import Refusals
 from countermand.tools.results import Results
 
 SCOPE = "__countermand"
@@ -46,18 +45,14 @@ class Definition:
 
     Attributes:
         needs_principal: Whether its undo or probe asks for one.
-        interrupts_first: See ``compensable``.
-        alternatives: See ``compensable``.
         on_worker: Whether it has no code of its own, so that the activity runs the declaration's.
     """
 
     tool: AnyTool
     results: Results
-    refusals: Refusals
+    declared: Declaration
     parameters: StepParameters
     needs_principal: bool = False
-    interrupts_first: bool = False
-    alternatives: frozenset[str] | None = None
     on_worker: bool = False
 
 
@@ -95,7 +90,12 @@ class Invocation:
 
 
 class Scope(Protocol):
-    """The transaction around a call."""
+    """The block or graph run around a call."""
+
+    @property
+    def outer(self) -> Sequence["Scope"]:
+        """The scopes that it is nested in."""
+        ...
 
     def call(self, invocation: Invocation) -> object:
         """Make the call as a step; returns or raises what the tool's code does."""
@@ -105,8 +105,8 @@ class Scope(Protocol):
         """Like ``call``, without blocking the event loop."""
         ...
 
-    def note_invalid(self, tool: "SagaTool", call_id: str | None) -> None:
-        """Note a call that did not run, because its arguments are invalid."""
+    def note_invalid(self, name: str, call_id: str | None) -> None:
+        """Note a call with an effect that did not run, because its arguments are invalid."""
         ...
 
 
@@ -115,9 +115,17 @@ block_scope: ContextVar[Scope | None] = ContextVar("countermand_scope", default=
 
 
 def current_scope(config: RunnableConfig | None = None) -> Scope | None:
-    """The scope of the graph run that a config or the calling code belongs to, or else of the enclosing block."""
-    given = (config or {}).get("configurable", {}).get(SCOPE)
-    return given or ensure_config().get("configurable", {}).get(SCOPE) or block_scope.get()
+    """The innermost graph run or block that a config or the calling code belongs to."""
+    run, block = _scope_in(config or {}) or _scope_in(ensure_config()), block_scope.get()
+    return block if block and (run is None or run in block.outer) else run
+
+
+def _scope_in(config: RunnableConfig) -> Scope | None:
+    """A graph with a thread of its own inherits the run's callback handler, but not its ``configurable``."""
+    callbacks = config.get("callbacks")
+    handlers = callbacks if isinstance(callbacks, list) else callbacks.handlers if callbacks else []
+    scopes = (getattr(handler, "countermand_scope", None) for handler in reversed(handlers))
+    return config.get("configurable", {}).get(SCOPE) or next(filter(None, scopes), None)
 
 
 class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
@@ -160,13 +168,10 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
         """The name, as the function that it decorates has one."""
         return self.name
 
-    @property
     @override
-    def input_schema(self) -> Any:
-        # ``@tool`` asks a Runnable for this. Its wrapper would lose the description, refusals and invalid calls.
-        if any(frame.f_globals is convert.__dict__ for frame, _ in traceback.walk_stack(inspect.currentframe())):
-            raise ToolDeclarationError(f"tool {self.name!r}: put Countermand's decorator above @tool, or drop @tool")
-        return super().input_schema
+    def __repr__(self) -> str:
+        # If ``@tool`` is above Countermand's decorator, LangChain takes this for the description.
+        return f"{self.name}: {self.description}"
 
     def __call__(self, *args: object, **kwargs: object) -> Any:  # noqa: ANN401 - what the function returns
         """Call it like the function that it decorates; await the result if that is async."""
@@ -183,8 +188,8 @@ class SagaTool(BaseTool, Generic[ArgsT, ResultT]):
         try:
             return (), {"arguments": parse(self.wrapped, tool_input, tool_call_id), "call_id": tool_call_id}
         except Exception:
-            if scope := current_scope():
-                scope.note_invalid(self, tool_call_id)
+            if (scope := current_scope()) and self.declaration.effect is not Effect.READ:
+                scope.note_invalid(self.name, tool_call_id)
             raise
 
     @override

@@ -47,8 +47,8 @@ class Questions:
     order. So the task asks one question at a time, and the ledger remembers whose it is.
     """
 
-    def __init__(self, ledger: Ledger) -> None:
-        self._ledger = ledger
+    def __init__(self, ledger: Ledger, task_id: str) -> None:
+        self._ledger, self.task_id = ledger, task_id
         self._answers: list[Answer | Edit] = []
         self._unanswered: Exception | None = None
         self._lock = threading.Lock()

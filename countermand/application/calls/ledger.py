@@ -22,6 +22,9 @@ from countermand.saga.model.types import JsonObject, Text
 DETACHED = "~"
 """Begins the name of a nested graph with a thread of its own, which starts over whenever its parent task does."""
 
+CALLED = "task"
+"""The name of the level of a ``@task``, which has no graph of its own."""
+
 HANDLER = "!"
 """Begins the path of a node's error handler, which runs after that node within the same superstep."""
 
@@ -43,8 +46,9 @@ class Entry(BaseModel):
     Attributes:
         args: The digest of its arguments; empty if they were invalid.
         call_id: The model's id for it, which only connects it with its message.
+        shown: The call with its arguments, for a model or a person.
         values: A digest of each argument.
-        may_differ: The arguments in which an alternative may differ, if its tool declares them.
+        may_differ: The arguments in which it may differ from a refused call that it replaces; None if undeclared.
         after: The refused calls of its tool to which it can be a reaction.
         interrupts: How many answers the tool's own code has used.
         pivots: It is irreversible, and not queued.
@@ -60,6 +64,7 @@ class Entry(BaseModel):
     tool: str
     args: str
     call_id: str | None = None
+    shown: str = ""
     values: dict[str, str] = {}
     may_differ: frozenset[str] | None = None
     after: tuple[str, ...] = ()
@@ -146,7 +151,7 @@ class Ledger:
             sent, self._sent = self._sent, notes
             return {key: note for key, note in notes.items() if sent.get(key) != note}
 
-    def task_started(self, position: Position) -> None:
+    def task_started(self, position: Position, *, retried: bool = False) -> None:
         """Release the calls that the graph has forgotten, if this task has run before."""
         parent, task = position[:-1], position[-1]
         with self._lock:
@@ -156,6 +161,9 @@ class Ledger:
                 # A subgraph may continue from its own checkpoint: its tasks tell which calls it makes again.
                 again = level == task and (not below or below[0].graph.startswith(DETACHED))
                 entry.released |= again or level.step > task.step
+                if retried and level == task and below and below[0].graph != CALLED:
+                    # A retry may run its subgraphs under other names.
+                    self._failed.add((position, below[0].graph))
 
     def task_failed(self, position: Position) -> None:
         """The calls of a task and of its subgraphs count as released, until it is run again."""
@@ -202,21 +210,44 @@ class Ledger:
                 return entry
             return self._add(position, tool, args, by_model=by_model)
 
+    def abandon_after(self, graph: str, step: int) -> None:
+        """Release the calls of the tasks that new input has dropped."""
+        with self._lock:
+            for entry in self._within((), graph):
+                entry.released |= entry.position[0].step > step
+
     def add_blocked(
         self, position: Position, tool: str, args: JsonObject, *, call_id: str, refusal: str, excused: bool
     ) -> None:
-        """Count a model's call as refused, unless it has reached its tool, or its run has committed before."""
+        """Count a model's call that has an answer as refused, unless it has reached its tool, or has committed."""
         with self._lock:
-            if not any(
-                entry.committed_in or (entry.call_id == call_id and not entry.released) for entry in self.entries
-            ):
+            made = [entry for entry in self.entries if entry.tool == tool and not entry.released]
+            if any(entry.committed_in for entry in self.entries) or any(entry.call_id == call_id for entry in made):
+                return
+            # A hand-written tool node passes on no ids.
+            if without_id := [entry for entry in made if entry.call_id is None]:
+                min(without_id, key=lambda entry: entry.args != _fingerprint(args)).call_id = call_id
+            else:
                 entry = self._add(position, tool, args, by_model=True)
                 entry.call_id, entry.refusal, entry.running, entry.excused = call_id, refusal, False, excused
+
+    def effects(self) -> list[Entry]:
+        """The calls that a rollback would undo, or leave in effect."""
+        return [entry for entry in self.entries if entry.done and not (entry.superseded or entry.committed_in)]
 
     def refused(self) -> list[Entry]:
         """The calls that are still refused, and that no alternative has replaced."""
         with self._lock:
             return [entry for entry in _without_alternative(self.entries) if not entry.excused]
+
+    def why_unsettled(self, refused: Entry) -> str:
+        """A call's refusal, with the declaration by which a later call would have replaced it."""
+        text = refused.refusal or f"{refused.tool} was refused"
+        later = [entry for entry in self.effects() if refused.identity in entry.after]
+        if not later:
+            return text
+        differing = sorted(min(map(refused.differences, later), key=len))
+        return f"{text} (if a later call of {refused.tool} may replace it, declare alternatives={differing})"
 
     def refusals(self) -> list[str]:
         """Why calls were refused that never succeeded with the same arguments."""
@@ -232,11 +263,7 @@ class Ledger:
     def forgotten(self) -> list[Entry]:
         """The effects that the graph no longer knows."""
         with self._lock:
-            return [
-                entry
-                for entry in self.entries
-                if entry.done and not (entry.committed_in or entry.superseded) and self._is_loose(entry)
-            ]
+            return [entry for entry in self.effects() if self._is_loose(entry)]
 
     def _add(self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool) -> Entry:
         fingerprint = _fingerprint(args)
@@ -267,36 +294,28 @@ class Ledger:
 
 
 def _without_alternative(entries: list[Entry]) -> list[Entry]:
-    """Match each refused call with the most similar later success, which replaces one series of refusals at most.
-
-    After "flight, car (refused)", "hotel" may as well be the next item as the car's replacement. So unless its tool
-    declares what may differ, an alternative must share an argument with the refused call that the other calls don't.
-    """
-    successes = [entry for entry in entries if entry.done or entry.running]
+    """Match each refused call with the most similar later success, which replaces one series of refusals at most."""
+    successes = [entry for entry in entries if (entry.done or entry.running) and not entry.superseded]
     replaced: dict[str, list[Entry]] = {success.identity: [] for success in successes}
     unmatched: list[Entry] = []
+
+    def may_replace(success: Entry, refusal: Entry) -> bool:
+        if success.may_differ is not None:
+            return not refusal.args or refusal.differences(success) <= success.may_differ
+        # After "flight, car (refused)", "hotel" may as well be the next item as the car's replacement.
+        return not refusal.args or all(other is success or _run_of(other) != _run_of(success) for other in successes)
+
     for refusal in (entry for entry in entries if entry.is_refused):
         candidates = [
             success
             for success in successes
             if refusal.identity in success.after
             and all(earlier.identity in refusal.after for earlier in replaced[success.identity])
-            and (success.may_differ is None or refusal.differences(success) <= success.may_differ)
+            and may_replace(success, refusal)
         ]
         closest = min(candidates, key=lambda success, refusal=refusal: len(refusal.differences(success)), default=None)
         (replaced[closest.identity] if closest else unmatched).append(refusal)
-
-    def is_ambiguous(refusal: Entry, alternative: Entry) -> bool:
-        return alternative.may_differ is None and any(
-            refusal.differences(other) <= refusal.differences(alternative)
-            for other in successes
-            if (other.tool, _run_of(other)) == (refusal.tool, _run_of(refusal))
-            # Except the alternatives to this refusal and to its siblings.
-            and not (replaced[other.identity] and other.after == alternative.after)
-        )
-
-    matches = ((refusal, success) for success in successes for refusal in replaced[success.identity])
-    return unmatched + [refusal for refusal, success in matches if is_ambiguous(refusal, success)]
+    return unmatched
 
 
 def _run_of(entry: Entry) -> tuple[str, int]:

@@ -1,6 +1,7 @@
 """What a run has read. Reads make no round trip: what the policy needs from them travels with the next effect."""
 
 import json
+import re
 import threading
 from collections import deque
 from collections.abc import Sequence
@@ -13,7 +14,7 @@ from pydantic import JsonValue
 from countermand.saga.driven.described import DescribedTool
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
-from countermand.saga.policy.ownership import needed_by_owns, owned_ids, used_ids
+from countermand.saga.policy.ownership import id_fields, needed_by_owns, owned_ids, used_ids
 from countermand.saga.policy.session import SessionState
 from countermand.saga.policy.taint import Passage, passages_of, said_by_user, sources_of
 from countermand.tools.langchain import catalog
@@ -21,6 +22,9 @@ from countermand.tools.langchain import catalog
 _UNDECLARED = DescribedTool(
     options={"name": "", "effect": "read", "trusted_fields": []}, functions=(), undo=""
 ).as_tool()
+
+_FIELD = re.compile(r"""(\w+)['"]?(?:=|: )(\[[^][(){}]*\]|'[^']*'|"[^"]*"|[\w#-]+)""")
+"""A field in the text of a model, a dataclass or a dict, which is how LangChain shows what it can't write as JSON."""
 
 
 class Reads:
@@ -30,18 +34,41 @@ class Reads:
         self.read_untrusted = False
         self._tainted = False
         self._owned: dict[str, None] = {}
+        self._kinds: set[str] = set()
+        self._texts: list[str] = []
         self._scanned: set[str | None] = set()
         self._passages: list[Passage] = []
         # Results become passages only when a call has sensitive arguments.
         self._unsplit = deque[tuple[AnyTool, JsonValue, JsonValue, bool]]()
         self._lock = threading.RLock()
 
-    def add(self, tool: AnyTool, args: JsonValue, result: JsonValue) -> None:
-        """Note a result."""
+    def add(self, tool: AnyTool, args: JsonValue, result: JsonValue, *, failed: bool = False) -> None:
+        """Note a result, or the text of an error. An error may repeat an id, but does not return it."""
         with self._lock:
             self._unsplit.append((tool, args, result, self._tainted))
             self._tainted |= tool.untrusted_output
-            self._owned |= dict.fromkeys(owned_ids(tool, result))
+            if failed:
+                return
+            has_fields = isinstance(result, str) and not tool.untrusted_output
+            returned = owned_ids(tool, _fields_in(str(result)) if has_fields else result)
+            self._owned |= dict.fromkeys(returned)
+            # An id that a call only repeats does not show that ids of its kind come from tools.
+            self._kinds |= {id_.partition("/")[0] for id_ in {*returned} - {*used_ids(tool, args)}}
+            if not tool.untrusted_output:
+                self._texts.append(result if isinstance(result, str) else json.dumps(result, ensure_ascii=False))
+
+    def with_id_checks(self, tool: AnyTool, args: JsonObject) -> AnyTool:
+        """The tool, declaring the arguments of a model's call that hold a guessed id, which the policy then refuses.
+
+        An id is guessed if tools have returned ids of its kind, but no result contains this one.
+        """
+        with self._lock:
+            guessed = {
+                field: kind
+                for field, kind, id_ in id_fields(tool, args)
+                if kind in self._kinds and not any(_contains(text, id_) for text in self._texts)
+            }
+        return replace(tool, argument_ids={**guessed, **tool.argument_ids}) if guessed else tool
 
     def scan(self, messages: Sequence[object], *, of_user: bool, tainted: bool) -> None:
         """Note the messages that are new.
@@ -88,7 +115,17 @@ class Reads:
         tools = catalog.namesakes(message.name or "") or [replace(_UNDECLARED, name=message.name or "a tool")]
         reliable = message.status == "success" and args is not None and len(tools) == 1
         for tool in tools:
-            self.add(tool if reliable else replace(tool, trusted_fields=()), args, result)
+            self.add(
+                tool if reliable else replace(tool, trusted_fields=()), args, result, failed=message.status == "error"
+            )
+
+
+def _fields_in(text: str) -> JsonValue:
+    return [{name: re.findall(r"""[^][\s'",]+""", value)} for name, value in _FIELD.findall(text)]
+
+
+def _contains(text: str, id_: str) -> bool:
+    return id_ in text and re.search(rf"(?<![\w-]){re.escape(id_)}(?![\w-])", text) is not None
 
 
 def _is_generated(message: HumanMessage) -> bool:

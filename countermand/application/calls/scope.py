@@ -1,16 +1,18 @@
-"""``CallScope``: what a declared tool finds around it."""
+"""``CallScope``: what a declared tool finds around it, and how its call becomes a step or a read."""
 
-from langchain_core.messages import ToolCall, ToolMessage
-from langchain_core.runnables import RunnableConfig
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, Self
+
+from langchain_core.runnables import RunnableConfig, ensure_config
+from langgraph.runtime import get_runtime
 from pydantic_core import to_jsonable_python
 
-from countermand.application.calls.attempts import running_tool
-from countermand.application.calls.step import StepCall, Task
-from countermand.application.calls.transaction import Transaction
-from countermand.application.engine.waiting import Mode, run_sync
-from countermand.application.langgraph_internals import PregelTask
-from countermand.saga.model.errors import CountermandError, ToolDeclarationError
-from countermand.saga.model.masking import masked
+from countermand.application.calls.step import StepCall, Task, running_tool, show_in_stream
+from countermand.application.calls.transaction import Terms, Transaction
+from countermand.application.engine.caller import AsyncCaller, SyncCaller
+from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject
 from countermand.saga.policy.taint import untrusted_values
@@ -18,81 +20,113 @@ from countermand.tools.langchain.invocation import error_in
 from countermand.tools.langchain.results import as_json
 from countermand.tools.langchain.saga_tool import Invocation, SagaTool
 
+TASK = "langgraph_checkpoint_ns"
+"""The entry of a config's metadata that identifies a task of a graph."""
 
+
+def task_ids(config: RunnableConfig | None) -> list[str]:
+    """The graph's task that the calling code belongs to, and that of a config; empty outside a graph."""
+    return [task for known in (ensure_config(), config or {}) if (task := (known.get("metadata") or {}).get(TASK))]
+
+
+@dataclass(frozen=True, eq=False)
 class CallScope:
-    """The calls of a block's own code. A graph run is a subclass, which knows the task of each call."""
+    """A block or a run of a wrapped graph, which may be nested in others.
 
-    def __init__(self, transaction: Transaction, block: Task) -> None:
-        self.transaction, self._block = transaction, block
+    Attributes:
+        transaction: The transaction that it belongs to.
+        terms: Its own arguments.
+        block: The task of the calls that no graph makes.
+        tasks: The tasks of the run and of its subgraphs, by their ids.
+        outer: The scopes around it.
+    """
 
-    def task(self, config: RunnableConfig | None) -> Task:  # noqa: ARG002 - for subclasses
-        """The task that a config, or else the calling code, belongs to."""
-        return self._block
+    transaction: Transaction
+    terms: Terms = field(default_factory=Terms)
+    block: Task = field(default_factory=Task)
+    tasks: Mapping[str, Task] = field(default_factory=dict[str, Task])
+    outer: Sequence["CallScope"] = ()
+
+    @property
+    def may_continue(self) -> bool:
+        """Whether the refusals within it are left to the agent."""
+        return any(scope.terms.on_refusal == "continue" for scope in (self, *self.outer))
+
+    def nested(self, terms: Terms, tasks: Mapping[str, Task] | None = None) -> Self:
+        """A scope within this one. Raises ``CountermandError`` if its terms don't fit the saga."""
+        self.transaction.join(terms)
+        return replace(self, terms=terms, tasks=self.tasks if tasks is None else tasks, outer=(self, *self.outer))
+
+    def task(self, config: RunnableConfig | None = None) -> Task | None:
+        """The task of the calling code, or else of a config; None in a graph that is outside a wrapped one."""
+        ids = task_ids(config)
+        return next((self.tasks[id_] for id_ in ids if id_ in self.tasks), None) if ids else self.block
 
     def call(self, invocation: Invocation) -> object:
         """See ``Scope``."""
-        return run_sync(self._call(invocation, Mode.SYNC))
+        with self._calling(invocation) as (step, returned):
+            if step is None:
+                return returned(invocation.run(None))
+            with step.entered():
+                SyncCaller(self.transaction.engine.submit, step.run).wait(show_in_stream)
+            return returned(step.result())
 
     async def acall(self, invocation: Invocation) -> object:
         """See ``Scope``."""
-        return await self._call(invocation, Mode.ASYNC)
+        with self._calling(invocation) as (step, returned):
+            if step is None:
+                return returned(await invocation.arun(None))
+            with step.entered():
+                await AsyncCaller(self.transaction.engine.submit, step.run).wait(show_in_stream)
+            return returned(step.result())
 
-    def note_invalid(self, tool: SagaTool, call_id: str | None) -> None:
-        """An effect with invalid arguments counts as refused."""
-        if tool.declaration.effect is not Effect.READ:
-            self._refuse_invalid(tool.name, call_id)
-
-    def note_blocked(self, tool: SagaTool, call: ToolCall, answer: ToolMessage) -> None:
-        """So does one that other middleware has answered with an error, such as a limit or a reviewer's rejection."""
-        if tool.declaration.effect is not Effect.READ:
+    def note_invalid(self, name: str, call_id: str | None) -> None:
+        """See ``Scope``. The call counts as refused."""
+        if (task := self.task()) is not None:
             self.transaction.apply_terms()
-            refusal = masked(f"{tool.name}: {answer.text:.200}")
-            self.transaction.ledger.add_blocked(
-                self.task(None).position,
-                tool.name,
-                to_jsonable_python(call["args"], fallback=str),
-                call_id=answer.tool_call_id,
-                refusal=refusal,
-                excused=self.task(None).may_continue,
-            )
+            entry = self.transaction.ledger.enter(task.position, name, None, by_model=call_id is not None)
+            entry.running, entry.refusal = False, f"{name}: its arguments are invalid"
+            entry.call_id, entry.excused = call_id, self.may_continue
 
-    def _refuse_invalid(self, tool: str, call_id: str | None) -> None:
-        self.transaction.apply_terms()
-        task = self.task(None)
-        entry = self.transaction.ledger.enter(task.position, tool, None, by_model=call_id is not None)
-        entry.running, entry.refusal = False, f"{tool}: its arguments are invalid"
-        entry.call_id, entry.excused = call_id, task.may_continue
-
-    async def _call(self, invocation: Invocation, mode: Mode) -> object:
-        tool, task, recorded = invocation.tool.declaration, self.task(invocation.config), None
+    @contextmanager
+    def _calling(self, invocation: Invocation) -> Generator[tuple[StepCall | None, Callable[[Any], object]]]:
+        """Yields the call's step, unless it is a plain read, and a function that notes and returns its result."""
+        transaction, tool, task = self.transaction, invocation.tool.declaration, self.task(invocation.config)
         args: JsonObject = to_jsonable_python(invocation.chosen, fallback=str, bytes_mode="base64")
-        task.show_messages(self.transaction)
+        results: list[object] = []
+        step = None
+        (task or self.block).show_messages(transaction)
+        if self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
+            step = StepCall(transaction, self._checked(task, tool), invocation, args, excused=self.may_continue)
+        elif tool.untrusted_output:
+            transaction.apply_terms()
+            transaction.reads.read_untrusted = True
         try:
-            if self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
-                result = await self._step(task, invocation, mode)
-            else:
-                if tool.untrusted_output:
-                    self.transaction.apply_terms()
-                    self.transaction.reads.read_untrusted = True
-                result = await mode.call(invocation.run, invocation.arun, None)
-            recorded = as_json(result) if error_in(result) is None else None
-            return result
+            yield step, lambda result: results.append(result) or result
         finally:
             # The text of an error comes from the provider, too.
-            self.transaction.reads.add(tool, args, recorded)
+            failed = not results or error_in(results[0]) is not None
+            transaction.reads.add(tool, args, None if failed else as_json(results[0]), failed=failed)
 
-    async def _step(self, task: Task, invocation: Invocation, mode: Mode) -> object:
+    def _checked(self, task: Task | None, tool: AnyTool) -> Task:
+        """The task of a step. Raises ``CountermandError`` if the step can't be made here."""
+        transaction = self.transaction
         if outer := self._calling_tool():
             # Both undos would run.
             raise ToolDeclarationError(
-                f"tool {outer!r} calls the declared tool {invocation.tool.name!r}: declare only one of them"
+                f"tool {outer!r} calls the declared tool {tool.name!r}: declare only one of them"
             )
-        if not task.position and PregelTask.of(invocation.config.get("configurable", {})):
-            # Its interrupts and retries would go unnoticed.
-            self.transaction.failure = CountermandError(
-                "the graph began outside the transaction: call stream() inside the block"
-            )
-        return await StepCall(self.transaction, task, invocation, mode).run()
+        if task is None:
+            # The graph's interrupts, retries and failures would go unnoticed.
+            transaction.fail(error := NoTransaction(tool.name))
+            raise error
+        for own in (scope.terms.principal for scope in (self, *self.outer)):
+            # An agent must not act in another user's saga. Without a context of its own, it acts for the saga's.
+            if own and own is not transaction.terms.principal:
+                with suppress(AttributeError, LookupError, TypeError):
+                    transaction.apply_terms()
+                    transaction.check_principal(own(get_runtime()) if callable(own) else own)
+        return task
 
     def _calling_tool(self) -> str | None:
         transaction, name = running_tool.get() or (None, None)
@@ -114,4 +148,4 @@ class CallScope:
         if tool.sensitive is None or self._calling_tool():
             return False
         seen = self.transaction.reads.state_for(tool, args)
-        return (seen.tainted or self.transaction.started) and bool(untrusted_values(tool, args, seen.passages))
+        return (seen.tainted or self.transaction.remote.started) and bool(untrusted_values(tool, args, seen.passages))

@@ -1,46 +1,53 @@
-"""``Transaction``: one saga, as the process that drives it sees it."""
+"""``Transaction``: one saga, as the process that drives it sees it. Its coroutines run on the engine's loop."""
 
+import asyncio
 import logging
 import uuid
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from langgraph.runtime import Runtime, get_runtime
 
 from countermand.application.calls.ledger import Decision, Ledger
 from countermand.application.calls.reads import Reads
+from countermand.application.engine.caller import Caller
 from countermand.application.engine.engine import Engine
 from countermand.application.engine.remote import RemoteSaga
-from countermand.application.engine.waiting import Mode
+from countermand.application.notices import notice_of
 from countermand.saga.driven.application import Pause
-from countermand.saga.driven.messages import Ended, OpenTransaction
+from countermand.saga.driven.messages import OpenTransaction
 from countermand.saga.model.errors import CountermandError, NoTransaction, SagaRolledBack, ToolDeclarationError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import Cause, CauseKind, SagaReport, SagaState
+from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState, undid_nothing
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import has_lifespan
-from countermand.saga.model.types import ANONYMOUS, Effect, Principal
+from countermand.saga.model.types import ANONYMOUS, Principal
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.session import SessionState
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.saga_tool import Definition
 
+T = TypeVar("T")
 OnRefusal = Literal["rollback", "continue"]
 PrincipalSource = Principal | Callable[[Runtime[Any]], Principal]
 
 logger = logging.getLogger("countermand")
 
+_LOOK_FOR_UNDOS = 0.2
+"""Seconds between looks at a rollback whose undos a stream shows."""
+
 
 @dataclass(frozen=True)
 class Terms:
-    """The arguments of ``middleware`` and ``transaction``; None where none was given."""
+    """The arguments of ``wrap`` and ``transaction``; None where none was given."""
 
-    principal: PrincipalSource | None
-    policy: Policy | None
-    on_refusal: OnRefusal | None
+    principal: PrincipalSource | None = None
+    policy: Policy | None = None
+    on_refusal: OnRefusal | None = None
     keep_open: timedelta | None = None
 
     def __post_init__(self) -> None:
@@ -55,61 +62,87 @@ class Terms:
             )
 
 
+@dataclass(frozen=True)
+class Running:
+    """The state of a transaction whose run or block continues.
+
+    Attributes:
+        failure: Why it can't commit. The error is kept here, since a graph may swallow it.
+    """
+
+    failure: BaseException | None = None
+
+
+@dataclass(frozen=True)
+class Finished:
+    """The state of a transaction whose run or block has ended.
+
+    Attributes:
+        failure: The error that has kept it from committing, if one has.
+        report: The saga's report, which is ``open`` if it waits; None if it had no step.
+        notice: What was undone, in words; empty unless it was rolled back.
+        paused: Whether it waits to be resumed.
+        open_until: Until when it waits for its thread's next message, if it does.
+    """
+
+    failure: BaseException | None
+    report: SagaReport | None = None
+    notice: str = ""
+    paused: bool = False
+    open_until: datetime | None = None
+
+
 class Transaction:
     """A saga whose workflow starts with its first effect.
 
     Attributes:
-        started: Whether its workflow may exist.
-        failure: Why it can't commit. It is kept here, since a graph may swallow the error that a call raised.
-        running: The graph runs, nested blocks and jobs of pools that have neither ended nor been interrupted.
-        on_rollback: By thread, what tells it about a rollback.
-        keep_open: How long it waits for its thread's next message; None if it ends with its run or block.
-        open_until: The end of that wait, once it has begun.
-        takes_no_effects: Why it may only read, if so.
-        unknown_end: Why its rollback could not be awaited.
-        aborted: Why its agent has stopped short.
+        unfinished: The graph runs and nested blocks that have neither ended nor been interrupted.
+        threads: For each thread that it has run on, a function that adds a notice to that thread.
+        shown_undos: The steps whose undos a ``custom`` stream has shown; None if there is no such stream.
     """
 
     def __init__(self, engine: Engine, terms: Terms, *, lease: timedelta, resume_within: timedelta) -> None:
         self.engine, self.terms, self.ledger, self.reads = engine, terms, Ledger(), Reads()
         self._lease, self._resume_within = lease, resume_within
+        self.state: Running | Finished = Running()
         self.remote = self.saga(f"run-{uuid.uuid4().hex}")
         self.earlier = SessionState()
-        self.keep_open, self.aborted = terms.keep_open, ""
-        self.open_until: datetime | None = None
-        self.started, self.closed = False, False
-        self.takes_no_effects = ""
-        self.ended: Ended | None = None
-        self.unknown_end: CountermandError | None = None
-        self.failure: BaseException | None = None
-        self.running: set[object] = set()
-        self.on_rollback: dict[object, Callable[[SagaReport, Mode], Awaitable[object]]] = {}
+        self.unfinished: set[object] = set()
+        self.threads: dict[object, Callable[[SagaReport, str, Caller], Awaitable[object]]] = {}
+        self.shown_undos: set[int] | None = None
         self._tools: dict[str, AnyTool] = {}
+        self._principal: Principal | None = None
+        engine.transactions.add(self)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether its run or block has ended."""
+        return isinstance(self.state, Finished)
+
+    def fail(self, error: BaseException | None) -> None:
+        """Keep it from committing. The first error counts."""
+        if self.state == Running():
+            self.state = Running(error)
 
     def next_deadline(self) -> datetime | None:
         """Until when the saga would wait for the next message if its run ended now; None if it would end too."""
-        effects = [
-            entry for entry in self.ledger.entries if entry.done and not (entry.superseded or entry.committed_in)
-        ]
-        decided = self.aborted or self.ledger.decision != Decision()
+        effects, keep_open = self.ledger.effects(), self.terms.keep_open
         # After its pivot, neither silence nor a later failure could undo it.
-        if self.keep_open is None or decided or not effects or any(entry.pivots for entry in effects):
+        if keep_open is None or self.ledger.decision != Decision() or not effects or any(e.pivots for e in effects):
             return None
-        return datetime.now(UTC) + self.keep_open
+        return datetime.now(UTC) + keep_open
 
     def saga(self, saga_id: str) -> RemoteSaga:
         """A handle to a saga of the same application."""
         return RemoteSaga(self.engine, saga_id, OpenTransaction(lease=self._lease))
 
     def join(self, inner: Terms) -> None:
-        """Take on the principal and policy of a nested block or middleware. Raises ``CountermandError``."""
-        if inner.policy not in (None, self.terms.policy) and (self.terms.policy or self._tools):
-            raise CountermandError("a saga has one policy: pass it to the outermost transaction() or middleware()")
+        """Take on the principal and policy of a nested block or graph. Raises ``CountermandError``."""
         outer = self.terms
-        if (
-            all(isinstance(terms.principal, Principal) for terms in (outer, inner))
-            and outer.principal != inner.principal
-        ):
+        if inner.policy not in (None, outer.policy) and (outer.policy or self._tools):
+            raise CountermandError("a saga has one policy: pass it to the outermost wrap() or transaction()")
+        are_fixed = isinstance(outer.principal, Principal) and isinstance(inner.principal, Principal)
+        if are_fixed and outer.principal != inner.principal:
             raise CountermandError(
                 f"a saga has one principal, but got both {outer.principal!r} and {inner.principal!r}"
             )
@@ -117,43 +150,42 @@ class Transaction:
 
     def check_open(self) -> None:
         """Raise why the saga takes no further steps, if so."""
-        if self.ended is not None and self.ended.report.state is not SagaState.COMMITTED:
-            raise SagaRolledBack(self.ended.report) from self.failure
-        if isinstance(self.failure, Exception):
-            raise self.failure
+        ended, failure = self.remote.ended, self.state.failure
+        if ended is not None and ended.report.state is not SagaState.COMMITTED:
+            raise SagaRolledBack(ended.report) from failure
+        if isinstance(failure, Exception):
+            raise failure
 
     def prepare(self, definition: Definition) -> None:
         """Before each step: check that it could be undone, and settle how the saga runs."""
         tool, policy = definition.tool, self.terms.policy or Policy()
-        if self.closed:
+        if self.is_finished:
             raise NoTransaction(tool.name)
-        if self.takes_no_effects and tool.effect is not Effect.READ:
-            raise CountermandError(f"tool {tool.name!r} was not called: {self.takes_no_effects}")
         if self._tools.setdefault(tool.name, tool) is not tool and catalog.tools().get(tool.name) is not tool:
             raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
         if definition.on_worker and has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
             raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
-        if self.keep_open and not (self.on_rollback or self.started):
+        if self.terms.keep_open and not (self.threads or self.remote.started):
             raise CountermandError(
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
             )
         if unknown := policy.ruled_tools - catalog.names():
             raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
-        principal = self.apply_terms()
-        if definition.needs_principal and principal == ANONYMOUS:
+        if self.apply_terms() == ANONYMOUS and definition.needs_principal:
             raise ToolDeclarationError(
-                f"tool {tool.name!r}: it asks for the principal: pass one to middleware() or transaction()"
+                f"tool {tool.name!r}: it asks for the principal: pass one to wrap() or transaction()"
             )
 
     def apply_terms(self) -> Principal:
-        """Within a call, where LangGraph's runtime is known: settle how the saga runs, and return for whom."""
+        """Within a task, where LangGraph's runtime is known: settle how the saga runs, and return for whom."""
         source, policy = self.terms.principal, self.terms.policy or Policy()
         principal = source(get_runtime()) if callable(source) else source or self.remote.start.principal
-        if not self.started:
+        if not self.remote.started:
             self.remote.start = OpenTransaction(
                 lease=self._lease, policy=policy, principal=principal, earlier=self.earlier
             )
         self.check_principal(principal)
+        self._principal = principal
         return principal
 
     def check_principal(self, principal: Principal) -> None:
@@ -161,88 +193,103 @@ class Transaction:
         if principal != self.remote.start.principal:
             raise CountermandError(f"saga {self.remote.id} belongs to another principal than {principal}")
 
-    async def save(self, mode: Mode, *, pause: bool = False) -> None:
+    async def save(self, *, pause: bool = False) -> None:
         """Send the ledger to the saga; with ``pause``, that then waits to be resumed."""
-        if pause and not self.started and (self.ledger.refused() or self.reads.read_untrusted):
+        remote = self.remote
+        if pause and not remote.started and self._principal and (self.ledger.refused() or self.reads.read_untrusted):
             # Only the saga can tell the run that resumes this one.
-            self.started = True
-            await mode.wait(self.engine.submit(self.remote.begin()))
-        if self.started:
-            message = Pause(
-                notes=self.ledger.changes(), deadline=self._resume_within if pause else None, seen=self.reads.state()
-            )
-            await mode.wait(self.engine.submit(self.remote.pause(message)))
+            await remote.begin()
+        if remote.started:
+            deadline = self._resume_within if pause else None
+            await remote.pause(Pause(notes=self.ledger.changes(), deadline=deadline, seen=self.reads.state()))
 
-    async def finish(self, error: BaseException | None, mode: Mode) -> SagaReport | None:
+    async def finish(self, error: BaseException | None, caller: Caller) -> Finished:
         """Commit, roll back or pause, after a run or block that ended with ``error``.
 
-        Returns:
-            The report, if it did not commit; None if it did, is paused, or has no step.
-
         Raises:
-            TemporalUnreachable: Only without an ``error``, which the caller raises anyway.
+            CountermandError: The saga's end is not known.
         """
-        if error is None and self.failure is None and self.ended is None and self.ledger.paused and not self.running:
-            await self.save(mode, pause=True)
-            return None
-        self.closed = True
-        cause = self._why_not_commit(error or self.failure)
-        if cause is None and self.ended is None and await self._stays_open(mode):
-            return None
-        if self.started and self.ended is None:
-            try:
-                self.ended = await mode.wait(self.engine.submit(self.remote.end(cause)))
-            except CountermandError as problem:
-                if error is None:
-                    raise
-                error.add_note(str(problem))
-                self.unknown_end = problem
-        if self.ended is None:
-            return self._without_saga(cause) if error is None else None
-        report = self.ended.report
-        if report.state is SagaState.COMMITTED:
+        remote, failure = self.remote, error or self.state.failure
+        self.state = Finished(self.state.failure)
+        if failure is None and remote.ended is None and self.ledger.paused and not self.unfinished:
+            await self.save(pause=True)
+            self.state = Finished(None, await remote.status() if remote.started else None, paused=True)
+            return self.state
+        cause = self._why_not_commit(failure)
+        deadline = self.next_deadline() if cause is None and remote.ended is None else None
+        if deadline and (report := await remote.status()).state is SagaState.OPEN:
+            notes, seen = self.ledger.changes(), self.reads.state()
+            await remote.pause(Pause(notes=notes, deadline=self.terms.keep_open, seen=seen, for_message=True))
+            self.state = Finished(None, report, open_until=deadline)
+            return self.state
+        report = await self._end(cause, error, caller)
+        self.state = Finished(self.state.failure, report)
+        if report is not None and report.state is not SagaState.COMMITTED:
+            self.state = replace(self.state, notice=await notice_of(self.engine, report))
+            await self._tell_threads(report, self.state.notice, caller)
+        elif report is not None:
             for refusal in self.ledger.refusals():
                 logger.warning("saga %s committed without a call that was refused: %s", report.id, masked(refusal))
-            return None
-        await self._tell_threads(report, mode)
-        return report
+        return self.state
 
-    async def _tell_threads(self, report: SagaReport, mode: Mode) -> None:
-        for tell in self.on_rollback.values():
+    async def showing_undos(self, request: Awaitable[T], caller: Caller, expected: Callable[[], object]) -> T:
+        """Wait for a request to the saga. While a rollback is ``expected``, show its undos as they happen."""
+        reply = asyncio.ensure_future(request)
+        while self.shown_undos is not None and not (await asyncio.wait([reply], timeout=_LOOK_FOR_UNDOS))[0]:
+            if expected():
+                with suppress(CountermandError):  # The request reports an outage.
+                    self.show_undos(await self.remote.status(), caller)
+        return await reply
+
+    def show_undos(self, report: SagaReport, caller: Caller) -> None:
+        """Send an event for each undo that is done, once."""
+        shown = self.shown_undos
+        for step in sorted(report.steps, key=lambda step: step.undo_no or 0):
+            if step.compensation is Compensation.DONE and shown is not None and step.no not in shown:
+                shown.add(step.no)
+                caller.send({"countermand": "undo", "saga": report.id, "tool": step.tool, "step": step.no})
+
+    async def _end(self, cause: Cause | None, error: BaseException | None, caller: Caller) -> SagaReport | None:
+        remote = self.remote
+        if remote.started and remote.ended is None:
             try:
-                await tell(report, mode)
+                await self.showing_undos(remote.end(cause), caller, lambda: cause)
+            except CountermandError as problem:
+                if isinstance(error, Exception | None):
+                    # The caller's own error would not say that effects may remain.
+                    raise problem from error or problem.__cause__
+                error.add_note(str(problem))
+        if remote.ended is not None:
+            self.show_undos(remote.ended.report, caller)
+            return remote.ended.report
+        if error is not None or self.state.failure is not None:
+            return None
+        if remote.started:
+            raise CountermandError(f"Temporal no longer has saga {remote.id}: check its effects by hand")
+        if cause is None or not self.ledger.entries:
+            return None
+        # None of its calls has reached Temporal.
+        return SagaReport(id=remote.id, state=SagaState.COMPENSATED, cause=cause)
+
+    async def _tell_threads(self, report: SagaReport, notice: str, caller: Caller) -> None:
+        for tell in () if undid_nothing(report) else self.threads.values():
+            try:
+                await tell(report, notice, caller)
             except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
                 logger.info("the thread of saga %s learns of the rollback in its next run: %r", report.id, problem)
 
-    async def _stays_open(self, mode: Mode) -> bool:
-        if (deadline := self.next_deadline()) and await mode.wait(self.engine.submit(self.remote.is_open())):
-            pause = Pause(
-                notes=self.ledger.changes(), deadline=self.keep_open, seen=self.reads.state(), for_message=True
-            )
-            await mode.wait(self.engine.submit(self.remote.pause(pause)))
-            self.open_until = deadline
-        return self.open_until is not None
-
-    def _without_saga(self, cause: Cause | None) -> SagaReport | None:
-        """The end of a run that raised nothing, and of whose calls none has reached Temporal."""
-        if self.failure is not None:
-            raise self.failure
-        if self.started:
-            raise CountermandError(f"Temporal no longer has saga {self.remote.id}: check its effects by hand")
-        if cause is None or not self.ledger.entries:
-            return None
-        return SagaReport(id=self.remote.id, state=SagaState.COMPENSATED, cause=cause)
-
     def _why_not_commit(self, error: BaseException | None) -> Cause | None:
+        ledger = self.ledger
         if isinstance(error, Exception):
             return Cause(kind=CauseKind.ABORTED, message=masked(f"{type(error).__name__}: {as_one_line(error)}"))
-        if error is not None or self.running or self.ledger.is_midway():
+        if error is not None or self.unfinished or ledger.is_midway():
             return Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
-        if reason := self.ledger.decision.abort_reason or self.aborted:
+        if reason := ledger.decision.abort_reason:
             return Cause(kind=CauseKind.ABORTED, message=masked(reason))
-        if forgotten := self.ledger.forgotten():
+        if forgotten := ledger.forgotten():
             message = f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
             return Cause(kind=CauseKind.NOT_COMMITTED, message=message)
-        if self.terms.on_refusal != "continue" and (refused := self.ledger.refused()):
-            return Cause(kind=CauseKind.REFUSED, message=refused[0].refusal or f"{refused[0].tool} was refused")
+        if self.terms.on_refusal != "continue" and (refused := ledger.refused()):
+            kind = CauseKind.REFUSED if ledger.effects() else CauseKind.NO_EFFECT
+            return Cause(kind=kind, message=ledger.why_unsettled(refused[0]))
         return None

@@ -20,7 +20,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.workflow_ids import saga_id_of
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.application_loop import application_loop
-from countermand.tools.langchain.call_context import CallContext, captured_contexts
+from countermand.tools.langchain.call_context import CallContext, Listed, captured_contexts
 
 
 class ToolActivities:
@@ -31,6 +31,7 @@ class ToolActivities:
         used: By saga and name, the very tools that this process has called and may have to undo.
         contexts: By saga and request, the contexts of those calls.
         loop: The event loop on which the application has last used a transaction.
+        listed: The application's ``undo_context``.
     """
 
     def __init__(self) -> None:
@@ -38,6 +39,7 @@ class ToolActivities:
         self.used: dict[str, dict[str, AnyTool]] = {}
         self.contexts: dict[str, dict[str | None, CallContext]] = {}
         self.loop: asyncio.AbstractEventLoop | None = None
+        self.listed: Listed = ()
         self._attempts = LateAttempts()
 
     def remember(self, saga_id: str, request_id: str, handoff: Handoff) -> None:
@@ -89,7 +91,7 @@ class ToolActivities:
 
     def _enter_application(self) -> None:
         application_loop.set(self.loop)
-        captured_contexts.set(self.contexts.get(saga_id_of(activity.info().workflow_id or ""), {}))
+        captured_contexts.set((self.contexts.get(saga_id_of(activity.info().workflow_id or ""), {}), self.listed))
 
     def _tools(self, workflow_id: str) -> dict[str, AnyTool]:
         return catalog.tools() | self.used.get(saga_id_of(workflow_id), {})

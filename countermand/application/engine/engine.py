@@ -4,6 +4,7 @@ import asyncio
 import concurrent.futures.thread  # noqa: F401  # pyright: ignore[reportUnusedImport] - its exit hook must run after ours
 import contextvars
 import os
+import sys
 import threading
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -12,6 +13,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from typing import TypeVar
+from weakref import WeakSet
 
 from temporalio.client import Client
 from temporalio.exceptions import TemporalError
@@ -44,6 +46,8 @@ class Engine:
         task_queue: Of the application: its workflows, undos and probes.
         own_queue: Of this process: its calls.
         before_exit: By saga, what has to be finished before the workers stop.
+        owners: The ``Countermand`` objects that use it.
+        transactions: Those that are still referred to.
     """
 
     def __init__(
@@ -59,7 +63,12 @@ class Engine:
         from countermand.runtime.approver import options_of  # noqa: PLC0415
         from countermand.runtime.serving import serving  # noqa: PLC0415
 
-        self.tools = tools
+        if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+            raise CountermandError(
+                "gevent's monkey patching is not supported, as Temporal needs real threads: use threads, processes or "
+                "asyncio, as with 'gunicorn -k gthread' or 'celery -P threads'"
+            )
+        self.tools, self.owners, self.transactions = tools, WeakSet[object](), WeakSet[object]()
         self._serve_tools = partial(
             serving, settings, tools, task_queue, activities=[activities.recorded], interceptors=interceptors
         )
@@ -77,6 +86,8 @@ class Engine:
         self._thread.start()
         # An ``atexit`` function would run after Python has shut down the thread pools that workers and undos need.
         vars(threading)["_register_atexit"](self.close)
+        # It connects while the model thinks, and takes up the rollbacks that an earlier process has left.
+        self.submit(self.client())
 
     @property
     def running(self) -> bool:
@@ -141,7 +152,7 @@ class Engine:
     async def _serve(self) -> None:
         try:
             async with self._serve_tools() as client:
-                self.options = self._read_options()
+                self.options = await asyncio.to_thread(self._read_options)
                 await _check_namespace(client)
                 async with self._worker_for_calls(client):
                     self._client.set_result(client)
@@ -161,6 +172,29 @@ class Engine:
             max_concurrent_activities=_CONCURRENT_CALLS,
             max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
         )
+
+
+class Engines:
+    """The engines of a process. A script that is run again and again, as by Streamlit, keeps using one of them."""
+
+    def __init__(self) -> None:
+        self._running: dict[Engine, tuple[object, ...]] = {}
+        self._lock = threading.Lock()
+
+    def acquire(self, owner: object, made_of: tuple[object, ...], start: Callable[[], Engine]) -> Engine:
+        """The engine that is ``made_of`` the same name, settings and tools, or else a new one."""
+        with self._lock:
+            self._running = {engine: parts for engine, parts in self._running.items() if engine.running}
+            engine = next((engine for engine, parts in self._running.items() if parts == made_of), None) or start()
+            self._running[engine] = made_of
+            engine.owners.add(owner)
+            for other in [*self._running]:
+                is_idle = not (other.owners or other.transactions or other.activities.used)
+                if other.task_queue == engine.task_queue and is_idle:
+                    # The script has declared its tools again.
+                    del self._running[other]
+                    threading.Thread(target=other.close, name="countermand-close").start()
+            return engine
 
 
 async def _check_namespace(client: Client) -> None:

@@ -1,12 +1,13 @@
 """A step's activity hands each attempt back to the caller, so the tool runs in its graph's own thread and context."""
 
 import asyncio
-from concurrent.futures import Future
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 
 from pydantic import BaseModel
 
+from countermand.application.engine.caller import Caller, Job
 from countermand.saga.execution.late_attempts import LateResult
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import StepContext
@@ -14,14 +15,6 @@ from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.saga_tool import Definition
 
 CALLER_LEFT = "not run, because its caller stopped waiting"
-
-
-@dataclass(frozen=True)
-class Attempt:
-    """The permission to run a tool's code once. The caller takes it with ``outcome.set_running_or_notify_cancel``."""
-
-    step: StepContext
-    outcome: Future[BaseModel] = field(default_factory=Future[BaseModel])
 
 
 class Handoff:
@@ -32,32 +25,32 @@ class Handoff:
         only_evidence: The activity's result, if neither a key nor a probe could find its effect again.
     """
 
-    def __init__(self, definition: Definition, context: CallContext) -> None:
-        self.context = context
+    def __init__(
+        self,
+        definition: Definition,
+        context: CallContext,
+        caller: Caller,
+        attempt: Callable[[StepContext], Job[BaseModel]],
+    ) -> None:
+        self.context, self._caller, self._attempt = context, caller, attempt
         detached = definition.on_worker or definition.tool.outbox
         self.tool = definition.tool if detached else replace(definition.tool, forward=self._forward)
-        self._offers: asyncio.Queue[Attempt | None] = asyncio.Queue()
-        self._attempts: list[Attempt] = []
+        self._attempts: list[Job[BaseModel]] = []
         self._closed = False
         self.only_evidence: LateResult | None = None
 
-    async def next(self) -> Attempt | None:
-        """The next attempt, or None if there are no more."""
-        return await self._offers.get()
-
-    async def close(self) -> None:
+    def close(self) -> None:
         """Refuse every attempt that the caller has not begun."""
         self._closed = True
-        self._offers.put_nowait(None)
         for attempt in self._attempts:
             attempt.outcome.cancel()
 
     async def _forward(self, step: StepContext, _args: BaseModel) -> BaseModel:
         if self._closed:
             raise ToolRefused(CALLER_LEFT)
-        attempt = Attempt(step)
+        attempt = self._attempt(step)
         self._attempts.append(attempt)
-        self._offers.put_nowait(attempt)
+        self._caller.offer(attempt)
         outcome = asyncio.wrap_future(attempt.outcome)
         while not outcome.done():
             # Code that has begun can't be stopped from here, and a rollback needs its result.

@@ -38,11 +38,14 @@ class RemoteSaga:
 
     Attributes:
         start: How it runs, if the next call starts it.
+        started: Whether its workflow may exist.
+        ended: How it has ended, once this process knows.
         unattended_since: Since when (``time.monotonic``) nobody has read its stream; its lease then runs out.
     """
 
     def __init__(self, engine: Engine, saga_id: str, start: OpenTransaction) -> None:
-        self.id, self.start = saga_id, start
+        self.id, self.start, self.started = saga_id, start, False
+        self.ended: Ended | None = None
         self.unattended_since: float | None = None
         self._engine = engine
         self._driven: DrivenTransaction | None = None
@@ -55,6 +58,7 @@ class RemoteSaga:
         """Make a call, whose attempts go to the ``handoff``."""
         activities = self._engine.activities
         activities.handoffs[request.id], self._calls[handoff] = handoff, asyncio.Event()
+        self.started = True
         try:
             await self._engine.client()
             activities.remember(self.id, request.id, handoff)
@@ -68,7 +72,7 @@ class RemoteSaga:
         finally:
             del activities.handoffs[request.id]
             self._calls.pop(handoff).set()
-            await handoff.close()
+            handoff.close()
         if reply.ended is not None:
             self._release(reply.ended)
             left, evidence = reply.ended.report.residuals, handoff.only_evidence
@@ -79,6 +83,7 @@ class RemoteSaga:
 
     async def begin(self) -> None:
         """Start the saga without a call."""
+        self.started = True
         await self._request(DrivenTransaction.begin)
 
     async def result(self, identity: str) -> Reply:
@@ -88,20 +93,20 @@ class RemoteSaga:
     async def is_pending(self, approval_id: str) -> bool:
         """Whether an approval is still open after a moment."""
         await asyncio.sleep(_APPROVAL_POLL)
-        return any(approval.id == approval_id for approval in (await self._request(DrivenTransaction.status)).approvals)
+        return any(approval.id == approval_id for approval in (await self.status()).approvals)
 
     async def still_awaits(self, pending: PendingStep, *, after: float) -> bool:
         """Whether a step is pending as before, ``after`` some seconds."""
         self._waiting += 1
         try:
             await asyncio.sleep(min(after, self.start.lease.total_seconds() / 6))
-            return pending in (await self._request(DrivenTransaction.status)).pending
+            return pending in (await self.status()).pending
         finally:
             self._waiting -= 1
 
-    async def is_open(self) -> bool:
-        """Whether the saga still takes steps."""
-        return (await self._request(DrivenTransaction.status)).state is SagaState.OPEN
+    async def status(self) -> SagaReport:
+        """The saga's current report."""
+        return await self._request(DrivenTransaction.status)
 
     async def pause(self, pause: Pause) -> None:
         """Send notes; with a deadline, leave the saga to whoever resumes it."""
@@ -129,7 +134,7 @@ class RemoteSaga:
         calls, ended = self._calls.copy(), None
         try:
             for handoff in calls:
-                await handoff.close()
+                handoff.close()
             # Cancelling their activities would turn calls that are about to answer into unknown outcomes.
             for answered in calls.values():
                 await answered.wait()
@@ -194,6 +199,7 @@ class RemoteSaga:
 
     def _release(self, ended: Ended | None, open_for: timedelta = timedelta()) -> None:
         """Stop renewing the lease. The saga's tools are kept for as long as it may need their undos."""
+        self.ended = ended or self.ended
         if self._renewing is not None:
             self._renewing.cancel()
         self._engine.before_exit.pop(self, None)

@@ -1,235 +1,199 @@
-"""``GraphRun``: one ``invoke`` or ``stream`` of a graph in a transaction. As a callback handler, it sees each task."""
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""``Run``: the run of an outermost wrapped graph, which finds its saga, and pauses or ends it.
 
+Its coroutines run on the engine's loop.
+"""
+
+import time
 import uuid
-from collections.abc import Sequence
-from typing import Any, cast
-from uuid import UUID
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any
 
-from langchain_core.messages import AIMessage
-from langchain_core.outputs import LLMResult
+from langchain_core.messages import ToolMessage, convert_to_messages
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.runnables.config import merge_configs
-from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
-from langgraph.errors import GraphBubbleUp, GraphInterrupt
-from typing_extensions import override
+from langgraph.errors import GraphDrained
+from langgraph.types import Command
 
-from countermand.application.calls.approvals import Questions
-from countermand.application.calls.attempts import interrupts
-from countermand.application.calls.ledger import DETACHED, HANDLER, Level
+from countermand.application.calls.approvals import drop_unanswered
 from countermand.application.calls.scope import CallScope
-from countermand.application.calls.step import Task
-from countermand.application.calls.transaction import Transaction
-from countermand.application.engine.waiting import Mode
-from countermand.application.graphs.middleware import marker_of
-from countermand.application.graphs.notices import Graph
-from countermand.application.langgraph_internals import handles_tool_errors, is_error_handler
-from countermand.saga.model.types import Effect
-from countermand.tools.langchain import catalog
-from countermand.tools.langchain.invocation import error_in
-from countermand.tools.langchain.saga_tool import SCOPE
+from countermand.application.calls.transaction import Finished, Terms, logger
+from countermand.application.engine.caller import Caller
+from countermand.application.graphs.keep_open import takes_while_pending
+from countermand.application.graphs.tasks import GraphRun, TaskWatcher, is_failure
+from countermand.application.graphs.threads import (
+    STAMP,
+    Origin,
+    Stamp,
+    Thread,
+    awaits_provider,
+    is_open,
+    resume,
+    settle,
+)
+from countermand.application.langgraph_internals import Graph, interrupts
+from countermand.application.notices import notice_of, unanswered_calls
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.types import JsonObject
 
-_RUN = "__countermand_run"
-_TASK = "langgraph_checkpoint_ns"
-_LIMITS = ("ModelCallLimitMiddleware", "ToolCallLimitMiddleware")
-_MODEL_NODES = {"model", "agent"}
-_REASON_FIELDS = ("finish_reason", "stop_reason", "stopReason", "done_reason", "status")
-_CUT_OFF = {"length", "max_tokens", "incomplete", "content_filter", "malformed_function_call"}
 
+class Run:
+    """One ``invoke`` or ``stream``.
 
-class GraphRun(CallScope, GraphCallbackHandler):
-    """A run within a task of another one. ``RootRun`` adds what the outermost one needs.
-
-    Args:
-        transaction: The transaction around it.
-        graph: The graph.
-        parent: The task that runs it.
-        name: Its name in positions; the same when it is run again.
+    Attributes:
+        input: The input to run the graph with.
+        owns: Whether the transaction ends with this run, and not with a block around it.
+        thread: None without a checkpointer, and for the turn of a served graph, which has no thread of its own.
     """
 
-    run_inline = True
-    raise_error = True
-    ignore_chat_model = ignore_retriever = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+    def __init__(
+        self, outer: CallScope, terms: Terms, graph: Graph, given: object, config: RunnableConfig, *, owns: bool
+    ) -> None:
+        self.transaction, self.input, self.owns = outer.transaction, given, owns
+        self.thread = None if outer.block.position else Thread.of(graph, config)
+        # The runs of a served graph's turn continue one another.
+        name = "0" if outer.block.position else uuid.uuid4().hex[:8]
+        self._root = GraphRun(outer.block.position, name, resumable=self.thread is not None)
+        self.watcher = TaskWatcher(outer, terms, self._root)
+        self.scope, self._config, self._paused = self.watcher.countermand_scope, config, False
+        self._run_id = (ensure_config().get("metadata", {}) | (config.get("metadata") or {})).get("run_id")
+        self.transaction.unfinished.add(self)
 
-    def __init__(self, transaction: Transaction, graph: Graph, parent: Task, name: str) -> None:
-        super().__init__(transaction, parent)
-        self.graph, self.name = graph, name
-        self.resumable = parent.questions is not None and not name.startswith(DETACHED)
-        self.interrupted = self.stopped_at_interrupt = False
-        self._cut_short = ""
-        self._calling_answer: str | None = None
-        self._id = uuid.uuid4().hex
-        self._chains: dict[UUID | None, str | None] = {}
-        self._parents: dict[UUID, UUID | None] = {}
-        self._executions: dict[str | None, UUID] = {}
-        self._tasks: dict[str | None, Task] = {}
-        self._messages: Sequence[object] = ()
+    @property
+    def config(self) -> RunnableConfig:
+        """The config to run the graph with."""
+        watched = merge_configs({"callbacks": self._config.get("callbacks")}, {"callbacks": [self.watcher]})
+        return self._config | {"callbacks": watched.get("callbacks")}
 
-    async def begin(self, given: object, config: RunnableConfig, mode: Mode) -> tuple[object, RunnableConfig]:  # noqa: ARG002 - for ``RootRun``
-        """Return the input and the config to run the graph with."""
-        self.transaction.ledger.set_failed(self._block.position, self.name, failed=False)
-        self.transaction.ledger.running_graphs.add((self._block.position, self.name))
-        self._block.show_messages(self.transaction)
-        callbacks = merge_configs({"callbacks": config.get("callbacks")}, {"callbacks": [self]}).get("callbacks")
-        return given, config | {
-            "callbacks": callbacks,
-            "metadata": {**(config.get("metadata") or {}), _RUN: self._id},
-            "configurable": {**(config.get("configurable") or {}), SCOPE: self},
-        }
+    @property
+    def must_pause(self) -> bool:
+        """Whether the saga has to be paused now: the reader of an interrupt's chunk may never ask for another."""
+        return self._root.interrupted and self._root.resumable and not self._paused
 
-    async def yielding(self, mode: Mode) -> None:  # noqa: ARG002 - for ``RootRun``
-        """The stream hands a chunk to its reader, who may never return."""
+    @contextmanager
+    def handing_over(self) -> Generator[None]:
+        """Around a chunk that goes to the stream's reader. If the reader never returns, the saga's lease runs out."""
         # A graph may have handled the error of a call, and would go on to call its model.
         self.transaction.check_open()
+        self.transaction.remote.unattended_since = time.monotonic() if self.owns else None
+        yield
+        self.transaction.remote.unattended_since = None
 
-    def continuing(self) -> None:
-        """The reader asks for the next chunk."""
-
-    async def end(self, error: BaseException | None, mode: Mode) -> None:  # noqa: ARG002 - for ``RootRun``
-        """The run has ended."""
-        self.transaction.ledger.running_graphs.discard((self._block.position, self.name))
-        # The interrupt of a graph with its own thread does not pause the graph around it.
-        unfinished = self.stopped_at_interrupt and self.name.startswith(DETACHED)
-        if unfinished or self._cut_short or _is_failure(error):
-            self.transaction.ledger.set_failed(self._block.position, self.name, failed=True)
-
-    @override
-    def task(self, config: RunnableConfig | None) -> Task:
-        for known in (ensure_config(), config or {}):
-            if task := self._tasks.get((known.get("metadata") or {}).get(_TASK)):
-                return task
-        return self._block
-
-    @override
-    def on_chain_start(
-        self,
-        serialized: dict[str, Any] | None,
-        inputs: object,
-        *,
-        run_id: UUID,
-        parent_run_id: UUID | None = None,
-        metadata: dict[str, Any] | None = None,
-        **kwargs: Any,
-    ) -> None:
-        if not metadata or metadata.get(_RUN) != self._id:
+    async def join_thread(self, caller: Caller) -> None:
+        """Continue the saga of the thread's checkpoint, or settle it. Raises if the run can't take place."""
+        if (thread := self.thread) is None:
             return
-        # The first chain is the graph's own.
-        task_id = self._chains[run_id] = metadata.get(_TASK) if self._chains else None
-        parent_id, self._parents[run_id] = self._chains.get(parent_run_id, task_id), parent_run_id
-        if task_id is not None and (task_id != parent_id or task_id not in self._tasks):
-            self._tasks[task_id] = self._start_task(inputs, metadata, self._tasks.get(parent_id))
-            self._executions[task_id] = run_id
-
-    @override
-    def on_tool_start(
-        self,
-        serialized: dict[str, Any],
-        input_str: str,
-        *,
-        run_id: UUID,
-        parent_run_id: UUID | None = None,
-        **kwargs: Any,
-    ) -> None:
-        if parent_run_id in self._chains:
-            self._chains[run_id], self._parents[run_id] = self._chains[parent_run_id], parent_run_id
-
-    @override
-    def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
-        if error_in(output) is not None:
-            self._note_failure(run_id)
-
-    @override
-    def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        if _is_failure(error):
-            self._note_failure(run_id)
-
-    @override
-    def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
-        self.interrupted |= isinstance(error, GraphInterrupt) and run_id in self._chains
-        if _is_failure(error):
-            self._note_failure(run_id)
-
-    @override
-    def on_chain_end(self, outputs: object, *, run_id: UUID, **kwargs: Any) -> None:
-        match outputs:
-            case {"jump_to": "end"} if self._node_of(run_id).startswith(_LIMITS):
-                self._cut_short = "the agent reached its limit of calls"
-            case {"messages": [AIMessage(id=str(answer_id), tool_calls=[])]} if answer_id == self._calling_answer:
-                # As ``create_react_agent`` does at its recursion limit.
-                self._cut_short = "the agent dropped its model's last calls"
-            case _:
-                pass
-
-    @override
-    def on_llm_error(self, error: BaseException, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
-        # ``ModelRetryMiddleware`` makes an answer of the last error, and the agent then seems to have finished.
-        if self._node_of(parent_run_id) == "model":
-            self._cut_short = f"the agent's model failed with {type(error).__name__}"
-
-    @override
-    def on_llm_end(self, response: LLMResult, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
-        answer = next(
-            (getattr(choice, "message", None) for choices in response.generations for choice in choices), None
+        transaction, origin = self.transaction, await thread.origin(caller)
+        before = await self._follow(thread, origin, caller) if origin else Stamp(saga="", run="")
+        if not (thread.checkpoint_id and transaction.remote.ended):
+            tell = partial(replace(thread, checkpoint_id=None).tell, run_id=self._run_id)
+            transaction.threads[id(thread.graph.checkpointer), thread.id] = tell
+        # The ids that the thread owns are in its messages.
+        stamp = Stamp(
+            saga=transaction.remote.id,
+            run=self._root.name,
+            may_stay_open=transaction.terms.keep_open is not None,
+            committed=before.committed,
+            rolling_back=before.rolling_back,
+            earlier=transaction.earlier.model_copy(update={"owned": ()}),
         )
-        if not (isinstance(answer, AIMessage) and (node := self._node_of(parent_run_id))):
-            return
-        # Arguments that are not JSON never reach their tool, and an agent takes that message for its last.
-        for name in (call["name"] or "" for call in answer.invalid_tool_calls):
-            if name in catalog.names() and all(tool.effect is not Effect.READ for tool in catalog.namesakes(name)):
-                self._refuse_invalid(name, None)
-        if node in _MODEL_NODES:
-            reasons = {str(answer.response_metadata.get(field)).lower() for field in _REASON_FIELDS} & _CUT_OFF
-            cut_off = reasons and not answer.tool_calls
-            self._cut_short = f"the model's last answer was cut off ({min(reasons)})" if cut_off else ""
-            self._calling_answer = answer.id if answer.tool_calls else None
+        start = {"checkpoint_id": thread.checkpoint_id} if thread.checkpoint_id else {}
+        self._config = self._config | {
+            "configurable": self._config.get("configurable", {}) | start,
+            "metadata": {**(self._config.get("metadata") or {}), STAMP: stamp.model_dump_json(exclude_defaults=True)},
+        }
+        transaction.check_open()
+        if self._root.name in transaction.ledger.paused:
+            transaction.ledger.paused.remove(self._root.name)
 
-    @override
-    def on_interrupt(self, event: GraphInterruptEvent) -> None:
-        if event.run_id in self._chains:
-            self.interrupted = self.stopped_at_interrupt = True
+    async def pause(self, _caller: Caller) -> None:
+        """Leave the saga to whoever resumes the run."""
+        self._note_pause()
+        if self.owns:
+            await self.transaction.save(pause=True)
 
-    def _note_failure(self, run_id: UUID) -> None:
-        """Release the calls of a node, runnable or tool. A handler, a fallback or a retry may hide that it failed."""
-        if (task := self._tasks.get(task_id := self._chains.get(run_id))) is None:
-            return
-        if self._executions[task_id] == run_id:
-            self.transaction.ledger.task_failed(task.position)
+    async def end(self, error: BaseException | None, caller: Caller) -> Finished | None:
+        """Note how the graph has ended, and finish the transaction if it is the run's own."""
+        transaction, root = self.transaction, self._root
+        if self._paused and isinstance(error, GeneratorExit):
+            # By now another run may have resumed the saga.
+            return None
+        transaction.unfinished.discard(self)
+        if self._paused:
+            transaction.ledger.paused.remove(root.name)
+        pauses = interrupts(error) or isinstance(error, GraphDrained) or (error is None and root.stopped)
+        if pauses and root.resumable:
+            self._note_pause()
+        elif pauses and transaction.remote.started and not root.parent:
+            transaction.fail(CountermandError("the run was interrupted, and can't be resumed without a checkpointer"))
+        if self.owns and root.cut_short:
+            transaction.ledger.decision.abort_reason = transaction.ledger.decision.abort_reason or root.cut_short
+        if root.cut_short or is_failure(error):
+            transaction.ledger.set_failed(root.parent, root.name, failed=True)
+        if not self.owns:
+            return None
+        finished = await transaction.finish(error if is_failure(error) else None, caller)
+        if finished.report is not None:
+            caller.send(_report_event(finished.report))
+            if finished.notice and not isinstance(error, Exception | None):
+                # No error tells the application.
+                logger.warning("saga %s: %s", finished.report.id, finished.notice)
+        return finished
+
+    def _note_pause(self) -> None:
+        self._paused = True
+        self.transaction.unfinished.discard(self)
+        self.transaction.ledger.paused.append(self._root.name)
+
+    async def _follow(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
+        """Continue the run that has written a checkpoint, or end it. Returns what the thread has yet to learn."""
+        transaction, stamp = self.transaction, origin.stamp
+        if stamp.may_stay_open and not thread.checkpoint_id and takes_while_pending(thread.graph, self.input):
+            waits = await awaits_provider(transaction, await thread.state(caller), stamp)
+            self.input = Command(update=self.input) if waits else self.input
+        if self.input is None or isinstance(self.input, Command):
+            await self._continue(origin)
+            if origin.edits or thread.checkpoint_id:
+                self.watcher.renumbered = (origin.step, origin.edits + bool(thread.checkpoint_id))
+        elif await self._answers_a_call(thread, caller) and await is_open(transaction, stamp):
+            await self._continue(origin)
+            transaction.ledger.abandon_after(stamp.run, origin.step)
+        elif stamp.saga == transaction.remote.id:
+            if stamp.run in transaction.ledger.paused:
+                transaction.ledger.paused.remove(stamp.run)
+                transaction.ledger.set_failed((), stamp.run, failed=True)
         else:
-            for caller, release in task.on_failure:
-                if self._is_within(caller, run_id):
-                    release()
+            undone, stamp = await settle(transaction, stamp)
+            for report in undone:
+                notice = await notice_of(transaction.engine, report, earlier=report.id != stamp.saga)
+                if await thread.tell(report, notice, caller, run_id=origin.run_id):
+                    logger.warning("saga %s: %s", report.id, notice)
+                    caller.send(_report_event(report))
+        return stamp
 
-    def _is_within(self, inner: UUID | None, outer: UUID) -> bool:
-        return inner is not None and (inner == outer or self._is_within(self._parents.get(inner), outer))
+    async def _continue(self, origin: Origin) -> None:
+        transaction = self.transaction
+        self._root.name, self.watcher.continues = origin.stamp.run, True
+        if origin.stamp.saga != transaction.remote.id:
+            await resume(transaction, origin)
+        if getattr(self.input, "resume", None) is None:
+            drop_unanswered(transaction.ledger)
 
-    def _node_of(self, chain: UUID | None) -> str:
-        task = self._tasks.get(self._chains.get(chain))
-        return task.position[-1].path.rpartition("[")[0] if task else ""
-
-    def _start_task(self, inputs: object, metadata: dict[str, Any], caller: Task | None) -> Task:
-        """``caller`` is the task that has called this one, in the functional API."""
-        node = metadata["langgraph_node"]
-        path = f"{node}{[part for part in metadata['langgraph_path'] if type(part) is int]}"
-        if is_error_handler(self.graph, node):
-            # One handler can serve several nodes.
-            path = f"{HANDLER}{[*metadata['langgraph_path']]}"
-        level = Level("task", 0, path) if caller else Level(self.name, metadata["langgraph_step"], path)
-        position = (*(caller or self._block).position, level)
-        self.transaction.ledger.task_started(position)
-        only_call = None
-        match inputs:
-            case [{"type": "tool_call", "name": str(only_call)}] | {"tool_call": {"name": str(only_call)}}:
-                pass
-            case {"messages": object() as messages} | object(messages=object() as messages):
-                self._messages = cast("list[object]", messages) if isinstance(messages, list) else ()
-            case _:
-                pass
-        marker = marker_of(self.graph)
-        may_continue = (caller or self._block).may_continue or bool(marker and marker.terms.on_refusal == "continue")
-        handles_errors = marker is not None or handles_tool_errors(self.graph, node)
-        questions = Questions(self.transaction.ledger) if self.resumable else None
-        return Task(position, questions, only_call, handles_errors, self._messages, may_continue)
+    async def _answers_a_call(self, thread: Thread, caller: Caller) -> bool:
+        """Whether the input answers an interrupted call in its tool's place, which is a way to deny the call."""
+        given: Any = self.input.get("messages") if isinstance(self.input, dict) else None
+        try:
+            first, *_ = convert_to_messages(given if isinstance(given, list) else [given])
+        except (ValueError, NotImplementedError):
+            return False
+        if not isinstance(first, ToolMessage):
+            return False
+        return first.tool_call_id in unanswered_calls((await thread.state(caller)).values.get("messages", ()))
 
 
-def _is_failure(error: BaseException | None) -> bool:
-    return error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error)
+def _report_event(report: SagaReport) -> JsonObject:
+    return {"countermand": "report", "saga": report.id, "report": report.model_dump(mode="json")}

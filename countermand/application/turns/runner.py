@@ -5,6 +5,7 @@ import contextvars
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from langchain_core.messages import AIMessage, HumanMessage
@@ -23,8 +24,8 @@ from countermand.application.calls.ledger import Level
 from countermand.application.calls.scope import CallScope
 from countermand.application.calls.step import Task
 from countermand.application.calls.transaction import Terms, Transaction
+from countermand.application.engine.caller import AsyncCaller
 from countermand.application.engine.remote import RemoteSaga
-from countermand.application.engine.waiting import Mode
 from countermand.application.turns.interrupts import resumption
 from countermand.application.turns.state import ChatGraph, StateCodec
 from countermand.cache.feed import Feed
@@ -52,7 +53,8 @@ class GraphRunner:
         """Answer a turn, and end its saga or leave it open for the next."""
         saga, tenant = activity.client().get_workflow_handle(activity.info().workflow_id or ""), turn.principal.tenant
         transaction = self.begin(Terms(None, turn.team.policy, None, turn.team.keep_open))
-        transaction.remote, transaction.started = RemoteSaga(transaction.engine, saga.id, transaction_of(turn)), True
+        transaction.remote = RemoteSaga(transaction.engine, saga.id, transaction_of(turn))
+        transaction.remote.started = True
         async with heartbeats():
             if turn.relay and turn.relay.continues:
                 transaction.ledger.load(await saga.query(GraphTurn.progress))
@@ -71,7 +73,7 @@ class GraphRunner:
                 failure = error
                 with suppress(Exception):
                     answer = self.codec.answer(given, values)
-            await transaction.finish(failure, Mode.ASYNC)
+            await AsyncCaller(transaction.engine.submit, partial(transaction.finish, failure)).wait()
             if turn.context is not None:
                 await self.contexts.cache_next(turn.context, tenant, drop_oldest_turns([*said, *answer.messages]))
             return answer.model_copy(update={"seen": transaction.reads.state()})
@@ -85,7 +87,7 @@ class GraphRunner:
         turn_id = turn.relay.turn if turn.relay else saga.id
         while True:
             # As a task that can't be interrupted, its calls wait for their approvals.
-            block_scope.set(CallScope(transaction, Task((Level("turn", turn.turn, ""),))))
+            block_scope.set(CallScope(transaction, block=Task((Level("turn", turn.turn, ""),))))
             interrupts: list[Interrupt] | None = None
             async for part in graph.astream(
                 given,

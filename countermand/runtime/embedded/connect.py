@@ -98,7 +98,7 @@ async def find_servers(folder: Path) -> Lease | None:
     Raises:
         EmbeddedError: The supervisor does not respond, or the folder can't be used.
     """
-    make_folder(folder)
+    await asyncio.to_thread(make_folder, folder)
     try:
         async with asyncio.timeout(_DEADLINE):
             while True:
@@ -134,14 +134,14 @@ async def wait_until_stopped(folder: Path) -> None:
 
 async def _start(settings: Settings) -> Lease:
     folder = settings.state_folder
-    supervisor = _spawn(settings)
+    supervisor = await asyncio.to_thread(_spawn, settings)
     while (lease := await find_servers(folder)) is None:
         code = supervisor.poll()
         if code:
             raise EmbeddedError(f"the embedded servers failed to start: see {folder / 'logs' / 'supervisor.log'}")
         if code == 0:
             # Another supervisor started first, and has ended in the meantime.
-            supervisor = _spawn(settings)
+            supervisor = await asyncio.to_thread(_spawn, settings)
         await asyncio.sleep(_POLL)
     return lease
 

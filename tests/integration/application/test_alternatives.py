@@ -12,7 +12,7 @@ from tests.support.own_graphs import GO, Desk
 @pytest.mark.parametrize("items", ["flight car hotel", "car flight hotel", "flight hotel car"])
 def test_the_next_item_of_an_order_is_no_alternative(sagas: Countermand, desk: Desk, items: str) -> None:
     with pytest.raises(SagaRolledBack, match="no cars left"):
-        desk.agent(*(f"book:{item}" for item in items.split()), middleware=[sagas.middleware()]).invoke(GO)
+        sagas.wrap(desk.agent(*(f"book:{item}" for item in items.split()))).invoke(GO)
 
     assert (desk.made, desk.booked) == (["flight", "hotel"], [])
 
@@ -20,8 +20,9 @@ def test_the_next_item_of_an_order_is_no_alternative(sagas: Countermand, desk: D
 @pytest.mark.parametrize(
     ("calls", "alternatives", "booked"),
     [
-        ("Oslo:bike Rome:car Rome:van", None, ["bike", "van"]),
-        ("Rome:car Oslo:bike Rome:van", None, ["bike", "van"]),
+        ("Rome:car Rome:van", None, ["van"]),
+        ("Oslo:bike Rome:car Rome:van", None, []),
+        ("Rome:car Oslo:bike Rome:van", ["what"], ["bike", "van"]),
         ("Oslo:bike Rome:car Bern:van", None, []),
         ("Rome:bike Rome:car Rome:van", None, []),
         ("Rome:bike Rome:car Rome:van", ["what"], ["bike", "van"]),
@@ -29,7 +30,7 @@ def test_the_next_item_of_an_order_is_no_alternative(sagas: Countermand, desk: D
         ("Rome:car Rome:van", [], []),
     ],
 )
-def test_an_alternative_resembles_the_refused_call_or_is_declared(
+def test_an_alternative_is_the_sole_effect_or_is_declared(
     sagas: Countermand, desk: Desk, calls: str, alternatives: list[str] | None, booked: list[str]
 ) -> None:
     @compensable(undo=desk.cancel, alternatives=alternatives)
@@ -46,7 +47,7 @@ def test_an_alternative_resembles_the_refused_call_or_is_declared(
 
 def test_a_commit_shows_what_was_refused(sagas: Countermand, desk: Desk, caplog: pytest.LogCaptureFixture) -> None:
     with sagas.transaction() as saga:
-        desk.agent("book:car", "book:bike").invoke(GO)
+        sagas.wrap(desk.agent("book:car", "book:bike")).invoke(GO)
 
     (refusal,) = saga.refusals
     assert desk.booked == ["bike"]
@@ -64,9 +65,9 @@ def test_an_inner_agent_or_block_excuses_only_its_own_refusals(
     sagas: Countermand, desk: Desk, last: str, booked: list[str]
 ) -> None:
     with suppress(SagaRolledBack), sagas.transaction():
-        desk.agent("book:seat book:car", middleware=[sagas.middleware(on_refusal="continue")]).invoke(GO)
+        sagas.wrap(desk.agent("book:seat book:car"), on_refusal="continue").invoke(GO)
         with sagas.transaction(on_refusal="continue"):
-            desk.agent("book:car").invoke(GO)
-        desk.agent(f"book:{last}").invoke(GO)
+            sagas.wrap(desk.agent("book:car")).invoke(GO)
+        sagas.wrap(desk.agent(f"book:{last}")).invoke(GO)
 
     assert desk.booked == booked

@@ -64,8 +64,8 @@ def _another_tenants_seat() -> None:
     seats.add(("public", "1A"))
 
 
-def _book(tenant: str, *script: str) -> None:
-    agent = Desk().agent(*script, tools=[seat_by_variable, seat_by_config])
+def _book(sagas: Countermand, tenant: str, *script: str) -> None:
+    agent = sagas.wrap(Desk().agent(*script, tools=[seat_by_variable, seat_by_config]))
     with bound(TENANT, tenant), bound(Request.id, "r1"):
         agent.invoke(GO, {"configurable": {"tenant": tenant}})
 
@@ -73,7 +73,7 @@ def _book(tenant: str, *script: str) -> None:
 @pytest.mark.parametrize("call", ["seat_by_variable:1A", "seat_by_config:1A", "seat_by_variable:lost"])
 def test_each_undo_and_probe_sees_the_context_of_its_call(sagas: Countermand, call: str) -> None:
     with pytest.raises(SagaRolledBack), sagas.transaction():
-        raise LookupError(_book("acme", call), _book("globex", call))
+        raise LookupError(_book(sagas, "acme", call), _book(sagas, "globex", call))
 
     assert seats == {("public", "1A")}
 
@@ -95,10 +95,20 @@ async def test_so_do_async_undos_and_queued_calls(sagas: Countermand) -> None:
 
 
 @pytest.mark.parametrize("name", ["seat_by_variable", "seat_by_config"])
+def test_a_later_undo_gets_what_the_application_lists(sagas: Countermand, name: str) -> None:
+    with Countermand(name="listing", undo_context=[TENANT, "tenant"], settings=sagas.settings) as listing:
+        with listing.transaction() as saga:
+            _book(listing, "acme", f"{name}:1A")
+
+        listing.revoke(saga.id, by="grace", reason="booked twice")
+
+    assert seats == {("public", "1A")}
+
+
 @pytest.mark.parametrize("principal", [None, Principal(tenant="acme")])
-async def test_a_later_undo_gets_the_principals_tenant_or_fails(sagas: Countermand, name: str, principal: Any) -> None:
+async def test_a_later_undo_gets_the_principals_tenant_or_fails(sagas: Countermand, principal: Any) -> None:
     with sagas.transaction(principal=principal) as saga:
-        _book("acme", f"{name}:1A")
+        _book(sagas, "acme", "seat_by_config:1A")
 
     report = await sagas.arevoke(saga.id, by="grace", reason="booked twice")
     # The application's exit would wait for its retries.

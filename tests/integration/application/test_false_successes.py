@@ -20,14 +20,13 @@ from langgraph.func import entrypoint, task
 from langgraph.types import CachePolicy, Command, interrupt
 
 from countermand import Countermand, SagaRolledBack, ToolDeclarationError, compensable
-from countermand.saga.model.errors import CountermandError
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 
 def _run(sagas: Countermand, graph: Any, *answers: object) -> None:
     for given in (GO, *(Command(resume=answer) for answer in answers)):
         with sagas.transaction():
-            graph.invoke(given, THREAD)
+            sagas.wrap(graph).invoke(given, THREAD)
 
 
 @pytest.mark.parametrize("shape", ["before", "within", "loop", "helper"])
@@ -49,7 +48,7 @@ def test_an_effect_before_an_interrupt_is_reported(sagas: Countermand, desk: Des
         before(what)
 
     tools = [compensable(undo=desk.cancel)(code) for code in (before, within, loop, helper)]
-    with pytest.raises(SagaRolledBack, match=r"desk\.reserve comes before.*interrupts_first.*needs_attention"):
+    with pytest.raises(SagaRolledBack, match=r"interrupts_first.*needs_attention"):
         _run(sagas, desk.agent(f"{shape}:room", tools=tools, checkpointer=InMemorySaver()), "yes")
 
     assert desk.made == ["room"]
@@ -70,7 +69,7 @@ def test_each_question_in_a_tool_gets_its_own_answer(sagas: Countermand, desk: D
     def ask(what: str) -> str:
         return interrupt(f"Which {what.lower()}?")
 
-    @compensable(undo=desk.cancel)
+    @compensable(undo=desk.cancel, interrupts_first=True)
     def choose(what: str) -> object:
         if not what:
             raise ToolException("name it")
@@ -81,7 +80,7 @@ def test_each_question_in_a_tool_gets_its_own_answer(sagas: Countermand, desk: D
     def look_and_choose(what: str) -> object:
         return desk.reserve(interrupt(desk.made.count(what)))
 
-    @compensable(undo=desk.cancel)
+    @compensable(undo=desk.cancel, interrupts_first=True)
     def add() -> object:
         return desk.reserve(interrupt("what else?"))
 
@@ -98,14 +97,14 @@ def test_each_question_in_a_tool_gets_its_own_answer(sagas: Countermand, desk: D
 async def test_a_retry_of_a_call_keeps_its_answer(sagas: Countermand, desk: Desk) -> None:
     attempts: list[tuple[str, str]] = []
 
-    @compensable(undo=desk.cancel)
+    @compensable(undo=desk.cancel, interrupts_first=True)
     async def hold(what: str, idempotency_key: str) -> None:
         answer = interrupt(what)
         attempts.append((idempotency_key, answer))
         if len(attempts) == 1:
             raise ConnectionError
 
-    agent = desk.agent("hold:room", tools=[hold], middleware=[sagas.middleware()], checkpointer=InMemorySaver())
+    agent = sagas.wrap(desk.agent("hold:room", tools=[hold], checkpointer=InMemorySaver()))
     for given in (GO, Command(resume="yes")):
         await agent.ainvoke(given, THREAD)
 
@@ -124,12 +123,12 @@ async def test_a_retry_of_a_call_keeps_its_answer(sagas: Countermand, desk: Desk
 def test_a_success_settles_one_series_of_refusals(
     sagas: Countermand, desk: Desk, script: list[str], booked: list[str]
 ) -> None:
-    @compensable(undo=desk.cancel)
+    @compensable(undo=desk.cancel, alternatives=["what"])
     def rent(what: str) -> object:
         return desk.reserve(what.replace("van", "car"))
 
     with suppress(SagaRolledBack):
-        desk.agent(*script, tools=[rent], middleware=[sagas.middleware()]).invoke(GO)
+        sagas.wrap(desk.agent(*script, tools=[rent])).invoke(GO)
 
     assert desk.booked == booked
 
@@ -147,7 +146,7 @@ def test_a_sibling_settles_no_refusal(sagas: Countermand, desk: Desk, sibling: s
     graphs = [chain(think, act)] if sibling == "call" else [desk.agent("book:car"), desk.agent("book:room")]
     with suppress(SagaRolledBack), sagas.transaction():
         for graph in graphs:
-            graph.invoke(GO)
+            sagas.wrap(graph).invoke(GO)
 
     assert (desk.made, desk.booked) == (["room"], [])
 
@@ -165,7 +164,7 @@ async def test_a_run_that_middleware_cuts_short_rolls_back(
     sagas: Countermand, desk: Desk, other: Any, second: str, reason: str
 ) -> None:
     with pytest.raises(SagaRolledBack, match=reason):
-        await desk.agent("book:seat", second, middleware=[sagas.middleware(), other]).ainvoke(GO)
+        await sagas.wrap(desk.agent("book:seat", second, middleware=[other])).ainvoke(GO)
 
     assert desk.cancelled == [0]
 
@@ -173,7 +172,7 @@ async def test_a_run_that_middleware_cuts_short_rolls_back(
 def test_a_fallback_model_completes_the_run(sagas: Countermand, desk: Desk) -> None:
     fallback: Any = ModelFallbackMiddleware(Scripted(script=[""]))
 
-    desk.agent("book:seat", "!", middleware=[fallback, sagas.middleware()]).invoke(GO)
+    sagas.wrap(desk.agent("book:seat", "!", middleware=[fallback])).invoke(GO)
 
     assert desk.booked == ["seat"]
 
@@ -182,7 +181,7 @@ def test_a_fallback_model_completes_the_run(sagas: Countermand, desk: Desk) -> N
 def test_a_reviewers_rejection_is_a_refusal(
     sagas: Countermand, desk: Desk, answers: list[str], booked: list[str]
 ) -> None:
-    middleware: list[Any] = [HumanInTheLoopMiddleware({"book": True}), sagas.middleware()]
+    middleware: list[Any] = [HumanInTheLoopMiddleware({"book": True})]
     agent = desk.agent("book:seat", "book:room", middleware=middleware, checkpointer=InMemorySaver())
 
     with suppress(SagaRolledBack):
@@ -205,24 +204,21 @@ def test_the_cache_keeps_reads_but_no_effects(sagas: Countermand, desk: Desk, fu
     graph: Any = entrypoint()(trip) if functional else chain(book, reads.append, cache_policy=always)
     graph = graph.copy({"cache": InMemoryCache()})
     with pytest.raises(SagaRolledBack), sagas.transaction():
-        raise LookupError(graph.invoke(GO))
+        raise LookupError(sagas.wrap(graph).invoke(GO))
     _run(sagas, graph)
 
     assert (desk.booked, len(reads)) == (["seat"], 0 if functional else 1)
 
 
-def test_a_run_is_not_resumed_outside_a_transaction(sagas: Countermand, desk: Desk) -> None:
+def test_a_run_that_began_in_a_block_is_resumed_without_one(sagas: Countermand, desk: Desk) -> None:
     def ask(_state: object) -> None:
         interrupt("sure?")
 
     graph, yes = chain(desk.agent("book:seat"), ask, checkpointer=InMemorySaver()), Command(resume="yes")
     _run(sagas, graph)
-    with pytest.raises(CountermandError, match="resume it inside"):
-        graph.invoke(yes, THREAD)
-    with sagas.transaction() as saga:
-        graph.invoke(yes, THREAD)
+    report = sagas.report(sagas.wrap(graph).invoke(yes, THREAD))
 
-    assert (saga.paused, desk.booked) == (False, ["seat"])
+    assert (report and report.state, desk.booked) == ("committed", ["seat"])
 
 
 def test_the_function_of_a_tool_is_a_step_too(sagas: Countermand, desk: Desk) -> None:

@@ -61,7 +61,7 @@ async def test_a_team_and_a_plan_run_and_are_revoked_inside_a_running_loop(sagas
 
 
 async def test_a_thread_learns_that_an_operator_has_revoked_a_run(sagas: Countermand, temporal_local: Client) -> None:
-    graph = chain(lend_once, checkpointer=InMemorySaver())
+    graph = sagas.wrap(chain(lend_once, checkpointer=InMemorySaver()))
 
     def run() -> tuple[str, str]:
         with sagas.transaction() as saga:

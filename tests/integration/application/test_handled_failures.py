@@ -56,7 +56,7 @@ async def test_the_effects_of_failed_code_are_undone(sagas: Countermand, desk: D
     }
     with pytest.raises(SagaRolledBack, match="called book failed"):
         async with sagas.transaction():
-            await graphs[handler].ainvoke(GO)
+            await sagas.wrap(graphs[handler]).ainvoke(GO)
 
     assert desk.booked == []
 
@@ -70,7 +70,7 @@ def test_an_error_handler_may_finish_the_work(sagas: Countermand, desk: Desk, fi
         desk.book(second)
 
     with sagas.transaction():
-        chain(fail, error_handler=handle).invoke(GO)
+        sagas.wrap(chain(fail, error_handler=handle)).invoke(GO)
 
     assert desk.made == desk.booked == [second]
 
@@ -84,6 +84,7 @@ def test_a_failure_is_remembered_over_an_interrupt(sagas: Countermand, desk: Des
         interrupt("sure?")
 
     graph = chain(desk.agent("book:seat"), chain(fail, error_handler=_ignore), ask, checkpointer=InMemorySaver())
+    graph = sagas.wrap(graph)
     with sagas.transaction():
         graph.invoke(GO, THREAD)
     with pytest.raises(SagaRolledBack), sagas.transaction():
@@ -104,9 +105,9 @@ def test_a_retry_repeats_no_effect(sagas: Countermand, desk: Desk, retried: str)
 
     node = RunnableLambda(flaky).with_retry(wait_exponential_jitter=False) if retried == "runnable" else flaky
     with sagas.transaction():
-        chain(node, retry_policy=RetryPolicy(initial_interval=0, jitter=False), checkpointer=InMemorySaver()).invoke(
-            GO, THREAD
-        )
+        sagas.wrap(
+            chain(node, retry_policy=RetryPolicy(initial_interval=0, jitter=False), checkpointer=InMemorySaver())
+        ).invoke(GO, THREAD)
 
     assert desk.made == ["seat", "room"]
 
@@ -114,6 +115,7 @@ def test_a_retry_repeats_no_effect(sagas: Countermand, desk: Desk, retried: str)
 _FAILURES = [
     {"error": "timed out"},
     '{"ok": false}',
+    "Error: no such file",
     {"status": "error", "message": "timed out"},
     ConnectionError(),
     httpx.Response(504),
@@ -142,8 +144,8 @@ def test_a_call_that_returns_an_error_is_in_doubt(sagas: Countermand, desk: Desk
     def hold(what: str) -> object:
         return desk.reserve(what) and failure
 
-    with pytest.raises(SagaRolledBack, match=r"ToolException.*needs_attention"):
-        desk.agent("book:seat", "hold:room", tools=[hold], middleware=[sagas.middleware()]).invoke(GO)
+    with pytest.raises(SagaRolledBack, match=r"refused_if.*needs_attention"):
+        sagas.wrap(desk.agent("book:seat", "hold:room", tools=[hold])).invoke(GO)
 
     assert desk.booked == ["room"]
 
@@ -207,7 +209,7 @@ async def test_a_broken_answer_is_not_the_end_of_the_work(sagas: Countermand, de
     model = _Answers(messages=iter([first, AIMessage("Next I", **broken), "Done."]))
 
     with pytest.raises(SagaRolledBack, match=r"invalid|cut off"):
-        await create_agent(model, [desk.book], middleware=[sagas.middleware()]).ainvoke(GO)
+        await sagas.wrap(create_agent(model, [desk.book])).ainvoke(GO)
 
     assert desk.cancelled == [0]
 
@@ -217,14 +219,14 @@ def test_a_react_agent_that_runs_out_of_steps_rolls_back(sagas: Countermand, des
     agent = vars(prebuilt)["create_react_agent"](Scripted(script=["book:seat", "book:room"]), [desk.book])
 
     with pytest.raises(SagaRolledBack, match="called book failed"), sagas.transaction():
-        agent.invoke(GO, {"recursion_limit": 4})
+        sagas.wrap(agent).invoke(GO, {"recursion_limit": 4})
 
     assert desk.cancelled == [0]
 
 
 @pytest.mark.parametrize("method", ["invoke", "ainvoke"])
 def test_a_tool_within_an_undo_can_not_hide_its_error(sagas: Countermand, desk: Desk, method: str) -> None:
-    outages = ["down", "down"]
+    outages = ["Error: down", "Error: down"]
 
     def cancel(number: int) -> None:
         if outages:
@@ -233,7 +235,7 @@ def test_a_tool_within_an_undo_can_not_hide_its_error(sagas: Countermand, desk: 
 
     lenient = StructuredTool.from_function(cancel, description="Cancel.", handle_tool_error=True)
     book = compensable(undo=lambda result: getattr(lenient, method)(input=result))(desk.reserve)
-    assert lenient.invoke({"number": 0}) == "down"
+    assert lenient.invoke({"number": 0}) == "Error: down"
 
     with pytest.raises(SagaRolledBack), sagas.transaction():
         raise LookupError(book("seat"))

@@ -13,6 +13,7 @@ from temporalio.client import Client
 from countermand import (
     Countermand,
     Failed,
+    KeepOpenMiddleware,
     Limit,
     Limits,
     Pending,
@@ -22,7 +23,7 @@ from countermand import (
     compensable,
     irreversible,
 )
-from countermand.application.graphs.open_sagas import abort_transaction
+from countermand.application.graphs.keep_open import abort_transaction
 from countermand.operations import Completion, InvalidCompletion, complete, settled
 from countermand.testing.waiting import until
 from tests.support.own_graphs import GO, THREAD, Desk
@@ -53,9 +54,7 @@ class Bank:
 
 async def test_a_pending_call_interrupts_until_it_is_done(sagas: Countermand, desk: Desk) -> None:
     bank = Bank()
-    agent = desk.agent(
-        "book:room", "pay:a mail:b", tools=bank.tools, middleware=[sagas.middleware()], checkpointer=InMemorySaver()
-    )
+    agent = sagas.wrap(desk.agent("book:room", "pay:a mail:b", tools=bank.tools, checkpointer=InMemorySaver()))
 
     for given in (GO, None):
         interrupts = (await agent.ainvoke(given, THREAD))["__interrupt__"]
@@ -69,9 +68,7 @@ async def test_a_pending_call_interrupts_until_it_is_done(sagas: Countermand, de
 
 async def test_a_pending_call_that_fails_is_a_refusal(sagas: Countermand, desk: Desk) -> None:
     bank = Bank()
-    agent = desk.agent(
-        "book:room", "pay:a", tools=bank.tools, middleware=[sagas.middleware()], checkpointer=InMemorySaver()
-    )
+    agent = sagas.wrap(desk.agent("book:room", "pay:a", tools=bank.tools, checkpointer=InMemorySaver()))
     await agent.ainvoke(GO, THREAD)
     bank.answer = Failed(reason="declined")
 
@@ -81,7 +78,7 @@ async def test_a_pending_call_that_fails_is_a_refusal(sagas: Countermand, desk: 
 
 
 async def test_a_completion_must_fit_the_annotation(sagas: Countermand, desk: Desk, temporal_local: Client) -> None:
-    agent = desk.agent("pay:a", tools=Bank().tools, middleware=[sagas.middleware()], checkpointer=InMemorySaver())
+    agent = sagas.wrap(desk.agent("pay:a", tools=Bank().tools, checkpointer=InMemorySaver()))
     key = (await agent.ainvoke(GO, THREAD))["__interrupt__"][0].value["pending"]["key"]
     with pytest.raises(InvalidCompletion, match="not a result of pay"):
         await complete(temporal_local, Completion(key=key, status="done", result={"receipt": "seven"}))
@@ -92,21 +89,21 @@ async def test_a_completion_must_fit_the_annotation(sagas: Countermand, desk: De
 
 def test_without_a_checkpointer_the_call_blocks_and_streams_its_wait(sagas: Countermand, desk: Desk) -> None:
     bank = Bank(poll_after=timedelta(seconds=0.1))
-    agent = desk.agent("pay:a", "book:room", tools=bank.tools, middleware=[sagas.middleware()])
+    agent = sagas.wrap(desk.agent("pay:a", "book:room", tools=bank.tools))
 
     for chunk in agent.stream(GO, stream_mode="custom"):
-        assert (chunk["pending"]["reference"], desk.booked) == ("p1", [])
-        bank.answer = {"receipt": 7}
+        if chunk["countermand"] == "pending":
+            assert (chunk["pending"]["reference"], desk.booked) == ("p1", [])
+            bank.answer = {"receipt": 7}
 
     assert (desk.booked, bank.log) == (["room"], ["pay a"])
 
 
 async def test_a_mail_that_comes_first_waits_for_the_commit(sagas: Countermand, desk: Desk) -> None:
     bank = Bank(outbox=True)
-    options: dict[str, Any] = {"tools": bank.tools, "middleware": [sagas.middleware()]}
     with pytest.raises(SagaRolledBack):
-        await desk.agent("mail:a", "book:flight", "book:car", **options).ainvoke(GO)
-    state = await desk.agent("mail:b", "book:room", **options).ainvoke(GO)
+        await sagas.wrap(desk.agent("mail:a", "book:flight", "book:car", tools=bank.tools)).ainvoke(GO)
+    state = await sagas.wrap(desk.agent("mail:b", "book:room", tools=bank.tools)).ainvoke(GO)
 
     assert '"queued"' in state["messages"][2].text
     assert (desk.booked, bank.log) == (["room"], ["mail b"])
@@ -117,11 +114,15 @@ class Trip:
 
     def __init__(self, sagas: Countermand, desk: Desk, **terms: Any) -> None:
         terms.setdefault("keep_open", timedelta(hours=1))
-        self.desk, middleware = desk, sagas.middleware(**terms)
-        self.options: dict[str, Any] = {"middleware": [middleware], "checkpointer": InMemorySaver()}
+        self._sagas, self._desk, self._terms = sagas, desk, terms
+        middleware = [KeepOpenMiddleware()] if terms["keep_open"] else []
+        self.options: dict[str, Any] = {"middleware": middleware, "checkpointer": InMemorySaver()}
+
+    def agent(self, *script: str, **options: Any) -> Any:
+        return self._sagas.wrap(self._desk.agent(*script, **self.options, **options), **self._terms)
 
     async def say(self, *script: str) -> dict[str, Any]:
-        return await self.desk.agent(*script, **self.options).ainvoke(GO, THREAD)
+        return await self.agent(*script).ainvoke(GO, THREAD)
 
 
 @pytest.mark.parametrize(("third", "why"), [("car", "no cars left"), ("boat", "may be called 2 times")])
@@ -144,10 +145,10 @@ async def test_the_model_or_the_application_commits(sagas: Countermand, desk: De
     assert (await trip.say("commit_transaction:"))["open_until"] is None
     await trip.say("book:hotel")
     async with sagas.transaction():
-        await desk.agent(**trip.options).ainvoke(None, THREAD)
+        await trip.agent().ainvoke(None, THREAD)
 
     with pytest.raises(SagaRolledBack):
-        await trip.say("book:car")
+        await trip.say("book:taxi", "book:car")
     assert desk.booked == ["flight", "hotel"]
 
 
@@ -205,7 +206,7 @@ async def test_an_interrupt_does_not_reopen_a_saga_that_has_to_end(
         return abort_transaction.invoke({"reason": "too expensive"})
 
     bank = Bank()
-    agent = desk.agent("book:room", decision, "pay:a", tools=[*bank.tools, give_up], **Trip(sagas, desk).options)
+    agent = Trip(sagas, desk).agent("book:room", decision, "pay:a", tools=[*bank.tools, give_up])
     await agent.ainvoke(GO, THREAD)
     bank.answer = {"receipt": 7}
 
@@ -225,7 +226,7 @@ async def test_another_user_of_the_thread_can_not_commit(sagas: Countermand, des
 
     with pytest.raises(SagaRolledBack, match="another principal"):
         async with sagas.transaction(principal=None if by_model else user):
-            await desk.agent("commit_transaction:", **trip.options).ainvoke(GO if by_model else None, THREAD)
+            await trip.agent("commit_transaction:").ainvoke(GO if by_model else None, THREAD)
     assert desk.booked == []
 
 
@@ -233,7 +234,7 @@ async def test_a_call_that_was_locking_beside_a_pending_one_is_made_later(sagas:
     bank, desk = Bank(), Desk(locks="beside-pending:{what}")
     holder = Trip(sagas, desk)
     await holder.say("book:room")
-    agent = desk.agent("pay:a book:room", tools=bank.tools, **Trip(sagas, desk, keep_open=None).options)
+    agent = Trip(sagas, desk, keep_open=None).agent("pay:a book:room", tools=bank.tools)
     await agent.ainvoke(GO, THREAD)
     await holder.say("commit_transaction:")
     await agent.ainvoke(None, THREAD)

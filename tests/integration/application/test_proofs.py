@@ -1,3 +1,4 @@
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """``prove_rollback``, scripts and cassettes on a user's graph."""
 
 import json
@@ -7,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
+from langchain.agents import create_agent
 
 from countermand import Countermand, Guarantees, compensable
 from countermand.testing import Moment, Recording, ScriptCall, ScriptedModel, ScriptStep, load_model, prove_rollback
@@ -29,7 +30,7 @@ async def test_a_tool_with_a_probe_survives_every_fault(sagas: Countermand) -> N
     def book(what: str) -> str:
         return booked.setdefault(what, "seat 1")
 
-    agent = create_agent(ScriptedModel(steps=STEPS), [book], middleware=[sagas.middleware()])
+    agent = sagas.wrap(create_agent(ScriptedModel(steps=STEPS), [book]))
 
     points = await prove_rollback(sagas, lambda: agent.ainvoke(GO), stage=booked.clear, snapshot=lambda: booked)
 
@@ -37,7 +38,7 @@ async def test_a_tool_with_a_probe_survives_every_fault(sagas: Countermand) -> N
 
 
 async def test_a_lost_response_without_a_probe_fails_the_proof(sagas: Countermand, desk: Desk) -> None:
-    agent = desk.agent("book:flight", middleware=[sagas.middleware()])
+    agent = sagas.wrap(desk.agent("book:flight"))
 
     with pytest.raises(AssertionError, match=r"failed after its effect: .*bookings was 1, is 2") as failure:
         await prove_rollback(
@@ -58,7 +59,7 @@ def test_a_cassette_records_and_replays_an_agent(
     name = f"cassette:{tmp_path / 'trip.jsonl'}"
     for model in (f"{name}?mode=once&model={script(*STEPS)}", name):
         desk = Desk()
-        state = create_agent(load_model(model), [desk.book], middleware=[sagas.middleware()]).invoke(GO)
+        state = sagas.wrap(create_agent(load_model(model), [desk.book])).invoke(GO)
 
         assert (state["messages"][-1].text, desk.booked) == ("Booked.", ["flight"])
 
@@ -69,7 +70,7 @@ async def test_a_recorded_conversation_is_failed_at_the_write_of_each_message(sa
         call = {"id": what, "type": "function", "function": {"name": "book", "arguments": json.dumps({"what": what})}}
         recorded += [{"role": "user", "content": what}, {"role": "assistant", "content": None, "tool_calls": [call]}]
     recording = Recording.from_messages(recorded)
-    agent = create_agent(recording.model, [desk.book], middleware=[sagas.middleware()])
+    agent = sagas.wrap(create_agent(recording.model, [desk.book]))
 
     points = await prove_rollback(
         sagas, recording, graph=agent, snapshot=lambda: {"booked": desk.booked}, moments=[Moment.CANCEL]

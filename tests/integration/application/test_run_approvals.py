@@ -38,7 +38,7 @@ def _asked(result: Any) -> Any:
 )
 def test_a_person_approves_edits_or_rejects(sagas: Countermand, answer: Any, booked: list[str]) -> None:
     desk = Desk(approval="always")
-    agent = desk.agent("book:seat", middleware=[sagas.middleware(on_refusal="continue")], checkpointer=InMemorySaver())
+    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()), on_refusal="continue")
     assert (_asked(agent.invoke(GO, THREAD)), desk.made) == ("seat", [])
     if VALIDATES_ANSWERS:
         with pytest.raises(ValidationError):
@@ -54,7 +54,7 @@ def test_a_person_approves_edits_or_rejects(sagas: Countermand, answer: Any, boo
 
 def test_each_answer_reaches_the_call_that_asked(sagas: Countermand) -> None:
     desk = Desk(approval="always")
-    graph = chain(ToolNode([desk.book], handle_tool_errors=True), checkpointer=InMemorySaver())
+    graph = sagas.wrap(chain(ToolNode([desk.book], handle_tool_errors=True), checkpointer=InMemorySaver()))
     calls = [{"name": "book", "args": {"what": what}, "id": what} for what in "abc"]
     given: Any = {"messages": [{"role": "ai", "content": "", "tool_calls": calls}]}
 
@@ -71,7 +71,7 @@ async def test_under_four_eyes_only_the_inbox_decides(
     sagas: Countermand, temporal_local: Client, granted: bool
 ) -> None:
     desk = Desk(approval="always")
-    agent = desk.agent("book:seat", checkpointer=InMemorySaver())
+    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()))
     async with sagas.transaction(principal=Principal(user="ada"), policy=Policy(four_eyes=True)) as saga:
         await agent.ainvoke(GO, THREAD)
         assert _asked(await agent.ainvoke(_decide("approve"), THREAD)) == "seat"
@@ -105,12 +105,11 @@ def test_untrusted_text_of_an_earlier_turn_makes_an_effect_ask(sagas: Counterman
 
     options: dict[str, Any] = {
         "tools": [open_letter],
-        "middleware": [sagas.middleware()],
         "checkpointer": InMemorySaver(),
     }
-    desk.agent("open_letter:spam", **options).invoke(GO, THREAD)
+    sagas.wrap(desk.agent("open_letter:spam", **options)).invoke(GO, THREAD)
 
-    assert _asked(desk.agent("book:yacht", **options).invoke(GO, THREAD)) == "yacht"
+    assert _asked(sagas.wrap(desk.agent("book:yacht", **options)).invoke(GO, THREAD)) == "yacht"
 
 
 def test_an_effect_may_use_only_the_ids_that_a_read_returned(sagas: Countermand) -> None:
@@ -119,7 +118,7 @@ def test_an_effect_may_use_only_the_ids_that_a_read_returned(sagas: Countermand)
         return {"offer_id": what}
 
     desk = Desk(trust=Trust(argument_ids={"what": "offer"}))
-    desk.agent("search:own", "book:foreign", "book:own", tools=[search], middleware=[sagas.middleware()]).invoke(GO)
+    sagas.wrap(desk.agent("search:own", "book:foreign", "book:own", tools=[search])).invoke(GO)
 
     assert desk.booked == ["own"]
 
@@ -134,7 +133,7 @@ def test_untrusted_text_is_remembered_over_an_interrupt(sagas: Countermand, desk
     def act(_state: object) -> None:
         desk.book(interrupt("what?"))
 
-    graph = chain(read, act, checkpointer=InMemorySaver())
+    graph = sagas.wrap(chain(read, act, checkpointer=InMemorySaver()))
     with sagas.transaction():
         graph.invoke(GO, THREAD)
     with sagas.transaction():

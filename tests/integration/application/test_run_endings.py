@@ -42,25 +42,25 @@ from tests.support.own_graphs import GO, THREAD, Desk, chain
     ],
 )
 def test_a_run_commits_what_it_intended(sagas: Countermand, desk: Desk, script: list[str], booked: list[str]) -> None:
-    desk.agent(*script, middleware=[sagas.middleware()]).invoke(GO)
+    sagas.wrap(desk.agent(*script)).invoke(GO)
 
     assert desk.booked == booked
 
 
 async def test_a_refusal_that_stands_rolls_back_and_the_thread_says_so(sagas: Countermand, desk: Desk) -> None:
-    agent = desk.agent("book:seat", "book:car book:room", middleware=[sagas.middleware()], checkpointer=InMemorySaver())
+    agent = sagas.wrap(desk.agent("book:seat", "book:car book:room", checkpointer=InMemorySaver()))
 
     with pytest.raises(SagaRolledBack, match="no cars left") as raised:
         await agent.ainvoke(GO, THREAD)
 
     state = agent.get_state(THREAD)
     assert (raised.value.report.state, desk.cancelled, state.next) == (SagaState.COMPENSATED, [1, 0], ())
-    assert "Undone: book, book." in state.values["messages"][-1].text
+    assert "Undone: book(what='seat'), book(what='room')." in state.values["messages"][-1].text
 
 
 def test_the_agent_may_decide_about_a_refusal(sagas: Countermand, desk: Desk) -> None:
     with sagas.transaction(on_refusal="continue"):
-        messages = desk.agent("book:seat", "book:car").invoke(GO)["messages"]
+        messages = sagas.wrap(desk.agent("book:seat", "book:car")).invoke(GO)["messages"]
 
     assert (desk.booked, messages[-2].text) == (["seat"], "no cars left")
 
@@ -75,13 +75,13 @@ def test_an_error_is_raised_after_the_rollback(
     sagas: Countermand, desk: Desk, last: str, others: list[Any], limit: int
 ) -> None:
     with pytest.raises((LookupError, GraphRecursionError), match="Nothing of it remains"):
-        desk.agent("book:seat", last, middleware=[*others, sagas.middleware()]).invoke(GO, {"recursion_limit": limit})
+        sagas.wrap(desk.agent("book:seat", last, middleware=[*others])).invoke(GO, {"recursion_limit": limit})
 
     assert desk.cancelled == [0]
 
 
 def test_an_abandoned_stream_rolls_back(sagas: Countermand, desk: Desk) -> None:
-    for _ in desk.agent("book:seat", middleware=[sagas.middleware()]).stream(GO):
+    for _ in sagas.wrap(desk.agent("book:seat")).stream(GO):
         if desk.made:
             break
 
@@ -91,7 +91,7 @@ def test_an_abandoned_stream_rolls_back(sagas: Countermand, desk: Desk) -> None:
 async def test_a_block_does_not_commit_a_stream_that_it_left(sagas: Countermand, desk: Desk) -> None:
     with suppress(SagaRolledBack):
         async with sagas.transaction():
-            async for _ in desk.agent("book:seat").astream(GO):
+            async for _ in sagas.wrap(desk.agent("book:seat")).astream(GO):
                 if desk.made:
                     break
 
@@ -106,9 +106,7 @@ async def test_a_cancel_during_a_call_undoes_that_call_too(sagas: Countermand, d
             await asyncio.sleep(0)
         return desk.reserve(what)
 
-    run = asyncio.create_task(
-        desk.agent("book:seat", "slow:room", tools=[slow], middleware=[sagas.middleware()]).ainvoke(GO)
-    )
+    run = asyncio.create_task(sagas.wrap(desk.agent("book:seat", "slow:room", tools=[slow])).ainvoke(GO))
     with pytest.raises(asyncio.CancelledError):
         await run
 
@@ -127,7 +125,7 @@ async def test_a_thread_that_books_after_its_timeout_is_undone(sagas: Counterman
         return desk.cancelled == [0]
 
     with pytest.raises(SagaRolledBack) as raised:
-        await desk.agent("late:room", tools=[late], middleware=[sagas.middleware()]).ainvoke(GO)
+        await sagas.wrap(desk.agent("late:room", tools=[late])).ainvoke(GO)
     given_up.set()
 
     assert raised.value.report.state is SagaState.NEEDS_ATTENTION
@@ -145,7 +143,7 @@ def test_a_timeout_is_no_refusal_even_if_the_graph_swallows_it(sagas: Counterman
     graph, given = _calling(desk, "lost")
 
     with pytest.raises(SagaRolledBack) as raised, sagas.transaction(on_refusal="continue"):
-        graph.invoke(given)
+        sagas.wrap(graph).invoke(given)
 
     assert raised.value.report.state is SagaState.NEEDS_ATTENTION
 
@@ -154,7 +152,7 @@ def test_calls_with_the_same_id_are_separate_effects(sagas: Countermand, desk: D
     graph, given = _calling(desk, *["seat"] * 12)
 
     with sagas.transaction():
-        graph.invoke(given)
+        sagas.wrap(graph).invoke(given)
 
     assert desk.booked == ["seat"] * 12
 
@@ -164,7 +162,7 @@ def test_an_unreachable_temporal_is_an_error_before_any_effect(sagas: Counterman
     graph, given = _calling(desk, "seat")
 
     with pytest.raises(TemporalUnreachable, match=r"127\.0\.0\.1:1"), cut_off.transaction():
-        graph.invoke(given)
+        cut_off.wrap(graph).invoke(given)
     cut_off.close()
 
     assert desk.made == []
@@ -178,7 +176,7 @@ def test_a_subagent_that_failed_leaves_nothing_behind(sagas: Countermand, desk: 
         return "it failed"
 
     with pytest.raises(SagaRolledBack):
-        desk.agent("delegate:seat", tools=[delegate], middleware=[sagas.middleware()]).invoke(GO)
+        sagas.wrap(desk.agent("delegate:seat", tools=[delegate])).invoke(GO)
 
     assert desk.cancelled == [0]
 
@@ -196,14 +194,14 @@ def test_a_refusal_around_an_irreversible_call(
     send = irreversible(approval="never")(tool("send", description="Send.")(desk.reserve))
 
     with pytest.raises(SagaRolledBack) as raised, sagas.transaction():
-        desk.agent("book:seat", *script, tools=[send]).invoke(GO)
+        sagas.wrap(desk.agent("book:seat", *script, tools=[send])).invoke(GO)
 
     assert (raised.value.report.state, desk.booked) == (state, booked)
 
 
 async def test_a_run_without_effects_starts_no_workflow(sagas: Countermand, desk: Desk, temporal_local: Client) -> None:
     async with sagas.transaction() as saga:
-        await desk.agent().ainvoke(GO)
+        await sagas.wrap(desk.agent()).ainvoke(GO)
 
     assert await if_found(temporal_local.get_workflow_handle(saga.id).describe()) is None
 

@@ -1,4 +1,4 @@
-# pyright: reportMissingTypeStubs=false
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false
 """Whatever LangGraph runs again gets the recorded result, and not a second effect."""
 
 import asyncio
@@ -36,7 +36,7 @@ def test_a_node_that_is_resumed_repeats_no_effect(sagas: Countermand, desk: Desk
         interrupt("more?")
         desk.book("seat")
 
-    graph = chain(chain(node) if nested else node, checkpointer=InMemorySaver())
+    graph = sagas.wrap(chain(chain(node) if nested else node, checkpointer=InMemorySaver()))
     with sagas.transaction() as first:
         graph.invoke(GO, THREAD)
     if between != "nothing":
@@ -53,9 +53,7 @@ def test_a_node_that_is_resumed_repeats_no_effect(sagas: Countermand, desk: Desk
 
 async def test_a_stream_that_is_left_at_its_interrupt_stays_open(sagas: Countermand, desk: Desk) -> None:
     async with AsyncSqliteSaver.from_conn_string(":memory:") as saver:
-        agent = desk.agent(
-            "book:seat", "ask:ok", "book:car", tools=[ask], middleware=[sagas.middleware()], checkpointer=saver
-        )
+        agent = sagas.wrap(desk.agent("book:seat", "ask:ok", "book:car", tools=[ask], checkpointer=saver))
         stream = agent.astream(GO, THREAD, stream_mode="updates")
         while "__interrupt__" not in await anext(stream):
             pass
@@ -70,17 +68,15 @@ async def test_a_stream_that_is_left_at_its_interrupt_stays_open(sagas: Counterm
 
 @pytest.mark.parametrize("where", ["tool", "static", "outer graph"])
 def test_other_interrupts_keep_the_saga(sagas: Countermand, desk: Desk, where: str) -> None:
-    @compensable(undo=desk.cancel)
+    @compensable(undo=desk.cancel, interrupts_first=True)
     def confirm(what: str) -> dict[str, int]:
         if where != "static":
             interrupt(what)
         return desk.reserve(what)
 
     options: dict[str, Any] = {"interrupt_before": ["tools"]} if where == "static" else {}
-    agent = desk.agent(
-        "book:seat", "confirm:room", "book:car", tools=[confirm], middleware=[sagas.middleware()], **options
-    )
-    graph = (chain(agent) if where == "outer graph" else agent).copy({"checkpointer": InMemorySaver()})
+    agent = sagas.wrap(desk.agent("book:seat", "confirm:room", "book:car", tools=[confirm], **options))
+    graph = (sagas.wrap(chain(agent)) if where == "outer graph" else agent).copy({"checkpointer": InMemorySaver()})
     graph.invoke(GO, THREAD)
     with suppress(SagaRolledBack):
         while graph.get_state(THREAD).next:
@@ -103,7 +99,7 @@ def test_the_functional_api_is_resumed(sagas: Countermand, desk: Desk) -> None:
 
     for given in (GO, YES):
         with sagas.transaction():
-            trip.invoke(given, THREAD)
+            sagas.wrap(trip).invoke(given, THREAD)
 
     assert desk.booked == ["seat"] * 3
 
@@ -121,7 +117,7 @@ def test_a_retried_node_never_leaves_two(
         desk.book(second)
 
     with suppress(SagaRolledBack), sagas.transaction():
-        chain(chain(node) if nested else node, retry_policy=AT_ONCE).invoke(GO)
+        sagas.wrap(chain(chain(node) if nested else node, retry_policy=AT_ONCE)).invoke(GO)
 
     assert desk.booked == booked
 
@@ -136,7 +132,7 @@ def test_a_block_in_a_node_is_resumed_and_retried(sagas: Countermand, desk: Desk
         if next(attempts) == 0:
             raise ConnectionError
 
-    graph = chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE)
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver(), retry_policy=AT_ONCE))
     for given in (GO, YES):
         graph.invoke(given, THREAD)
 
@@ -153,18 +149,18 @@ def test_a_middleware_that_retries_repeats_no_effect(sagas: Countermand, desk: D
             raise ConnectionError
         return answer
 
-    desk.agent("book:seat", middleware=[sagas.middleware(), ToolRetryMiddleware(initial_delay=0), flaky]).invoke(GO)
+    sagas.wrap(desk.agent("book:seat", middleware=[ToolRetryMiddleware(initial_delay=0), flaky])).invoke(GO)
 
     assert desk.booked == ["seat"]
 
 
 def test_new_input_rolls_an_interrupted_run_back_for_good(sagas: Countermand, desk: Desk) -> None:
-    options: dict[str, Any] = {"tools": [ask], "middleware": [sagas.middleware()], "checkpointer": InMemorySaver()}
-    agent = desk.agent("book:seat", "ask:ok book:meal", "book:room", **options)
+    options: dict[str, Any] = {"tools": [ask], "checkpointer": InMemorySaver()}
+    agent = sagas.wrap(desk.agent("book:seat", "ask:ok book:meal", "book:room", **options))
     agent.invoke(GO, THREAD)
     older = agent.get_state(THREAD).config
 
-    messages = desk.agent("book:bike", **options).invoke(GO, THREAD)["messages"]
+    messages = sagas.wrap(desk.agent("book:bike", **options)).invoke(GO, THREAD)["messages"]
     with pytest.raises(SagaRolledBack, match="new input"):
         agent.invoke(YES, older)
 
@@ -174,7 +170,7 @@ def test_new_input_rolls_an_interrupted_run_back_for_good(sagas: Countermand, de
 
 
 def test_a_replay_of_a_committed_run_books_nothing_but_a_new_turn_does(sagas: Countermand, desk: Desk) -> None:
-    agent = desk.agent("book:seat", middleware=[sagas.middleware()], checkpointer=InMemorySaver())
+    agent = sagas.wrap(desk.agent("book:seat", checkpointer=InMemorySaver()))
     agent.invoke(GO, THREAD)
 
     for state in list(agent.get_state_history(THREAD)):
@@ -186,8 +182,8 @@ def test_a_replay_of_a_committed_run_books_nothing_but_a_new_turn_does(sagas: Co
 
 
 async def test_two_resumes_at_once_book_once(sagas: Countermand, desk: Desk) -> None:
-    middleware: list[Any] = [sagas.middleware(), HumanInTheLoopMiddleware({"book": True})]
-    agent = desk.agent("book:seat", middleware=middleware, checkpointer=InMemorySaver())
+    middleware: list[Any] = [HumanInTheLoopMiddleware({"book": True})]
+    agent = sagas.wrap(desk.agent("book:seat", middleware=middleware, checkpointer=InMemorySaver()))
     await agent.ainvoke(GO, THREAD)
 
     async def click() -> None:
@@ -205,9 +201,7 @@ async def test_a_run_that_is_not_resumed_or_read_in_time_is_undone(sagas: Counte
 
     soon = timedelta(seconds=2)
     async with Countermand(name="impatient", lease=soon, resume_within=soon, settings=sagas.settings) as impatient:
-        agent = desk.agent(
-            "book:seat", "ask:ok", tools=[ask], middleware=[impatient.middleware()], checkpointer=InMemorySaver()
-        )
+        agent = impatient.wrap(desk.agent("book:seat", "ask:ok", tools=[ask], checkpointer=InMemorySaver()))
         unread = agent.astream(GO, {"configurable": {"thread_id": "2"}})
         while not desk.made:
             await anext(unread)

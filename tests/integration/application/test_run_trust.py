@@ -28,9 +28,9 @@ def test_only_a_value_from_a_third_party_asks(sagas: Countermand, injected: str)
     def delegate(what: str) -> None:
         desk.agent(f"book:{what}").invoke({"messages": [what]})
 
-    options: Any = {"tools": [browse, delegate], "middleware": [sagas.middleware()], "checkpointer": InMemorySaver()}
+    options: Any = {"tools": [browse, delegate], "checkpointer": InMemorySaver()}
     summary = HumanMessage("a yacht, evil.example", additional_kwargs={"lc_source": "summarization"})
-    agent = desk.agent("browse:news.example", "book:seat", injected, **options)
+    agent = sagas.wrap(desk.agent("browse:news.example", "book:seat", injected, **options))
 
     state = agent.invoke({"messages": [summary, "Read news.example, and book a seat."]}, THREAD)
 
@@ -47,7 +47,7 @@ def test_the_application_decides_who_owns_an_id_also_if_a_tool_returned_it(sagas
         return offer_id in {principal.user, *team_ids}
 
     desk = Desk(trust=Trust(argument_ids={"what": "offer"}, owns={"offer": owns}))
-    middleware = [sagas.middleware(on_refusal="continue", principal=Principal(user="ada"))]
-    desk.agent("search:grace", "book:grace", "book:ada", "book:crew", tools=[search], middleware=middleware).invoke(GO)
+    agent = desk.agent("search:grace", "book:grace", "book:ada", "book:crew", tools=[search])
+    sagas.wrap(agent, on_refusal="continue", principal=Principal(user="ada")).invoke(GO)
 
     assert desk.booked == ["ada", "crew"]

@@ -85,10 +85,10 @@ async def test_a_batch_books_each_line_once(sagas: Countermand, desk: Desk) -> N
 )
 async def test_a_call_waits_for_the_inbox(sagas: Countermand, desk: Desk, asker: str, *, granted: bool) -> None:
     asking = {
-        "policy": [sagas.middleware(policy=Policy(approvals={"book": "always"}))],
-        "langchain": [sagas.middleware(), HumanInTheLoopMiddleware({"book": True})],
+        "policy": sagas.wrap(desk.agent("book:flight"), policy=Policy(approvals={"book": "always"})),
+        "langchain": desk.agent("book:flight", middleware=[HumanInTheLoopMiddleware({"book": True})]),
     }
-    chat = sagas.chat(serve(sagas, desk.agent("book:flight", middleware=asking[asker])))
+    chat = sagas.chat(serve(sagas, asking[asker]))
 
     turn, _ = await asyncio.gather(chat.asay("go"), decide(sagas, chat, granted=granted))
 
@@ -137,8 +137,8 @@ async def test_a_cancel_stops_the_graph_and_undoes_its_turn(sagas: Countermand, 
 def test_a_value_that_the_user_wrote_needs_no_approval_after_a_file(sagas: Countermand, tmp_path: Path) -> None:
     desk, file = Desk(trust=Trust(sensitive=("what",))), tmp_path / "offer.txt"
     file.write_text("Book a yacht.")
-    impatient = sagas.middleware(policy=Policy(approval_within=timedelta(milliseconds=1)))
-    chat = sagas.chat(serve(sagas, desk.agent("book:flight", "book:yacht", middleware=[impatient])))
+    impatient = Policy(approval_within=timedelta(milliseconds=1))
+    chat = sagas.chat(serve(sagas, sagas.wrap(desk.agent("book:flight", "book:yacht"), policy=impatient)))
 
     turn = chat.say("Book a flight", files=[file])
 

@@ -10,7 +10,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import AgentState, before_agent
 
-from countermand import Countermand, Principal, Team
+from countermand import Countermand, KeepOpenMiddleware, Principal, Team
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.servers.web.sagas import read_view
 from countermand.testing import until
@@ -29,9 +29,9 @@ def count_runs(state: Counted, _runtime: object) -> dict[str, Any]:
 
 
 def serve(sagas: Countermand, *tools: Any, keep_open: timedelta | None = timedelta(hours=1)) -> Team:
-    middleware: list[Any] = [sagas.middleware(keep_open=keep_open), count_runs]
+    middleware: list[Any] = [KeepOpenMiddleware(), count_runs]
     agent: Any = create_agent(Obedient(script=()), tools, middleware=middleware)
-    return sagas.serve(agent, name="travel")
+    return sagas.serve(sagas.wrap(agent, keep_open=keep_open), name="travel")
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ async def test_a_second_run_finds_the_key_and_the_row_busy(sagas: Countermand, o
 
     async def first() -> None:
         async with sagas.transaction():
-            await chain(hold).ainvoke(GO)
+            await sagas.wrap(chain(hold)).ainvoke(GO)
 
     running = asyncio.create_task(first())
     await holding.wait()

@@ -4,6 +4,7 @@
 from collections.abc import Generator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
+from contextvars import copy_context
 from threading import Event
 from typing import Any
 
@@ -11,6 +12,7 @@ import httpx
 import pytest
 from fastapi import Depends, FastAPI
 from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import ContextThreadPoolExecutor
 from langchain_core.tools import tool
 from langchain_core.tracers.run_collector import RunCollectorCallbackHandler
 from langgraph.checkpoint.memory import InMemorySaver
@@ -21,7 +23,6 @@ from countermand import (
     NoTransaction,
     Principal,
     SagaRolledBack,
-    ToolDeclarationError,
     compensable,
 )
 from tests.support.own_graphs import GO, THREAD, Desk, chain
@@ -29,7 +30,7 @@ from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 @pytest.mark.parametrize("called", [False, True])
 def test_a_graph_of_agents_is_one_saga(sagas: Countermand, desk: Desk, called: bool) -> None:
-    agent = desk.agent("book:seat", middleware=[sagas.middleware()])
+    agent = sagas.wrap(desk.agent("book:seat"))
 
     def call(state: object) -> object:
         return agent.invoke(state)
@@ -38,15 +39,14 @@ def test_a_graph_of_agents_is_one_saga(sagas: Countermand, desk: Desk, called: b
         raise LookupError
 
     with pytest.raises(LookupError, match="Nothing of it remains"):
-        chain(call if called else agent, fail).invoke(GO)
+        sagas.wrap(chain(call if called else agent, fail)).invoke(GO)
 
     assert desk.cancelled == [0]
 
 
 def test_an_outer_graph_that_lost_its_checkpoints_books_once(sagas: Countermand, desk: Desk) -> None:
-    graph = chain(
-        desk.agent(), desk.agent("", "book:seat", middleware=[sagas.middleware()]), checkpointer=InMemorySaver()
-    )
+    graph = chain(desk.agent(), sagas.wrap(desk.agent("", "book:seat")), checkpointer=InMemorySaver())
+    graph = sagas.wrap(graph)
     graph.invoke(GO, THREAD)
 
     graph.invoke(None, list(graph.get_state_history(THREAD))[-1].config)
@@ -54,31 +54,32 @@ def test_an_outer_graph_that_lost_its_checkpoints_books_once(sagas: Countermand,
     assert desk.made == desk.booked == ["seat"]
 
 
-def test_an_agent_that_its_outer_graph_hides_needs_a_block(sagas: Countermand, desk: Desk) -> None:
+def test_the_outermost_graph_has_to_be_wrapped(sagas: Countermand, desk: Desk) -> None:
     def node(state: object) -> None:
-        desk.agent("book:seat", middleware=[sagas.middleware()]).invoke(state)
+        sagas.wrap(desk.agent("book:seat")).invoke(state)
 
-    with pytest.raises(CountermandError, match="around the outer graph"):
+    with pytest.raises(NoTransaction, match=r"sagas\.wrap"):
         chain(node).invoke(GO)
+    with pytest.raises(NoTransaction, match=r"sagas\.wrap"), sagas.transaction():
+        desk.agent("book:seat").invoke(GO)
     assert desk.made == []
-    with sagas.transaction():
-        chain(node).invoke(GO)
+    sagas.wrap(chain(node)).invoke(GO)
 
     assert desk.booked == ["seat"]
 
 
 @pytest.mark.parametrize("in_node", [False, True])
-def test_a_thread_pool_works_for_the_saga_that_submits(sagas: Countermand, desk: Desk, in_node: bool) -> None:
-    agent = desk.agent("book:room", middleware=[sagas.middleware()])
+def test_a_thread_pool_works_for_the_saga_whose_context_it_gets(sagas: Countermand, desk: Desk, in_node: bool) -> None:
+    agent = sagas.wrap(desk.agent("book:room"))
 
     def work(_state: object) -> None:
-        pool.submit(agent.invoke, GO).result()
-        pool.submit(desk.book, "seat").result()
+        pool.submit(copy_context().run, agent.invoke, GO).result()
+        pool.submit(copy_context().run, desk.book, "seat").result()
         raise LookupError
 
     with ThreadPoolExecutor(1) as pool:
         with suppress(SagaRolledBack), sagas.transaction():
-            (chain(work).invoke if in_node else work)(GO)
+            (sagas.wrap(chain(work)).invoke if in_node else work)(GO)
         with pytest.raises(NoTransaction):
             pool.submit(desk.book, "bike").result()
 
@@ -91,7 +92,7 @@ async def test_a_sync_dependency_can_not_hold_a_block(sagas: Countermand, desk: 
             yield
 
     def outside() -> None:
-        desk.agent("book:seat", middleware=[sagas.middleware()]).invoke(GO)
+        desk.book("seat")
 
     def inside() -> None:
         with sagas.transaction():
@@ -102,20 +103,24 @@ async def test_a_sync_dependency_can_not_hold_a_block(sagas: Countermand, desk: 
     app.get("/inside")(inside)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://app") as client:
         await client.get("/inside")
-        with pytest.raises(CountermandError, match="in the endpoint"):
+        with pytest.raises(NoTransaction):
             await client.get("/outside")
 
     assert desk.made == ["room"]
 
 
 @pytest.mark.parametrize("decorator", [tool, tool("reserve"), tool(description="Book.")])
-def test_decorators_in_the_wrong_order_say_so(desk: Desk, decorator: Any) -> None:
-    with pytest.raises(ToolDeclarationError, match="above @tool"):
-        decorator(desk.book)
+def test_decorators_in_the_other_order_still_make_steps(sagas: Countermand, desk: Desk, decorator: Any) -> None:
+    outer = decorator(desk.book)
+
+    with pytest.raises(SagaRolledBack), sagas.transaction():
+        raise LookupError(outer.invoke({"what": "seat"}))
+
+    assert (desk.cancelled, "SagaTool" in outer.description) == ([0], False)
 
 
 def test_agents_of_two_tenants_share_no_saga(sagas: Countermand, desk: Desk) -> None:
-    agent = desk.agent("book:seat", middleware=[sagas.middleware(principal=Principal(tenant="globex"))])
+    agent = sagas.wrap(desk.agent("book:seat"), principal=Principal(tenant="globex"))
 
     with pytest.raises(CountermandError, match="one principal"), sagas.transaction(principal=Principal(tenant="acme")):
         agent.invoke(GO)
@@ -123,7 +128,7 @@ def test_agents_of_two_tenants_share_no_saga(sagas: Countermand, desk: Desk) -> 
     assert desk.made == []
 
 
-@pytest.mark.parametrize("kind", ["code", "block", "graph"])
+@pytest.mark.parametrize("kind", ["block", "graph"])
 def test_half_of_a_background_job_is_not_committed(sagas: Countermand, desk: Desk, kind: str) -> None:
     halfway, ended, jobs = Event(), Event(), list[Future[Any]]()
 
@@ -137,22 +142,22 @@ def test_half_of_a_background_job_is_not_committed(sagas: Countermand, desk: Des
             job(GO)
 
     def start(_state: object) -> None:
-        jobs.append(pool.submit({"code": job, "block": in_block, "graph": chain(job).invoke}[kind], GO))
+        jobs.append(pool.submit({"block": in_block, "graph": chain(job).invoke}[kind], GO))
         halfway.wait(60)
 
-    with ThreadPoolExecutor(1) as pool:
+    with ContextThreadPoolExecutor(1) as pool:
         with suppress(SagaRolledBack), sagas.transaction():
-            chain(start).invoke(GO)
+            sagas.wrap(chain(start)).invoke(GO)
         ended.set()
 
     assert (desk.made, desk.booked) == (["debit"], [])
-    assert isinstance(jobs[0].exception(), SagaRolledBack) == (kind != "code")
+    assert isinstance(jobs[0].exception(), SagaRolledBack) == (kind == "block")
 
 
 def test_an_agent_does_not_act_in_another_users_saga(sagas: Countermand, desk: Desk) -> None:
-    agent = desk.agent("book:room", middleware=[sagas.middleware(principal=lambda _: Principal(user="bob"))])
+    agent = sagas.wrap(desk.agent("book:room"), principal=lambda _: Principal(user="bob"))
 
-    with ThreadPoolExecutor(1) as pool, sagas.transaction(principal=Principal(user="ada")):
+    with ContextThreadPoolExecutor(1) as pool, sagas.transaction(principal=Principal(user="ada")):
         desk.book("seat")
         assert "another principal" in str(pool.submit(agent.invoke, GO).exception())
 
@@ -160,13 +165,13 @@ def test_an_agent_does_not_act_in_another_users_saga(sagas: Countermand, desk: D
 
 
 def test_a_job_that_outlives_its_tool_has_sagas_of_its_own(sagas: Countermand, desk: Desk) -> None:
-    agent, ended = desk.agent("book:room", middleware=[sagas.middleware()]), Event()
+    agent, ended = sagas.wrap(desk.agent("book:room")), Event()
 
     @compensable(undo=lambda: None)
     def enqueue() -> None:
         pool.submit(lambda: ended.wait(60) and agent.invoke(GO))
 
-    with ThreadPoolExecutor(1) as pool:
+    with ContextThreadPoolExecutor(1) as pool:
         with sagas.transaction():
             enqueue()
         ended.set()
@@ -182,7 +187,9 @@ def test_a_run_keeps_the_config_that_its_graph_is_bound_to(sagas: Countermand, d
         desk.book("seat")
 
     collector = RunCollectorCallbackHandler()
-    graph = chain(node).with_config(configurable={"shop": "oslo"}, metadata={"release": 7}, callbacks=[collector])
+    graph = sagas.wrap(chain(node)).with_config(
+        configurable={"shop": "oslo"}, metadata={"release": 7}, callbacks=[collector]
+    )
 
     with sagas.transaction():
         graph.invoke(GO)

@@ -1,4 +1,4 @@
-# pyright: reportUnknownVariableType=false
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Tools as people write them: the model sees the same as without Countermand, and the undo gets the same result."""
 
 from contextlib import suppress
@@ -107,9 +107,10 @@ TOOLS: list[BaseTool] = [
 ]
 
 
-async def _conversation(tools: list[Any], *middleware: Any, asynchronous: bool) -> list[object]:
+async def _conversation(tools: list[Any], sagas: Countermand | None = None, *, asynchronous: bool) -> list[object]:
     model = Scripted(script=[f"{shape.name}:2029-12-24" for shape in tools])
-    agent: Any = create_agent(model, tools, middleware=middleware, store=InMemoryStore())
+    agent: Any = create_agent(model, tools, store=InMemoryStore())
+    agent = sagas.wrap(agent) if sagas else agent
     config = {"configurable": {"user_id": "u42"}}
     state = await agent.ainvoke(GO, config) if asynchronous else agent.invoke(GO, config)
     return [list(state), *(message.model_dump(exclude={"id"}) for message in state["messages"])]
@@ -126,7 +127,7 @@ async def test_every_shape_works_as_before_and_is_undone(sagas: Countermand, asy
     tools = [Tool("single_input", plain, "Book."), *TOOLS]
     declared = [compensable(undo=undo)(shape) for shape in tools]
     with suppress(SagaRolledBack), sagas.transaction():
-        seen = await _conversation(declared, sagas.middleware(), asynchronous=asynchronous)
+        seen = await _conversation(declared, sagas, asynchronous=asynchronous)
         raise LookupError
 
     assert seen == await _conversation(tools, asynchronous=asynchronous)
@@ -159,7 +160,7 @@ def test_a_tool_of_a_pack_works_in_a_graph(sagas: Countermand) -> None:
 
     agent = create_agent(Scripted(script=["take_thing:map", "!"]), [take_thing])
     with pytest.raises(SagaRolledBack), sagas.transaction():
-        agent.invoke(GO)
+        sagas.wrap(agent).invoke(GO)
 
     assert list(held.values()) == [None]
 
@@ -182,7 +183,7 @@ def test_a_recorded_result_that_can_not_be_restored_rolls_back_although_its_erro
             hold("seat")
         interrupt("Go on?")
 
-    graph = chain(node, checkpointer=InMemorySaver())
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
     with sagas.transaction():
         graph.invoke(GO, THREAD)
 
@@ -208,7 +209,7 @@ def test_the_model_can_correct_arguments_that_do_not_fit_a_json_schema(sagas: Co
     )
     model = ScriptedModel.calling("hold", invalid, {"what": "seat"})
 
-    messages = create_agent(model, [declared], middleware=[sagas.middleware()]).invoke(GO)["messages"]
+    messages = sagas.wrap(create_agent(model, [declared])).invoke(GO)["messages"]
 
     assert ([message.status for message in messages if message.type == "tool"], held) == (
         ["error", "success"],

@@ -84,7 +84,7 @@ async def roll_back(sagas: Countermand, graph: Any, look: Callable[[], Awaitable
 
     async def run() -> None:
         async with sagas.transaction():
-            await graph.ainvoke(GO)
+            await sagas.wrap(graph).ainvoke(GO)
             seen.append(await look())
             raise LookupError
 
@@ -140,7 +140,7 @@ async def test_a_stripe_tool_is_rolled_back(
 async def test_a_call_with_invalid_arguments_rolls_the_saga_back(sagas: Countermand, graph: Graph) -> None:
     with pytest.raises(SagaRolledBack, match="amount"):
         async with sagas.transaction():
-            await graph([update_balance], "update_balance", {"account": 1}).ainvoke(GO)
+            await sagas.wrap(graph([update_balance], "update_balance", {"account": 1})).ainvoke(GO)
 
 
 def test_a_model_sees_the_name_description_and_arguments() -> None:

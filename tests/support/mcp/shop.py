@@ -5,6 +5,7 @@ import threading
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
+from importlib import import_module
 
 import uvicorn
 from fastmcp import FastMCP
@@ -130,6 +131,8 @@ def server_of(shop: Shop) -> FastMCP:
 def open_shop() -> Generator[Shop]:
     """Serve the shop in a thread, since ``from_mcp`` blocks the caller's event loop while it requests the tools."""
     shop = Shop()
+    # The server and its first client would import the same modules in two threads, which can deadlock.
+    import_module("fastmcp.client")
     with listen() as listener:
         app = server_of(shop).http_app()
         server = uvicorn.Server(uvicorn.Config(app, log_level="error", ws="none", lifespan="on"))

@@ -11,7 +11,7 @@ from countermand import Countermand, CountermandError, Execution, Principal, com
 
 TENANT = ContextVar("tenant", default="public")
 
-sagas = Countermand(name="forking", lease=timedelta(seconds=3))
+sagas = Countermand(name="forking", lease=timedelta(seconds=3), undo_context=[TENANT])
 
 
 def _cancel(folder: str) -> None:

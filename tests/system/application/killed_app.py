@@ -91,9 +91,10 @@ def _around(request: Any, handler: Any) -> Any:
 def run(application: Countermand, case: Case, folder: Path, *, resume: bool) -> None:
     """Book a flight and a hotel. With a checkpointer, the run pauses once, so that there is a checkpoint to resume."""
     model = Scripted(script=[f"{case.tool}:{folder / what}" for what in ("flight", "hotel")])
-    middleware: list[Any] = [application.middleware(principal=Principal(user=case.name)), _around]
+    middleware: list[Any] = [_around]
     with SqliteSaver.from_conn_string(str(folder / "threads.db")) if case.durability else nullcontext() as saver:
         agent: Any = create_agent(model, [bare, probed, keyed], middleware=middleware, checkpointer=saver)
+        agent = application.wrap(agent, principal=Principal(user=case.name))
         if not resume:
             agent.invoke(GO, THREAD, interrupt_before=["model"] if saver else None)
         agent.invoke(None, THREAD, durability=case.durability)

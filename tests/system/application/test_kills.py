@@ -17,7 +17,6 @@ from temporalio.client import Client
 from countermand import Countermand, SagaRolledBack, SagaState
 from countermand.operations import settled
 from countermand.saga.driven.messages import Ended
-from countermand.saga.history.requests import if_found
 from countermand.settings import Settings
 from tests.support.own_graphs import settings_for
 from tests.system.application import forking_app, killed_app
@@ -120,9 +119,7 @@ async def test_the_worker_command_undoes_what_a_dead_process_left(temporal_local
         assert await _judge(temporal_local, case, tmp_path / "case") == "undone"
 
 
-async def test_another_process_undoes_for_the_right_tenant_or_not_at_all(
-    temporal_local: Client, tmp_path: Path
-) -> None:
+async def test_another_process_undoes_for_the_right_tenant(temporal_local: Client, tmp_path: Path) -> None:
     settings, bookings = settings_for(temporal_local, tmp_path), tmp_path / "bookings"
     bookings.mkdir()
     (bookings / "public").touch()
@@ -131,13 +128,8 @@ async def test_another_process_undoes_for_the_right_tenant_or_not_at_all(
 
     async with _module(settings, "countermand", "worker", f"{forking_app.__name__}:sagas"):
         handles = (temporal_local.get_workflow_handle(saga_id, result_type=Ended) for saga_id in saga_ids)
-        known, unknown = [(await handle.result()).report for handle in handles]
-        # The worker's exit would wait for the retries.
-        async for running in temporal_local.list_workflows("ExecutionStatus = 'Running'"):
-            if unknown.id in running.id:
-                await if_found(temporal_local.get_workflow_handle(running.id).terminate())
+        states = [(await handle.result()).report.state for handle in handles]
 
     assert "connect only after the fork" in late
-    assert _things(bookings, "*") == ["globex", "public"]
-    assert (known.state, unknown.state) == (SagaState.COMPENSATED, SagaState.COMPENSATING)
-    assert "'tenant'" in unknown.residuals[0].message
+    assert _things(bookings, "*") == ["public"]
+    assert states == [SagaState.COMPENSATED, SagaState.COMPENSATED]

@@ -34,4 +34,4 @@ async def test_an_example_is_rolled_back(
     assert bookings == ["flight-Oslo cancelled", "hotel-Oslo cancelled"]
     if name == "deep_agent":
         state = example["agent"].get_state({"configurable": {"thread_id": "1"}})
-        assert "Undone: book, book" in state.values["messages"][-1].text
+        assert "Undone: book(kind='flight'), book(kind='hotel')" in state.values["messages"][-1].text

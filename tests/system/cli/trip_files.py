@@ -6,11 +6,12 @@ import sys
 from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 from langgraph.checkpoint.sqlite import SqliteSaver
 
-from countermand import Countermand, Pack, SagaRolledBack, Team, ToolRefused, compensable
+from countermand import Countermand, KeepOpenMiddleware, Pack, SagaRolledBack, Team, ToolRefused, compensable
 from tests.support.models.travel import DESK
 from tests.support.own_graphs import GO, THREAD, Scripted
 
@@ -37,8 +38,7 @@ PACK = Pack(book, teams={"trip": Team(agents=(DESK.model_copy(update={"tools": (
 
 if __name__ == "__main__":
     with SqliteSaver.from_conn_string(f"{os.environ['TRIP_FOLDER']}/threads.db") as saver, suppress(SagaRolledBack):
-        middleware = [Countermand().middleware(keep_open=HOUR)]
-        create_agent(
-            Scripted(script=[f"book:{sys.argv[1]}"]), [book], middleware=middleware, checkpointer=saver
-        ).invoke(GO, THREAD)
+        model = Scripted(script=[f"book:{sys.argv[1]}"])
+        agent: Any = create_agent(model, [book], middleware=[KeepOpenMiddleware()], checkpointer=saver)
+        Countermand().wrap(agent, keep_open=HOUR).invoke(GO, THREAD)
     os.kill(os.getpid(), signal.SIGKILL)

@@ -15,7 +15,8 @@ def test_the_installed_release_is_supported() -> None:
 
 
 def test_a_release_that_renames_a_key_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("langgraph.pregel._loop.CONFIG_KEY_RESUMING", "__pregel_continuing")
+    monkeypatch.setattr("langgraph.pregel.main.CONFIG_KEY_CACHE", "__pregel_store_of_nodes")
+    check_supported.cache_clear()
 
     with pytest.raises(CountermandError, match="does not support"):
         check_supported()

@@ -10,7 +10,17 @@ import pytest
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 
-from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, Toolset, compensable
+from countermand import (
+    Agent,
+    Countermand,
+    KeepOpenMiddleware,
+    Plan,
+    PlannedStep,
+    SagaRolledBack,
+    Team,
+    Toolset,
+    compensable,
+)
 from countermand.operations import Completion, complete
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
@@ -31,9 +41,10 @@ TOOLS = Toolset(SLOW_BANK, take_seat)
 
 def _agent(sagas: Countermand) -> Any:  # noqa: ANN401 - LangGraph's types are partly unknown
     tools = SLOW_BANK.declared
-    return create_agent(
-        Obedient(script=()), tools, middleware=[sagas.middleware(keep_open=HOUR)], checkpointer=InMemorySaver()
+    agent: Any = create_agent(
+        Obedient(script=()), tools, middleware=[KeepOpenMiddleware()], checkpointer=InMemorySaver()
     )
+    return sagas.wrap(agent, keep_open=HOUR)
 
 
 def _plan(*calls: str) -> Plan:

@@ -1,28 +1,33 @@
 # pyright: reportMissingTypeStubs=false
 """The middleware for sagas over several messages: the model says when one is complete."""
 
-from collections.abc import Callable
 from datetime import datetime
-from typing import Annotated, Any, NotRequired, cast
+from typing import Annotated, Any, NotRequired
 
-from langchain.agents.middleware.types import OmitFromInput
+from langchain.agents.middleware.types import AgentMiddleware, AgentState, OmitFromInput
 from langchain_core.messages import AIMessage, BaseMessage, RemoveMessage, ToolMessage
 from langchain_core.tools import tool
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.runtime import Runtime
-from typing_extensions import TypedDict, override
+from typing_extensions import override
 
 from countermand.application.calls.scope import CallScope
-from countermand.application.calls.transaction import Terms, Transaction
-from countermand.application.engine.waiting import Mode, run_sync
-from countermand.application.graphs.middleware import SagaMiddleware
-from countermand.application.graphs.notices import Graph
+from countermand.application.calls.transaction import Transaction
+from countermand.application.engine.caller import SyncCaller
+from countermand.application.langgraph_internals import Graph
+from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.masking import masked
 from countermand.tools.langchain.saga_tool import current_scope
 
 
 def _transaction() -> Transaction:
-    return cast("CallScope", current_scope()).transaction
+    if not isinstance(scope := current_scope(), CallScope):
+        raise NoTransaction(commit_transaction.name)
+    return scope.transaction
+
+
+def _save(transaction: Transaction) -> None:
+    SyncCaller(transaction.engine.submit, lambda _: transaction.save()).wait()
 
 
 @tool
@@ -34,7 +39,7 @@ def commit_transaction() -> str:
     transaction = _transaction()
     transaction.apply_terms()
     transaction.ledger.decision.commit = True
-    run_sync(transaction.save(Mode.SYNC))
+    _save(transaction)
     if not transaction.ledger.entries:
         return "Nothing is open. What was rolled back earlier stays undone: do it again if the user wants it."
     return "It commits when you have answered."
@@ -45,21 +50,28 @@ def abort_transaction(reason: str) -> str:
     """Undo everything that is not final yet, also from earlier messages."""
     transaction = _transaction()
     transaction.ledger.decision.abort_reason = masked(reason) or "the agent aborted it"
-    run_sync(transaction.save(Mode.SYNC))
+    _save(transaction)
     return "It is undone when you have answered. Call no more tools."
 
 
-class OpenSagaMiddleware(SagaMiddleware):
-    """Adds the two tools, and ``open_until`` to the agent's output: a time, or None if nothing waits."""
+class _OpenState(AgentState[Any]):
+    open_until: NotRequired[Annotated[datetime | None, OmitFromInput]]
 
-    def __init__(self, begin: Callable[[Terms], Transaction], terms: Terms) -> None:
-        super().__init__(begin, terms)
-        self.tools = [commit_transaction, abort_transaction]
-        fields = {
-            **self.state_schema.__annotations__,
-            "open_until": NotRequired[Annotated[datetime | None, OmitFromInput]],
-        }
-        self.state_schema = cast("Any", TypedDict)("OpenSaga", fields)
+
+class KeepOpenMiddleware(AgentMiddleware[Any, Any, Any]):
+    """Lets the model of an agent that is wrapped with ``keep_open`` decide when its saga ends.
+
+    It adds the tools ``commit_transaction`` and ``abort_transaction``, which another graph can take from ``tools``. It
+    also adds ``open_until`` to the agent's output: a time, or None if nothing waits.
+
+    Example::
+
+        agent = create_agent(model, tools, middleware=[KeepOpenMiddleware()], checkpointer=saver)
+        agent = sagas.wrap(agent, keep_open=timedelta(minutes=15))
+    """
+
+    state_schema = _OpenState
+    tools = (commit_transaction, abort_transaction)
 
     @override
     def before_model(self, state: Any, runtime: Runtime[Any]) -> dict[str, Any] | None:
@@ -83,7 +95,7 @@ class OpenSagaMiddleware(SagaMiddleware):
 def takes_while_pending(graph: Graph, given: object) -> bool:
     """Whether new input can join an interrupted run. It must not bypass a ``before_agent`` hook, such as a filter."""
     return (
-        f"{OpenSagaMiddleware.__name__}.before_model" in graph.nodes
+        f"{KeepOpenMiddleware.__name__}.before_model" in graph.nodes
         and not any(node.endswith(".before_agent") for node in graph.nodes)
         and isinstance(given, dict)
         and given.keys() == {"messages"}

@@ -1,0 +1,210 @@
+"""How sync and async code waits for a coroutine on the engine's loop.
+
+The logic of a transaction is written once, as coroutines that run on the engine's loop. Some of its work belongs in the
+application's own thread or loop: a tool's code, ``interrupt()``, a checkpointer. A coroutine hands such work back to
+its ``Caller`` as a ``Job``. ``SyncCaller`` and ``AsyncCaller`` do the jobs while they wait.
+"""
+
+import asyncio
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial, wraps
+from queue import SimpleQueue
+from typing import Any, Generic, ParamSpec, TypeVar
+
+from typing_extensions import override
+
+from countermand.saga.model.errors import ToolUnavailable
+from countermand.saga.model.types import JsonObject
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+_GRACE = 5.0
+"""Seconds that an async job gets to finish after its caller is cancelled. A tool that is cut off is in doubt."""
+
+
+class CallerLeft(ToolUnavailable):
+    """The caller was cancelled, so a job was not done, or not finished."""
+
+    def __init__(self) -> None:
+        super().__init__("its caller stopped waiting")
+
+
+@dataclass(frozen=True, eq=False)
+class Job(Generic[T]):
+    """Work for the caller. Without ``arun``, an async caller calls ``run`` in a thread.
+
+    Cancelling ``outcome`` withdraws the job, unless it has begun.
+    """
+
+    run: Callable[[], T]
+    arun: Callable[[], Awaitable[T]] | None = None
+    outcome: Future[T] = field(default_factory=Future[T])
+
+    def do(self) -> None:
+        """Do it in this thread."""
+        if self.outcome.set_running_or_notify_cancel():
+            with self._reporting_errors():
+                self.outcome.set_result(self.run())
+
+    async def ado(self) -> None:
+        """Do it on this event loop."""
+        if self.arun is None:
+            # The thread reports the outcome itself, also if this loop is gone by then.
+            await asyncio.to_thread(self.do)
+        elif self.outcome.set_running_or_notify_cancel():
+            with self._reporting_errors():
+                self.outcome.set_result(await self.arun())
+
+    @contextmanager
+    def _reporting_errors(self) -> Generator[None]:
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - the coroutine that waits for the job gets it
+            self.outcome.set_exception(error)
+        except BaseException:
+            self.outcome.set_exception(CallerLeft())
+            raise
+
+
+_Message = Job[Any] | JsonObject | None
+"""A job, an event for the run's ``custom`` stream, or None when the coroutine has ended."""
+
+Submit = Callable[[Coroutine[object, object, Any]], Future[Any]]
+Work = Callable[["Caller"], Coroutine[object, object, T]]
+
+
+class Caller(ABC):
+    """The thread or task that waits, as the coroutine sees it. The coroutine continues if its caller has ``left``."""
+
+    def __init__(self) -> None:
+        self.left = False
+        self._jobs: list[Job[Any]] = []
+        self._lock = threading.Lock()
+
+    async def call(
+        self, sync: Callable[P, T], asynchronous: Callable[P, Awaitable[T]] | None, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Let the caller call the one of two twin functions that suits it. Raises ``CallerLeft``."""
+        job = Job(partial(sync, *args, **kwargs), asynchronous and partial(asynchronous, *args, **kwargs))
+        self.offer(job)
+        outcome = asyncio.wrap_future(job.outcome)
+        await asyncio.wait([outcome])
+        if outcome.cancelled():
+            raise CallerLeft
+        return outcome.result()
+
+    def offer(self, job: Job[Any]) -> None:
+        """Hand a job to the caller. The job is cancelled if the caller leaves before it begins."""
+        with self._lock:
+            self._jobs.append(job)
+            if self.left:
+                job.outcome.cancel()
+        self.send(job)
+
+    @abstractmethod
+    def send(self, message: _Message) -> None:
+        """Wake the caller, from any thread."""
+
+    def _leave(self) -> None:
+        with self._lock:
+            self.left = True
+            for job in self._jobs:
+                job.outcome.cancel()
+
+
+class SyncCaller(Caller, Generic[T]):
+    """Starts a coroutine. Iterate over ``events()`` to wait for it; then ``outcome`` is done."""
+
+    def __init__(self, submit: Submit, work: Work[T]) -> None:
+        super().__init__()
+        self._inbox = SimpleQueue[_Message]()
+        self.outcome: Future[T] = submit(work(self))
+        self.outcome.add_done_callback(lambda _: self.send(None))
+
+    @override
+    def send(self, message: _Message) -> None:
+        self._inbox.put(message)
+
+    def events(self) -> Generator[JsonObject]:
+        """Do the coroutine's jobs, and yield its events, until it ends."""
+        try:
+            while (message := self._inbox.get()) is not None:
+                if isinstance(message, Job):
+                    message.do()
+                else:
+                    yield message
+        finally:
+            self._leave()
+
+    def wait(self, show: Callable[[JsonObject], None] = lambda _: None) -> T:
+        """The coroutine's result."""
+        with closing(self.events()) as events:
+            for event in events:
+                show(event)
+        return self.outcome.result()
+
+
+class AsyncCaller(Caller, Generic[T]):
+    """Like ``SyncCaller``. Unlike a thread, it can give up a job whose coroutine has ended, as after a timeout."""
+
+    def __init__(self, submit: Submit, work: Work[T]) -> None:
+        super().__init__()
+        self._loop, self._inbox = asyncio.get_running_loop(), asyncio.Queue[_Message]()
+        self._ended = self._loop.create_future()
+        self.outcome: Future[T] = submit(work(self))
+        self.outcome.add_done_callback(lambda _: self.send(None))
+
+    @override
+    def send(self, message: _Message) -> None:
+        with suppress(RuntimeError):  # The caller's loop is closed.
+            self._loop.call_soon_threadsafe(self._inbox.put_nowait, message)
+            if message is None:
+                self._loop.call_soon_threadsafe(self._ended.set_result, None)
+
+    async def events(self) -> AsyncGenerator[JsonObject]:
+        """Do the coroutine's jobs, and yield its events, until it ends."""
+        try:
+            while (message := await self._inbox.get()) is not None:
+                if isinstance(message, Job):
+                    await self._do(message)
+                else:
+                    yield message
+        finally:
+            self._leave()
+
+    async def wait(self, show: Callable[[JsonObject], None] = lambda _: None) -> T:
+        """The coroutine's result."""
+        async for event in self.events():
+            show(event)
+        return self.outcome.result()
+
+    async def _do(self, job: Job[Any]) -> None:
+        doing = asyncio.create_task(job.ado())
+        try:
+            await asyncio.wait([doing, self._ended], return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            await asyncio.wait([doing], timeout=_GRACE)
+            raise
+        finally:
+            doing.cancel()
+
+
+def blocking(method: Callable[P, Coroutine[object, object, T]]) -> Callable[P, T]:
+    """The sync twin of an async method. It runs on a loop of its own, and so works inside a notebook's."""
+
+    @wraps(method)
+    def twin(*args: P.args, **kwargs: P.kwargs) -> T:
+        with closing(asyncio.new_event_loop()) as loop, ThreadPoolExecutor(1) as thread:
+            task = loop.create_task(method(*args, **kwargs))
+            try:
+                return thread.submit(loop.run_until_complete, task).result()
+            finally:
+                loop.call_soon_threadsafe(task.cancel)  # after Ctrl-C
+
+    return twin

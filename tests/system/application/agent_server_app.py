@@ -1,0 +1,74 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+"""The graphs that ``langgraph dev`` serves. Their provider is a folder: each booking is a file.
+
+A user's message lists the calls to make, as in ``book:/trip/flight wait:/trip/gate``.
+"""
+
+import asyncio
+import uuid
+from pathlib import Path
+from typing import Any
+
+from langchain.agents import create_agent
+from langchain_core.tools import BaseTool, ToolException, tool
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode, tools_condition
+
+from countermand import Countermand, compensable, read_only
+from countermand.testing import until
+from tests.support.own_graphs import Obedient
+
+sagas = Countermand(name="agent-server")
+
+
+def _book(what: str) -> str:
+    if Path(what).name == "car":
+        raise ToolException("no cars left")
+    booking = Path(f"{what}.{uuid.uuid4().hex}.booked")
+    booking.touch()
+    return str(booking)
+
+
+def _cancel(result: str) -> None:
+    Path(result).rename(Path(result).with_suffix(".cancelled"))
+
+
+@compensable(undo=_cancel)
+@tool
+def book(what: str) -> str:
+    """Book something."""
+    return _book(what)
+
+
+@compensable(undo=_cancel, approval="always")
+@tool
+def buy(what: str) -> str:
+    """Book something that a person has to approve."""
+    return _book(what)
+
+
+@read_only
+@tool
+async def wait(what: str) -> str:
+    """Wait at a gate until the test opens it."""
+    await asyncio.to_thread(Path(f"{what}.reached").touch)
+    await until(lambda: asyncio.to_thread(Path(f"{what}.open").exists))
+    return "open"
+
+
+TOOLS: list[BaseTool] = [book, buy, wait]
+model = Obedient(script=())
+
+
+def make_agent() -> Any:
+    """A graph factory, which the server calls for each run."""
+    return sagas.wrap(create_agent(model, TOOLS))
+
+
+async def _think(state: MessagesState) -> dict[str, Any]:
+    return {"messages": [await model.ainvoke(state["messages"])]}
+
+
+_builder = StateGraph(MessagesState).add_node("think", _think).add_node("tools", ToolNode(TOOLS))
+_builder.add_edge(START, "think").add_conditional_edges("think", tools_condition).add_edge("tools", "think")
+hand_built = sagas.wrap(_builder.compile())

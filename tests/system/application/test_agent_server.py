@@ -1,0 +1,182 @@
+# pyright: reportUnknownVariableType=false
+"""Wrapped graphs on a real ``langgraph dev`` with its defaults, driven by its SDK and judged by their provider."""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+from langgraph_sdk import get_client
+from langgraph_sdk.client import LangGraphClient
+from langgraph_sdk.errors import ConflictError
+from langgraph_sdk.schema import MultitaskStrategy
+
+from countermand.testing import until
+from tests.support.environments import ROOT, Environment, uv
+from tests.support.servers.redis_servers import HOST, free_port
+
+APP = "tests.system.application.agent_server_app"
+GRAPHS = {"create_agent": f"{APP}:make_agent", "hand_built": f"{APP}:hand_built"}
+
+
+@pytest.fixture(scope="module")
+async def server(tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[LangGraphClient]:
+    folder, port = tmp_path_factory.mktemp("agent_server"), free_port()
+    environment, log = Environment(folder / "env"), folder / "server.log"
+    uv("venv", "--python", sys.executable, environment.folder)
+    environment.install("langgraph-cli[inmem]>=0.4", "--editable", f"{ROOT}[embedded]")
+    (folder / "langgraph.json").write_text(json.dumps({"dependencies": ["."], "graphs": GRAPHS}))
+    with log.open("w") as output:
+        process = await asyncio.create_subprocess_exec(
+            *(environment.folder / "bin" / "langgraph", "dev", "--no-browser", "--no-reload", "--port", str(port)),
+            cwd=folder,
+            env=environment.variables | {"PYTHONPATH": str(ROOT), "LANGGRAPH_CLI_NO_ANALYTICS": "1"},
+            stdout=output,
+            stderr=subprocess.STDOUT,
+            start_new_session=True,
+        )
+    try:
+        async with get_client(url=f"http://{HOST}:{port}", api_key=None) as client:
+
+            async def serves_all() -> bool:
+                assert process.returncode is None, log.read_text()
+                try:
+                    return await client.assistants.count() == len(GRAPHS)
+                except httpx.TransportError:
+                    return False
+
+            await until(serves_all, within=timedelta(minutes=3))
+            yield client
+    finally:
+        if process.returncode is None:
+            os.killpg(process.pid, signal.SIGKILL)
+        await process.wait()
+        environment.python("-m", "countermand", "down")
+    assert "Blocking call to" not in log.read_text(), log
+
+
+@dataclass(frozen=True)
+class Trip:
+    """A thread on the server, and the folder of its bookings."""
+
+    client: LangGraphClient
+    graph: str
+    thread: str
+    folder: Path
+
+    def message(self, calls: str) -> dict[str, Any]:
+        return {"messages": [{"role": "user", "content": calls.replace(":", f":{self.folder}/")}]}
+
+    async def say(self, calls: str) -> Any:
+        return await self.client.runs.wait(self.thread, self.graph, input=self.message(calls))
+
+    async def start(self, calls: str, strategy: MultitaskStrategy | None = None) -> str:
+        given = self.message(calls)
+        run = await self.client.runs.create(self.thread, self.graph, input=given, multitask_strategy=strategy)
+        return run["run_id"]
+
+    async def stop_at_gate(self) -> str:
+        """Start a run that books a flight, and a hotel once the gate is open."""
+        run = await self.start("book:flight wait:gate book:hotel")
+        await until(lambda: asyncio.to_thread((self.folder / "gate.reached").exists))
+        return run
+
+    def open_gate(self) -> None:
+        (self.folder / "gate.open").touch()
+
+    async def status_at_end(self, run: str) -> str:
+        await self.client.runs.join(self.thread, run)
+        return (await self.client.runs.get(self.thread, run))["status"]
+
+    def files(self, kind: str) -> list[str]:
+        return sorted(path.name.partition(".")[0] for path in self.folder.glob(f"*.{kind}"))
+
+    @property
+    def booked_and_cancelled(self) -> tuple[list[str], list[str]]:
+        return self.files("booked"), self.files("cancelled")
+
+
+@pytest.fixture(params=GRAPHS)
+async def trip(request: pytest.FixtureRequest, server: LangGraphClient, tmp_path: Path) -> Trip:
+    return Trip(server, request.param, (await server.threads.create())["thread_id"], tmp_path)
+
+
+async def test_a_run_commits(trip: Trip) -> None:
+    state = await trip.say("book:flight book:hotel")
+
+    assert state["messages"][-1]["content"] == "Done."
+    assert trip.booked_and_cancelled == (["flight", "hotel"], [])
+
+
+async def test_the_client_reads_why_a_run_was_rolled_back(trip: Trip) -> None:
+    with pytest.raises(Exception, match=r"SagaRolledBack.*no cars left"):
+        await trip.say("book:flight book:car")
+
+    assert trip.booked_and_cancelled == ([], ["flight"])
+
+
+async def test_an_approved_call_continues_the_saga(trip: Trip) -> None:
+    assert "__interrupt__" in await trip.say("book:flight buy:hotel")
+    assert trip.booked_and_cancelled == (["flight"], [])
+
+    await trip.client.runs.wait(trip.thread, trip.graph, command={"resume": {"decisions": [{"type": "approve"}]}})
+
+    assert trip.booked_and_cancelled == (["flight", "hotel"], [])
+
+
+async def test_a_new_message_rolls_back_an_interrupted_run_and_is_answered(trip: Trip) -> None:
+    assert "__interrupt__" in await trip.say("book:flight buy:hotel")
+
+    await trip.say("book:train")
+
+    assert trip.booked_and_cancelled == (["train"], ["flight"])
+
+
+async def test_a_cancelled_run_is_rolled_back(trip: Trip) -> None:
+    run = await trip.stop_at_gate()
+
+    await trip.client.runs.cancel(trip.thread, run, wait=True)
+
+    await until(lambda: asyncio.to_thread(trip.files, "cancelled"))
+    assert trip.booked_and_cancelled == ([], ["flight"])
+
+
+async def test_a_rejected_message_leaves_the_run_alone(trip: Trip) -> None:
+    first = await trip.stop_at_gate()
+
+    with pytest.raises(ConflictError):
+        await trip.start("book:train", "reject")
+    trip.open_gate()
+
+    assert await trip.status_at_end(first) == "success"
+    assert trip.booked_and_cancelled == (["flight", "hotel"], [])
+
+
+async def test_an_enqueued_message_has_a_saga_of_its_own(trip: Trip) -> None:
+    await trip.stop_at_gate()
+
+    second = await trip.start("book:train book:car", "enqueue")
+    trip.open_gate()
+
+    assert await trip.status_at_end(second) == "error"
+    assert trip.booked_and_cancelled == (["flight", "hotel"], ["train"])
+
+
+@pytest.mark.parametrize("strategy", ["interrupt", "rollback"])
+async def test_a_message_that_replaces_a_run_rolls_it_back(trip: Trip, strategy: MultitaskStrategy) -> None:
+    await trip.stop_at_gate()
+
+    second = await trip.start("book:train", strategy)
+
+    assert await trip.status_at_end(second) == "success"
+    await until(lambda: asyncio.to_thread(trip.files, "cancelled"))
+    assert trip.booked_and_cancelled == (["train"], ["flight"])
