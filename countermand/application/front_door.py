@@ -483,9 +483,9 @@ class Countermand:
         if (engine := self._engine) is not None:
             engine.check_not_forked()
         if engine is None or not engine.running or self not in engine.owners:
-            made_of = (self.task_queue, self.settings, *map(id, (*self._given, *self.interceptors)))
+            key, parts = (self.task_queue, self.settings), (*self._given, *self.interceptors)
             start = partial(Engine, self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
-            engine = self._engine = _engines.acquire(self, made_of, start)
+            engine = self._engine = _engines.acquire(self, key, parts, start)
             self.activities, self.tools, engine.activities.listed = (
                 engine.activities,
                 cast("Pack", engine.tools),

@@ -242,7 +242,7 @@ class Ledger:
 
     def why_unsettled(self, refused: Entry) -> str:
         """A call's refusal, with the declaration by which a later call would have replaced it."""
-        text = refused.refusal or f"{refused.tool} was refused"
+        text = refused.refusal or f"{refused.tool} was interrupted, and the run has ended without it"
         later = [entry for entry in self.effects() if refused.identity in entry.after]
         if not later:
             return text

@@ -234,12 +234,19 @@ class Transaction:
 
     async def showing_undos(self, request: Awaitable[T], caller: Caller, expected: Callable[[], object]) -> T:
         """Wait for a request to the saga. While a rollback is ``expected``, show its undos as they happen."""
-        reply = asyncio.ensure_future(request)
-        while self.shown_undos is not None and not (await asyncio.wait([reply], timeout=_LOOK_FOR_UNDOS))[0]:
-            if expected():
-                with suppress(CountermandError):  # The request reports an outage.
-                    self.show_undos(await self.remote.status(), caller)
-        return await reply
+
+        async def look() -> None:
+            while self.shown_undos is not None:
+                await asyncio.sleep(_LOOK_FOR_UNDOS)
+                if expected():
+                    with suppress(CountermandError):  # The request reports an outage.
+                        self.show_undos(await self.remote.status(), caller)
+
+        looking = asyncio.create_task(look())
+        try:
+            return await request
+        finally:
+            looking.cancel()
 
     def show_undos(self, report: SagaReport, caller: Caller) -> None:
         """Send an event for each undo that is done, once."""

@@ -178,15 +178,17 @@ class Engines:
     """The engines of a process. A script that is run again and again, as by Streamlit, keeps using one of them."""
 
     def __init__(self) -> None:
-        self._running: dict[Engine, tuple[object, ...]] = {}
+        self._running: dict[Engine, tuple[object, Sequence[object]]] = {}
         self._lock = threading.Lock()
 
-    def acquire(self, owner: object, made_of: tuple[object, ...], start: Callable[[], Engine]) -> Engine:
-        """The engine that is ``made_of`` the same name, settings and tools, or else a new one."""
+    def acquire(self, owner: object, key: object, parts: Sequence[object], start: Callable[[], Engine]) -> Engine:
+        """The engine with an equal ``key`` and the very same ``parts``, or else a new one."""
+        key = (key, *map(id, parts))
         with self._lock:
-            self._running = {engine: parts for engine, parts in self._running.items() if engine.running}
-            engine = next((engine for engine, parts in self._running.items() if parts == made_of), None) or start()
-            self._running[engine] = made_of
+            self._running = {engine: made_of for engine, made_of in self._running.items() if engine.running}
+            engine = next((engine for engine, (known, _) in self._running.items() if known == key), None) or start()
+            # The parts are kept, so that no other object gets one of their ids.
+            self._running[engine] = (key, parts)
             engine.owners.add(owner)
             for other in [*self._running]:
                 is_idle = not (other.owners or other.transactions or other.activities.used)

@@ -140,7 +140,7 @@ class TaskWatcher(GraphCallbackHandler):
             case _ if graph := self._graphs.get(run_id):
                 self.output = outputs if graph is self.root else self.output
                 self._read_messages(graph, outputs, graph.step + 1)
-                self._end_graph(graph, None)
+                self._end_graph(graph, execution, None)
             case {"jump_to": "end"} if execution and execution.node.startswith(_LIMITS):
                 execution.graph.cut_short = "the agent reached its limit of calls"
             case {"messages": [AIMessage(id=str(id_), tool_calls=[])]} if (
@@ -154,7 +154,7 @@ class TaskWatcher(GraphCallbackHandler):
     @override
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         if graph := self._graphs.get(run_id):
-            self._end_graph(graph, error)
+            self._end_graph(graph, self._within.get(run_id), error)
         elif (execution := self._within.get(run_id)) and isinstance(error, GraphInterrupt):
             # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
             execution.graph.interrupted = True
@@ -260,8 +260,10 @@ class TaskWatcher(GraphCallbackHandler):
         self._ledger.running_graphs.add((position, name))
         return graph
 
-    def _end_graph(self, graph: GraphRun, error: BaseException | None) -> None:
-        if graph is not self.root:
+    def _end_graph(self, graph: GraphRun, outer: _Execution | None, error: BaseException | None) -> None:
+        if outer is not None:
+            # Unless the outer graph's own model answers afterwards, nobody has seen that the work is unfinished.
+            outer.graph.cut_short = outer.graph.cut_short or graph.cut_short
             self._ledger.running_graphs.discard((graph.parent, graph.name))
             # The interrupt of a graph with its own thread does not pause the graph around it.
             if graph.cut_short or is_failure(error) or (graph.stopped and graph.name.startswith(DETACHED)):

@@ -226,7 +226,8 @@ async def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progres
     remote.start, remote.started = remote.start.model_copy(update={"principal": progress.principal}), True
     transaction.remote = remote
     transaction.ledger.load(progress)
-    await remote.hold()
+    if not transaction.is_finished:  # Otherwise the run was cancelled meanwhile, and the lease runs out.
+        await remote.hold()
     if isinstance(transaction.terms.principal, Principal):
         # The run may commit without another call.
         try:

@@ -169,6 +169,15 @@ async def test_a_run_that_middleware_cuts_short_rolls_back(
     assert desk.cancelled == [0]
 
 
+def test_so_does_one_whose_last_agent_fails_before_any_effect_of_its_own(sagas: Countermand, desk: Desk) -> None:
+    failing = desk.agent("!", "!", "!", middleware=[ModelRetryMiddleware(max_retries=0)])
+
+    with pytest.raises(SagaRolledBack, match="model failed"):
+        sagas.wrap(chain(desk.agent("book:seat"), failing)).invoke(GO)
+
+    assert desk.cancelled == [0]
+
+
 def test_a_fallback_model_completes_the_run(sagas: Countermand, desk: Desk) -> None:
     fallback: Any = ModelFallbackMiddleware(Scripted(script=[""]))
 

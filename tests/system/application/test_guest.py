@@ -7,6 +7,7 @@ from pathlib import Path
 
 from temporalio.client import Client
 
+from tests.support.environments import uv
 from tests.support.own_graphs import settings_for
 
 PROGRAM = """
@@ -48,3 +49,12 @@ def test_it_replaces_no_function_of_another_package_and_exits_quietly(temporal_l
     ran = subprocess.run(command, env=variables, cwd=root, capture_output=True, text=True, check=False)
 
     assert (ran.stdout, "Traceback" in ran.stderr) == ("[0] True []\n", False), ran.stderr
+
+
+def test_gevent_is_refused_before_any_effect(tmp_path: Path) -> None:
+    uv("pip", "install", "--python", sys.executable, "--target", tmp_path, "gevent")
+    program = "import gevent.monkey as m; m.patch_all(); import countermand; countermand.Countermand().transaction()"
+
+    ran = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=False)
+
+    assert "CountermandError: gevent's monkey patching is not supported" in ran.stderr.splitlines()[-1]
