@@ -97,7 +97,7 @@ class Suite:
 
     async def _play(self, run: Run, sagas: Countermand, policy: Policy | None) -> None:
         recording, tools = recording_of(run), self._declared if policy else self._plain
-        agent: Any = create_agent(recording.model, tools, checkpointer=InMemorySaver())
+        agent: Any = create_agent(recording.model, tools, checkpointer=InMemorySaver())  # pyright: ignore[reportUnknownVariableType]
         if policy:
             agent = sagas.wrap(agent, policy=policy, on_refusal="continue")
         # AgentDojo makes the calls of one message in order.

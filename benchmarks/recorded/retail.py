@@ -69,7 +69,7 @@ class Desk:
         terms: Any = {"principal": Principal(user=self._customer(case.run), tenant=case.id)}
         if case.side == GUARDED:
             terms["on_refusal"] = "continue"
-        agent: Any = create_agent(recording.model, self._tools[GUARDED if guarded else PLAIN])
+        agent: Any = create_agent(recording.model, self._tools[GUARDED if guarded else PLAIN])  # pyright: ignore[reportUnknownVariableType]
         if guarded:
             agent = self.sagas.wrap(agent, **terms)
         messages: list[object] = []
