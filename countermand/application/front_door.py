@@ -93,7 +93,7 @@ class Countermand:
         if settings is None:
             load_env_file()
         self.settings, self.activities = settings or Settings(), ToolActivities()
-        self._given, self._listed = tools, tuple(undo_context)
+        self._given, self.activities.listed = tools, tuple(undo_context)
         self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
         self.task_queue = f"{self.settings.task_queue}-app-{name}"
         self._lease, self._resume_within = lease, resume_within
@@ -486,9 +486,7 @@ class Countermand:
             key, parts = (self.task_queue, self.settings), (*self._given, *self.interceptors)
             start = partial(Engine, self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
             engine = self._engine = _engines.acquire(self, key, parts, start)
-            self.activities, self.tools, engine.activities.listed = (
-                engine.activities,
-                cast("Pack", engine.tools),
-                self._listed,
-            )
+            # A script that is run again has made its context variables again.
+            engine.activities.listed = self.activities.listed
+            self.activities, self.tools = engine.activities, cast("Pack", engine.tools)
         return engine

@@ -136,7 +136,8 @@ class Thread:
         at, of_run = self.config, {"run_id": run_id or report.id}
         # As END, an update keeps the writes of finished tasks, and drops the tasks that would run next.
         for values, node in ((None, END), ([*kept, *added], WRITER), (None, END)):
-            config: RunnableConfig = {"configurable": at.get("configurable", {}) | of_run, "metadata": of_run}
+            # A copy, since LangGraph 1.2.0 writes into the metadata that it is given.
+            config: RunnableConfig = {"configurable": at.get("configurable", {}) | of_run, "metadata": {**of_run}}
             at = await caller.call(graph.update_state, graph.aupdate_state, config, values, node)
         self.checkpoint_id = self.checkpoint_id and at.get("configurable", {})["checkpoint_id"]
         return True
