@@ -19,6 +19,7 @@ from temporalio.client import Client
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcm
 from countermand.saga.audit.database import LogTables, open_database, writing
+from countermand.saga.audit.keys import Keyring
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.reports import SagaState
@@ -68,11 +69,11 @@ async def client_with(total: int, temporal: Client, file: Path) -> Client:
     client = Client(
         temporal.service_client,
         data_converter=data_converter(AesGcm([os.urandom(32)])),
-        interceptors=[Records(lambda: engine, timedelta(days=180))],
+        interceptors=[Records(lambda: engine, Keyring, timedelta(days=180))],
     )
     with writing(engine) as connection:
         for number in range(total):
-            write(await prepare(client, order(number, total)), connection)
+            write(await prepare(client, order(number, total)), connection, number)
     return client
 
 

@@ -256,6 +256,10 @@ class Settings(BaseSettings):
         default=None,
         description="A folder that all processes share: payloads over 256 KiB are kept there, not in Temporal.",
     )
+    accept_plain_payloads: bool = Field(
+        default=False,
+        description="Read unencrypted payloads despite a payload key, while those from before the key are needed.",
+    )
     temporal_program: Annotated[Path, AfterValidator(_absolute)] | None = Field(
         default=None, description="The path of the `temporal` program that runs the embedded Temporal server."
     )

@@ -13,6 +13,7 @@ from langchain_core.messages import AIMessage, AnyMessage, BaseMessage, HumanMes
 from pydantic import BaseModel, PlainSerializer, TypeAdapter
 
 from countermand.saga.model.ijson import map_texts
+from countermand.saga.model.masking import masked
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import EXACT_VALUE
 
@@ -20,6 +21,9 @@ MessageT = TypeVar("MessageT", bound=BaseMessage)
 
 
 def _without_defaults(message: AnyMessage) -> JsonObject:
+    if isinstance(message, ToolMessage) and message.status == "error":
+        # In a user's graph, it has the tool's own words.
+        message = message.model_copy(update={"content": masked(message.text)})
     # LangChain gives messages random ids, which would differ in a replay.
     return {"type": message.type, **message.model_dump(mode="json", exclude={"id"}, exclude_defaults=True)}
 

@@ -10,6 +10,7 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from pathlib import Path
 
+from countermand._private_files import make_private_folder
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.saga.model.scope import bound
 
@@ -37,7 +38,7 @@ def grant_model(name: str, state_folder: Path) -> None:
     """Allow this user's workers to use the files of exactly this model."""
     if uses_file(name):
         grant = _grant(name, state_folder)
-        grant.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        make_private_folder(grant.parent)
         grant.touch(mode=0o600)
 
 

@@ -124,8 +124,8 @@ class GraphTurn(ApplicationSaga):
                 retry_policy=RetryPolicy(maximum_attempts=1),
                 cancellation_type=workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED,
             )
-        except ActivityError as error:
-            self._gone = f"the process that ran the graph failed: {error.cause or error}"
+        except ActivityError:
+            self._gone = "the process that ran the graph failed"
             return
         self._guard.seen = self._guard.seen.merged(self._graph_answer.seen)
         if self._graph_answer.state is not None:

@@ -159,7 +159,7 @@ class MessageCalls:
                     with self.guard.recording_refusal(call["name"], call["args"], as_caller(self.agent)):
                         await self.guard.commit()
         except ToolError as error:
-            return refusal_message(call, str(error))
+            return refusal_message(call, error.for_model(call["name"]))
         return result_message(call, self.guard.report())
 
 

@@ -157,7 +157,7 @@ async def _answered(call: HostCall, result: Awaitable[JsonValue]) -> AnsweredCal
     try:
         return AnsweredCall(call=call, result=await result)
     except (ToolRefused, ToolUnavailable) as error:
-        return AnsweredCall(call=call, refusal=str(error))
+        return AnsweredCall(call=call, refusal=error.for_model(call.tool))
 
 
 def _as_planned(planned: JsonValue, actual: JsonValue) -> bool:

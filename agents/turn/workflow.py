@@ -184,8 +184,9 @@ async def result_of_turn(saga_id: str) -> TurnResult | None:
 
 def describe_rollback(report: SagaReport) -> str:
     """What happened, for the user; not written by the model, which may be what failed."""
-    cause = as_one_line(report.cause.message).rstrip(".") if report.cause else "the task was not completed"
-    left = "; ".join(residual.message for residual in report.residuals)
+    why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
+    cause = as_one_line(why).rstrip(".")
+    left = "; ".join(residual.for_customer().message for residual in report.residuals)
     if report.state is SagaState.COMPENSATING:
         return f"Rolling back: {cause}. Still under way: {left}."
     if report.state is SagaState.NEEDS_ATTENTION:

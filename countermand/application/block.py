@@ -116,6 +116,4 @@ def _conclude(finished: Finished, error: BaseException | None) -> None:
         and isinstance(error, Exception | None)
         and not isinstance(error, SagaRolledBack)
     ):
-        rolled_back = SagaRolledBack(finished.report)
-        rolled_back.add_note(f"Saga {finished.report.id}: {finished.notice}")
-        raise rolled_back from error or finished.failure
+        raise finished.note_on(SagaRolledBack(finished.report)) from error or finished.failure

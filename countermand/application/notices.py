@@ -24,15 +24,15 @@ def describe_call(tool: str, args: JsonObject) -> str:
 
 
 async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False) -> str:
-    """The outcome of a saga that did not commit. A report has no arguments, so they are read from the history."""
+    """The outcome of a saga that did not commit, for a customer. Its calls' arguments are read from the history."""
     calls = {step.no: step.tool for step in report.steps}
     if report.residuals or any(step.compensation is Compensation.DONE for step in report.steps):
         with suppress(TemporalError, CountermandError):  # The names alone still tell the truth.
             steps = await all_steps(await engine.client(), report.id)
             calls |= {step.call.step_no: describe_call(step.tool, step.args) for step in steps}
     undone = ", ".join(calls[step.no] for step in report.steps if step.compensation is Compensation.DONE)
-    residuals = (f"{calls.get(residual.step_no, residual.tool)}: {residual.message}" for residual in report.residuals)
-    left = "; ".join(residuals) or "its effects"
+    residuals = [residual.for_customer() for residual in report.residuals]
+    left = "; ".join(f"{calls.get(each.step_no, each.tool)}: {each.message}" for each in residuals) or "its effects"
     ending = {
         SagaState.COMPENSATED: "Nothing of it remains in effect.",
         SagaState.PARTLY_COMPENSATED: f"Not undone: {left}.",
@@ -40,8 +40,9 @@ async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False
     }
     which = "An earlier" if earlier or (report.cause and report.cause.kind is CauseKind.REVOKED) else "This"
     ended = "stopped" if report.state is SagaState.NEEDS_ATTENTION and not undone else "rolled back"
+    why = report.cause.for_customer(report.id).message if report.cause else report.state
     sentences = (
-        f"{which} transaction was {ended} ({report.cause.message if report.cause else report.state}).",
+        f"{which} transaction was {ended} ({why}).",
         undone and f"Undone: {undone}.",
         ending.get(report.state, f"Not undone, and left to a person: {left}."),
     )

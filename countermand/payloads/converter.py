@@ -3,7 +3,7 @@
 import dataclasses
 
 from google.protobuf.message import Message
-from temporalio.api.common.v1 import Payload
+from temporalio.api.common.v1 import Header, Payload, SearchAttributes
 from temporalio.common import RawValue
 from temporalio.contrib.pydantic import PydanticJSONPlainPayloadConverter
 from temporalio.converter import CompositePayloadConverter, DataConverter, DefaultFailureConverter
@@ -13,10 +13,12 @@ from countermand.payloads.encryption import EncryptingCodec, UnencryptedPayloadC
 from countermand.payloads.failure_masking import EncodingFailureConverter, MaskingFailureConverter
 
 
-def data_converter(cipher: Cipher | None, given: DataConverter | None = None) -> DataConverter:
+def data_converter(
+    cipher: Cipher | None, given: DataConverter | None = None, *, accept_plain: bool = False
+) -> DataConverter:
     """The client's converter with pydantic payloads and masked failures. An existing payload codec is kept.
 
-    With a cipher, failures are encrypted like payloads.
+    With a cipher, failures are encrypted like payloads, and plain payloads are refused unless ``accept_plain``.
     """
     converter = given or DataConverter()
     if not _carries_models(converter):
@@ -26,7 +28,9 @@ def data_converter(cipher: Cipher | None, given: DataConverter | None = None) ->
     if converter.payload_codec is not None or cipher is None:
         return converter
     return dataclasses.replace(
-        converter, failure_converter_class=EncodingFailureConverter, payload_codec=EncryptingCodec(cipher)
+        converter,
+        failure_converter_class=EncodingFailureConverter,
+        payload_codec=EncryptingCodec(cipher, accept_plain=accept_plain),
     )
 
 
@@ -39,6 +43,9 @@ def _carries_models(converter: DataConverter) -> bool:
 
 async def decode_payloads(message: Message, converter: DataConverter) -> None:
     """Decrypt, in place, all payloads in a message of Temporal's API, and fetch those that are stored elsewhere."""
+    if isinstance(message, SearchAttributes | Header):
+        # No codec applies to them.
+        return
     for field, value in message.ListFields():
         if field.message_type is None:
             continue

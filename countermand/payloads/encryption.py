@@ -5,13 +5,20 @@ import hashlib
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import NoReturn
+from typing import NoReturn, Self
 
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from temporalio.api.common.v1 import Payload
 from temporalio.contrib.pydantic import PydanticPayloadConverter
-from temporalio.converter import CompositePayloadConverter, EncodingPayloadConverter, PayloadCodec
+from temporalio.converter import (
+    CompositePayloadConverter,
+    EncodingPayloadConverter,
+    PayloadCodec,
+    SerializationContext,
+    WithSerializationContext,
+    WorkflowSerializationContext,
+)
 from typing_extensions import override
 
 from countermand.cache.encoding import Cipher
@@ -23,6 +30,8 @@ KEY_FILE = "payload.key"
 _ENCODING = b"binary/encrypted"
 _KEY_ID = "encryption-key-id"
 """The payload's metadata, named as in Temporal's samples."""
+
+_REFUSED = b"binary/refused"
 
 _KEY_BYTES = 32
 _NONCE_BYTES = 12
@@ -59,11 +68,23 @@ class AesGcm:
         raise EncryptionError(f"the stored data was encrypted with a different key: add that key to {KEY_VARIABLE}")
 
 
-class EncryptingCodec(PayloadCodec):
-    """Encrypts whole payloads; reads those that were stored unencrypted unchanged."""
+class EncryptingCodec(PayloadCodec, WithSerializationContext):
+    """Encrypts whole payloads, and refuses those that no holder of the key has written.
 
-    def __init__(self, cipher: Cipher) -> None:
-        self._cipher = cipher
+    Args:
+        cipher: The keys.
+        accept_plain: Read unencrypted payloads too, from before the key was set. Anyone can write those.
+        in_workflow: Leave it to the payload converter to raise the error. A codec's error fails the workflow's task, so
+            one forged signal would stop a saga forever. A converter's error only drops a signal or rejects an update.
+    """
+
+    def __init__(self, cipher: Cipher, *, accept_plain: bool = False, in_workflow: bool = False) -> None:
+        self._cipher, self._accept_plain, self._in_workflow = cipher, accept_plain, in_workflow
+
+    @override
+    def with_context(self, context: SerializationContext) -> Self:
+        in_workflow = isinstance(context, WorkflowSerializationContext)
+        return type(self)(self._cipher, accept_plain=self._accept_plain, in_workflow=in_workflow)
 
     @override
     async def encode(self, payloads: Sequence[Payload]) -> list[Payload]:
@@ -76,41 +97,59 @@ class EncryptingCodec(PayloadCodec):
 
     @override
     async def decode(self, payloads: Sequence[Payload]) -> list[Payload]:
-        return [
-            self._decrypted(payload) if payload.metadata.get("encoding") == _ENCODING else payload
-            for payload in payloads
-        ]
+        decoded: list[Payload] = []
+        for payload in payloads:
+            try:
+                decoded.append(self._decrypted(payload))
+            except EncryptionError as error:
+                if not self._in_workflow:
+                    raise
+                decoded.append(Payload(metadata={"encoding": _REFUSED}, data=str(error).encode()))
+        return decoded
 
     def _decrypted(self, payload: Payload) -> Payload:
+        if payload.metadata.get("encoding") != _ENCODING:
+            if self._accept_plain:
+                return payload
+            raise EncryptionError(
+                f"a payload is not encrypted, so it is refused: give its sender the key ({KEY_VARIABLE}), or, if it is "
+                "from before the key was set, set COUNTERMAND_ACCEPT_PLAIN_PAYLOADS=true until its workflow has expired"
+            )
         try:
             return Payload.FromString(self._cipher.decrypt(payload.data))
-        except EncryptionError as error:
+        except Exception as error:
+            # A custom cipher may raise anything.
             raise EncryptionError(f"{error} (key {key_id_of(payload) or 'without an id'})") from error
 
 
 def key_id_of(payload: Payload) -> str:
     """The id of the key that encrypted a payload; empty if it is not encrypted, or by a custom cipher."""
-    return payload.metadata.get(_KEY_ID, b"").decode()
+    return payload.metadata.get(_KEY_ID, b"").decode(errors="replace")
 
 
 class UnencryptedPayloadConverter(PydanticPayloadConverter):
-    """Converts pydantic models, and reports payloads that are encrypted.
+    """Converts pydantic models, and reports payloads that are encrypted or were refused.
 
     A codec could report them too, but the SDK's workers handle each payload much slower if there is any codec.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        CompositePayloadConverter.__init__(self, *self.converters.values(), _Encrypted())
+        CompositePayloadConverter.__init__(
+            self, *self.converters.values(), _Unreadable(_ENCODING), _Unreadable(_REFUSED)
+        )
 
 
-class _Encrypted(EncodingPayloadConverter):
-    """The converter of encrypted payloads for a process without a key."""
+class _Unreadable(EncodingPayloadConverter):
+    """The converter of payloads that the codec has refused, and of encrypted ones in a process without a key."""
+
+    def __init__(self, encoding: bytes) -> None:
+        self._encoding = encoding
 
     @property
     @override
     def encoding(self) -> str:
-        return _ENCODING.decode()
+        return self._encoding.decode()
 
     @override
     def to_payload(self, value: object) -> Payload | None:
@@ -118,13 +157,21 @@ class _Encrypted(EncodingPayloadConverter):
 
     @override
     def from_payload(self, payload: Payload, type_hint: type | None = None) -> NoReturn:
+        if self._encoding == _REFUSED:
+            raise EncryptionError(payload.data.decode(errors="replace"))
         raise EncryptionError(f"the stored data is encrypted: set {KEY_VARIABLE} to the key that the workers use")
+
+
+def new_key() -> str:
+    """A random key, as ``load_cipher`` reads it."""
+    return base64.b64encode(os.urandom(_KEY_BYTES)).decode()
 
 
 def load_cipher(folder: Path, environment: Mapping[str, str] = os.environ) -> AesGcm | None:
     """The cipher with the keys from ``COUNTERMAND_PAYLOAD_KEY``, or else from the folder's ``payload.key``.
 
     A key is 32 bytes in base64. Several keys are separated by white space, the newest first. None: there is no key.
+    Embedded servers create the file at their first start, so call this after ``use_servers``.
 
     Raises:
         EncryptionError: A key is malformed.

@@ -7,7 +7,8 @@ from temporalio.api.failure.v1 import Failure
 from temporalio.converter import DefaultFailureConverter, PayloadConverter
 from typing_extensions import override
 
-from countermand.saga.model.masking import masked
+from countermand.saga.model.activity_inputs import REFUSED
+from countermand.saga.model.masking import masked_for_log, masked_refusal
 from countermand.saga.model.sizes import truncated
 
 _MESSAGE_BYTES, _STACK_BYTES = 4_000, 8_000
@@ -17,13 +18,15 @@ _READ = 100_000
 
 
 class MaskingFailureConverter(DefaultFailureConverter):
-    """Masks card numbers and API keys in messages and stack traces, including those of causes, and truncates them."""
+    """Masks secrets in messages and stack traces, including those of causes, and truncates them."""
 
     @override
     def to_failure(self, exception: BaseException, payload_converter: PayloadConverter, failure: Failure) -> None:
         super().to_failure(exception, payload_converter, failure)
-        failure.message = truncated(masked(failure.message[:_READ]), _MESSAGE_BYTES)
-        failure.stack_trace = truncated(masked(failure.stack_trace[:_READ]), _STACK_BYTES)
+        # A refusal is meant for the user, and may name their address.
+        mask = masked_refusal if failure.application_failure_info.type == REFUSED else masked_for_log
+        failure.message = truncated(mask(failure.message[:_READ]), _MESSAGE_BYTES)
+        failure.stack_trace = truncated(masked_for_log(failure.stack_trace[:_READ]), _STACK_BYTES)
         if failure.cause.ByteSize() > _CAUSES_BYTES:
             failure.ClearField("cause")
         if failure.application_failure_info.details.ByteSize() > _DETAILS_BYTES:

@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import os
+import re
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
@@ -17,6 +18,7 @@ from temporalio.converter import (
 )
 from typing_extensions import override
 
+from countermand._private_files import make_private_folder
 from countermand.saga.model.errors import CountermandError
 
 _DIGEST = "sha256"
@@ -52,7 +54,7 @@ class PayloadFolder(StorageDriver):
 
     def _write(self, content: bytes) -> StorageDriverClaim:
         digest = hashlib.sha256(content).hexdigest()
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_private_folder(self._folder)
         # Renamed once it is complete, since another process may read it at any time.
         new = self._folder / f".{uuid.uuid4().hex}"
         with os.fdopen(os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
@@ -63,6 +65,8 @@ class PayloadFolder(StorageDriver):
         return StorageDriverClaim({_DIGEST: digest})
 
     def _read(self, digest: str) -> Payload:
+        if not re.fullmatch(r"[0-9a-f]{64}", digest):
+            raise PayloadMissing("a history refers to a payload's file by an invalid name: it was forged")
         path = self._folder / digest
         try:
             content = path.read_bytes()

@@ -1,10 +1,13 @@
 """The audit log of the settings."""
 
+from contextlib import suppress
 from datetime import timedelta
 from functools import cache, partial
 from pathlib import Path
 
 from countermand.saga.audit.database import LogTables, open_database
+from countermand.saga.audit.errors import AuditError
+from countermand.saga.audit.keys import KEYRING_FILE, Keyring, load_signer, trusted_keys
 from countermand.saga.audit.log import LOG_FILE, SALTS_FILE, AuditLog
 from countermand.saga.records.store import Records
 from countermand.settings import Settings
@@ -31,8 +34,17 @@ def open_records(settings: Settings) -> Records:
     engine = cache(partial(open_database, place, LogTables, create=False))
     return Records(
         lambda: engine() if settings.audit_database or Path(place).exists() else None,
+        partial(_trusted_keys, settings.state_folder),
         timedelta(days=settings.record_days),
     )
+
+
+def _trusted_keys(folder: Path) -> Keyring:
+    signer = None
+    # Only workers need the signing key.
+    with suppress(AuditError):
+        signer = load_signer(folder)
+    return trusted_keys(folder / KEYRING_FILE, signer)
 
 
 def log_location(settings: Settings) -> str | Path:

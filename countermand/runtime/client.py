@@ -53,8 +53,7 @@ async def connect(
     """
     settings = settings or Settings()
     profile: ClientConnectConfig = {} if endpoints.embedded else load_profile(settings)
-    # A plugin adds the rest itself.
-    converter = _with_storage(settings) if plugin else configured_converter(settings)
+    converter = await asyncio.to_thread(configured_converter, settings)
     plugins = [*([plugin] if plugin else []), *tracing_plugins()]
     if tools is not None:
         from countermand.runtime.audit_log import open_records  # noqa: PLC0415 - other clients start faster without SQL
@@ -74,11 +73,8 @@ async def connect(
 
 def configured_converter(settings: Settings) -> DataConverter:
     """The data converter that reads and writes histories as these settings say. Raises ``EncryptionError``."""
-    return data_converter(load_cipher(settings.state_folder), _with_storage(settings))
-
-
-def _with_storage(settings: Settings) -> DataConverter:
-    return DataConverter(external_storage=storage_in(settings.payload_folder))
+    storing = DataConverter(external_storage=storage_in(settings.payload_folder))
+    return data_converter(load_cipher(settings.state_folder), storing, accept_plain=settings.accept_plain_payloads)
 
 
 def load_profile(settings: Settings) -> ClientConnectConfig:

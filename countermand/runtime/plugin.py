@@ -101,7 +101,7 @@ class CountermandPlugin(SimplePlugin):
         notifiers = [Notifier(notify)] if notify else []
         self._watch = BlockedLoopWatch()
         tracers = [LangSmithTurns()] if tracing_is_enabled() else []
-        records = [Records(lambda: audit.engine, audit.record_retention)] if audit else []
+        records = [Records(lambda: audit.engine, audit.trusted_keys, audit.record_retention)] if audit else []
         super().__init__(
             "countermand.CountermandPlugin",
             data_converter=partial(data_converter, cipher),

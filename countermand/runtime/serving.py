@@ -43,10 +43,10 @@ async def serving(
     patience: float = 0.0,
 ) -> AsyncGenerator[Client]:
     """Serve tools, and further ``activities``, while the body runs. See ``connect`` and ``run_workers``."""
-    # Files are used in threads: ``langgraph dev`` refuses blocking calls on every loop of its process.
-    cipher = await asyncio.to_thread(load_cipher, settings.state_folder)
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
+        # Files are used in threads: ``langgraph dev`` refuses blocking calls on every loop of its process.
+        cipher = await asyncio.to_thread(load_cipher, settings.state_folder)
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
         audit = await asyncio.to_thread(open_audit_log, settings)
         stack.push_async_callback(asyncio.to_thread, audit.close)

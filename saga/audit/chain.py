@@ -51,6 +51,13 @@ class Signed(Frozen):
         return rfc8785.dumps(self.model_dump(mode="json", exclude={"signature"}))
 
 
+class RecordSeal(Frozen):
+    """Binds a closing in a saga's record to the receipt that was written with it; see ``record_checks``."""
+
+    execution: str
+    digest: str
+
+
 class Receipt(Signed):
     """Signed proof of a saga's entries. ``n`` counts a saga's receipts from 1; later ones are amendments.
 
@@ -64,6 +71,7 @@ class Receipt(Signed):
     previous: str | None = Field(description="The hash of the saga's previous receipt.")
     digests: tuple[str, ...]
     head: str
+    record: RecordSeal | None = Field(default=None, exclude_if=lambda seal: seal is None)
 
 
 class TreeHead(Signed):
@@ -103,12 +111,26 @@ def chain_head(saga_id: str, n: int, previous: str | None, digests: Iterable[str
 
 
 def sign_receipt(
-    saga_id: str, n: int, previous: str | None, digests: Sequence[str], *, time: AwareDatetime, signer: Signer
+    saga_id: str,
+    n: int,
+    previous: str | None,
+    digests: Sequence[str],
+    *,
+    time: AwareDatetime,
+    signer: Signer,
+    record: RecordSeal | None = None,
 ) -> Receipt:
     """Sign a receipt for the records with these digests."""
     head = chain_head(saga_id, n, previous, digests)
     unsigned = Receipt(
-        saga=saga_id, n=n, previous=previous, digests=tuple(digests), head=head, time=time, key=signer.key_id
+        saga=saga_id,
+        n=n,
+        previous=previous,
+        digests=tuple(digests),
+        head=head,
+        record=record,
+        time=time,
+        key=signer.key_id,
     )
     return unsigned.model_copy(update={"signature": _signature(unsigned, signer)})
 

@@ -27,6 +27,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from countermand._extras import install_command
+from countermand._private_files import make_private_folder
 from countermand.saga.audit.errors import AuditError
 
 _WRITE = "countermand_write"
@@ -111,13 +112,18 @@ class RecordRow(LogTables):
 
 
 class ClosingRow(LogTables):
-    """How one workflow left a saga: a ``SagaLine`` and a ``ClosedSaga``, each encrypted like a payload."""
+    """How one workflow left a saga: a ``SagaLine`` and a ``ClosedSaga``, each encrypted like a payload.
+
+    The receipt at ``leaf`` signs it. Its ``nonce`` is erased with it, so the signed digest then says nothing about it.
+    """
 
     __tablename__ = "saga_closings"
 
-    id: Mapped[int] = mapped_column(_SERIAL, primary_key=True)
+    leaf: Mapped[int] = mapped_column(BigInteger, primary_key=True, autoincrement=False)
     record: Mapped[int] = mapped_column(BigInteger, index=True)
     decided: Mapped[int] = mapped_column(BigInteger)
+    state: Mapped[str] = mapped_column(String(32))
+    nonce: Mapped[bytes] = mapped_column(LargeBinary)
     line: Mapped[bytes] = mapped_column(LargeBinary)
     body: Mapped[bytes] = mapped_column(LargeBinary)
 
@@ -229,7 +235,7 @@ def _prepare_file(path: Path, *, create: bool) -> None:
         return
     if not create:
         raise AuditError(f"{path} does not exist: give the path of the audit database, or run a saga first")
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_private_folder(path.parent)
     # Switch to WAL before the file has its final name: two workers switching one file don't wait, one fails.
     with tempfile.TemporaryDirectory(dir=path.parent) as folder:
         fresh = Path(folder) / path.name

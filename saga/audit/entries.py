@@ -51,9 +51,13 @@ makes it ``salted``, which is what the log stores: a plain digest of a phone num
 
 Actor = Annotated[
     str,
-    StringConstraints(pattern=r"^((agent|operator):[A-Za-z0-9._-]{1,64}|user|waiver|executor|guard|janitor)$"),
+    StringConstraints(pattern=r"^((agent|customer|operator):[A-Za-z0-9._-]{1,64}|user|waiver|executor|guard|janitor)$"),
 ]
-"""Who acted. An operator is an account name, never an e-mail address. ``waiver``: code waived an approval."""
+"""Who acted. A person is named by their account, never by an e-mail address.
+
+``customer``: the one on whose behalf the saga runs; ``user``: the same, without an account. ``waiver``: code waived an
+approval.
+"""
 
 Ruling = Literal["allowed", "refused", "needs_approval"]
 

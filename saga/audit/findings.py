@@ -24,6 +24,7 @@ class FindingKind(StrEnum):
     CUT_OFF = "cut_off"
     ROLLED_BACK = "rolled_back"
     FORK = "fork"
+    RECORD_EDITED = "record_edited"
     ABSENT_FROM_LOG = "absent_from_log"
     STATE_DIFFERS = "state_differs"
 

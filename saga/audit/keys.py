@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from pydantic import Field, ValidationError
 
+from countermand._private_files import make_private_folder
 from countermand.saga.audit.chain import Signer
 from countermand.saga.audit.errors import AuditError
 from countermand.saga.model.types import Frozen
@@ -127,7 +128,7 @@ def create_development_key(folder: Path, size: int = 0) -> LocalSigner:
     """
     private = Ed25519PrivateKey.generate()
     path = folder / KEY_FILE
-    folder.mkdir(parents=True, exist_ok=True)
+    make_private_folder(folder)
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError as error:
@@ -146,6 +147,14 @@ def trust(path: Path, signer: Signer, size: int) -> Keyring:
     fresh.write_text(keyring.model_dump_json(indent=2) + "\n")
     fresh.replace(path)
     return keyring
+
+
+def trusted_keys(path: Path | None, signer: Signer | None) -> Keyring:
+    """The keyring at ``path``, if there is one, and the key with which this process signs, if it has one."""
+    keyring = read_keyring(path) if path and path.exists() else Keyring()
+    if signer is None or keyring.find(signer.key_id):
+        return keyring
+    return Keyring(keys=(*keyring.keys, *Keyring().rotated_to(signer, 0).keys))
 
 
 def read_keyring(path: Path) -> Keyring:

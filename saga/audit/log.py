@@ -9,6 +9,7 @@ from sqlalchemy import Connection, insert, select
 
 from countermand.saga.audit.chain import (
     Receipt,
+    RecordSeal,
     TreeHead,
     canonical_json,
     content_hash,
@@ -20,7 +21,7 @@ from countermand.saga.audit.chain import (
 from countermand.saga.audit.database import EntryRow, HeadRow, LogTables, NodeRow, ReceiptRow, open_database, writing
 from countermand.saga.audit.entries import Entry, SagaEntries
 from countermand.saga.audit.heads import publish_head, show_to_witness
-from countermand.saga.audit.keys import Signer, load_signer
+from countermand.saga.audit.keys import KEYRING_FILE, Keyring, Signer, load_signer, trusted_keys
 from countermand.saga.audit.merkle import completed_by, leaf_hash, nodes_of, range_hash
 from countermand.saga.audit.reader import fetch_nodes
 from countermand.saga.audit.salts import Salts
@@ -32,6 +33,9 @@ HEADS_FILE = "audit-heads.jsonl"
 
 RECORD_RETENTION = timedelta(days=180)
 
+RecordWriter = Callable[[Connection, int], RecordSeal]
+"""Writes a saga's record in the transaction of the receipt at that leaf, and returns what the receipt is to sign."""
+
 
 class AuditLog:
     """Writes to a log. Several processes may write to the same log; their appends run one at a time.
@@ -40,6 +44,7 @@ class AuditLog:
         where: Path (SQLite) or SQLAlchemy URL. Created if it does not exist.
         salts: The sagas' salts.
         signer: Signs receipts and heads.
+        keyring: File with the earlier keys, whose receipts sign older records.
         heads: File to publish each head to, ideally on storage that this process can only append to.
         witness: A command that receives each head on its standard input.
         record_retention: How long the records of closed sagas are kept in its database; the log itself is forever.
@@ -55,6 +60,7 @@ class AuditLog:
         *,
         salts: Salts,
         signer: Signer,
+        keyring: Path | None = None,
         heads: Path | None = None,
         witness: str = "",
         record_retention: timedelta = RECORD_RETENTION,
@@ -63,6 +69,7 @@ class AuditLog:
         self.record_retention = record_retention
         self._salts = salts
         self._signer = signer
+        self._keyring = keyring
         self._heads = heads
         self._witness = witness
         # SQLite's own way to wait for another writer is to sleep and try again, for seconds if there are many.
@@ -93,18 +100,17 @@ class AuditLog:
             database or folder / LOG_FILE,
             salts=kept,
             signer=signer,
+            keyring=folder / KEYRING_FILE,
             heads=folder / HEADS_FILE,
             witness=witness,
             record_retention=record_retention,
         )
 
-    def append(
-        self, saga_id: str, entries: Sequence[Entry], also: Callable[[Connection], None] | None = None
-    ) -> Receipt:
+    def append(self, saga_id: str, entries: Sequence[Entry], record: RecordWriter | None = None) -> Receipt:
         """Append a saga's entries and return their receipt. Blocks for a few milliseconds.
 
         Appending the same entries again returns the existing receipt. Other entries of the same saga get another
-        receipt, an amendment that refers to the previous one. ``also`` writes in the transaction of a new receipt.
+        receipt, an amendment that refers to the previous one.
 
         Raises:
             pydantic.ValidationError: There are no entries, or they are not numbered from 1.
@@ -112,17 +118,21 @@ class AuditLog:
         """
         batch = SagaEntries(saga_id=saga_id, entries=tuple(entries))
         with self._turn:
-            receipt, head = self._write(batch, also)
+            receipt, head = self._write(batch, record)
         if head is not None:
             self._publish(head)
         return receipt
+
+    def trusted_keys(self) -> Keyring:
+        """The keys whose receipts this process trusts. Reads a file."""
+        return trusted_keys(self._keyring, self._signer)
 
     def close(self) -> None:
         """Close the connections."""
         self.engine.dispose()
         self._salts.close()
 
-    def _write(self, batch: SagaEntries, also: Callable[[Connection], None] | None) -> tuple[Receipt, TreeHead | None]:
+    def _write(self, batch: SagaEntries, record: RecordWriter | None) -> tuple[Receipt, TreeHead | None]:
         """Write a saga's entries, unless the log has them; returns their receipt, and the new head."""
         saga_id = batch.saga_id
         salt = self._salts.get_or_create(saga_id)
@@ -138,8 +148,9 @@ class AuditLog:
                     return Receipt.model_validate_json(row.body), None
             now = datetime.now(UTC)
             previous = sha256(receipts[-1].body.encode()) if receipts else None
-            receipt = sign_receipt(saga_id, len(receipts) + 1, previous, digests, time=now, signer=self._signer)
-            leaf = _size(connection)
+            leaf, n = _size(connection), len(receipts) + 1
+            seal = record(connection, leaf) if record else None
+            receipt = sign_receipt(saga_id, n, previous, digests, time=now, signer=self._signer, record=seal)
             body = canonical_json(receipt)
             connection.execute(
                 insert(ReceiptRow).values(leaf=leaf, saga=saga_id, n=receipt.n, content=content, body=body.decode())
@@ -148,8 +159,6 @@ class AuditLog:
                 insert(EntryRow),
                 [{"leaf": leaf, "seq": seq, "body": text.decode()} for seq, text in enumerate(records, start=1)],
             )
-            if also is not None:
-                also(connection)
             return receipt, self._add_leaf(connection, leaf, leaf_hash(body), now)
 
     def _publish(self, head: TreeHead) -> None:

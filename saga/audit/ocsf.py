@@ -49,7 +49,7 @@ def export_ocsf(reader: LogReader) -> Iterator[str]:
 def _event(uid: str, saga_id: str, entry: Entry, tools: dict[str, str]) -> JsonObject:
     activity = _activity(entry)
     kind, _, name = entry.actor.partition(":")
-    user_type = {"operator": _ADMIN, "user": _USER}.get(kind, _SYSTEM)
+    user_type = {"operator": _ADMIN, "customer": _USER, "user": _USER}.get(kind, _SYSTEM)
     tool = entry.tool if isinstance(entry, VerdictEntry) else tools.get(getattr(entry, "key", ""), "")
     return {
         "category_uid": _APPLICATION,

@@ -36,21 +36,21 @@ class LogReader:
     """Reads a log in one transaction, so all results are consistent despite concurrent appends."""
 
     def __init__(self, connection: Connection) -> None:
-        self._connection = connection
+        self.connection = connection
 
     def head(self) -> TreeHead | None:
         """The latest signed head; None if the log is empty."""
-        body = self._connection.scalar(select(HeadRow.body).order_by(HeadRow.size.desc()).limit(1))
+        body = self.connection.scalar(select(HeadRow.body).order_by(HeadRow.size.desc()).limit(1))
         return None if body is None else TreeHead.model_validate_json(body)
 
     def heads(self) -> Iterator[tuple[int, str]]:
         """All stored heads as ``(size, body)``, by size."""
-        rows = self._connection.execute(select(HeadRow.size, HeadRow.body).order_by(HeadRow.size))
+        rows = self.connection.execute(select(HeadRow.size, HeadRow.body).order_by(HeadRow.size))
         yield from rows.yield_per(_LEAVES_AT_ONCE)
 
     def nodes(self) -> Iterator[tuple[int, int, bytes]]:
         """All stored nodes as ``(level, index, hash)``."""
-        rows = self._connection.execute(select(NodeRow.level, NodeRow.index, NodeRow.hash))
+        rows = self.connection.execute(select(NodeRow.level, NodeRow.index, NodeRow.hash))
         yield from rows.yield_per(_LEAVES_AT_ONCE)
 
     def leaves(self) -> Iterator[Leaf]:
@@ -59,7 +59,7 @@ class LogReader:
         more = True
         while more:
             page = select(ReceiptRow.leaf).order_by(ReceiptRow.leaf).limit(_LEAVES_AT_ONCE)
-            receipts = self._connection.scalars(page if after is None else page.where(ReceiptRow.leaf > after)).all()
+            receipts = self.connection.scalars(page if after is None else page.where(ReceiptRow.leaf > after)).all()
             more = len(receipts) == _LEAVES_AT_ONCE
             last = receipts[-1] if more else None
             yield from self._between(after, last)
@@ -67,12 +67,12 @@ class LogReader:
 
     def max_leaves(self) -> int:
         """An upper bound of the log's size: a row with a higher leaf number was inserted by someone else."""
-        receipts = self._connection.scalar(select(func.count()).select_from(ReceiptRow)) or 0
-        return receipts + (self._connection.scalar(select(func.count()).select_from(HeadRow)) or 0)
+        receipts = self.connection.scalar(select(func.count()).select_from(ReceiptRow)) or 0
+        return receipts + (self.connection.scalar(select(func.count()).select_from(HeadRow)) or 0)
 
     def leaves_of(self, saga_id: str) -> list[Leaf]:
         """The saga's leaves, in the order of its receipts."""
-        receipts = self._connection.scalars(
+        receipts = self.connection.scalars(
             select(ReceiptRow.leaf).where(ReceiptRow.saga == saga_id).order_by(ReceiptRow.n)
         ).all()
         return [leaf for index in receipts for leaf in self._between(index - 1, index)]
@@ -80,12 +80,12 @@ class LogReader:
     def node(self, node: Node) -> bytes | None:
         """A stored node, or None."""
         level, index = node
-        return self._connection.scalar(select(NodeRow.hash).where(NodeRow.level == level, NodeRow.index == index))
+        return self.connection.scalar(select(NodeRow.hash).where(NodeRow.level == level, NodeRow.index == index))
 
     def inclusion(self, leaf: int, size: int) -> list[bytes]:
         """The inclusion proof of a leaf in the tree of that size, nearest sibling first."""
         ranges = inclusion_ranges(leaf, size)
-        lookup = fetch_nodes(self._connection, [node for leaves in ranges for node in nodes_of(leaves)])
+        lookup = fetch_nodes(self.connection, [node for leaves in ranges for node in nodes_of(leaves)])
         return [range_hash(leaves, lookup) for leaves in ranges]
 
     def _between(self, after: int | None, last: int | None) -> Iterator[Leaf]:
@@ -98,10 +98,10 @@ class LogReader:
             rows, entries = rows.where(ReceiptRow.leaf <= last), entries.where(EntryRow.leaf <= last)
         receipts = {
             leaf: StoredReceipt(saga, n, content, body)
-            for leaf, saga, n, content, body in self._connection.execute(rows)
+            for leaf, saga, n, content, body in self.connection.execute(rows)
         }
         records: dict[int, list[tuple[int, str]]] = {}
-        for leaf, seq, body in self._connection.execute(entries):
+        for leaf, seq, body in self.connection.execute(entries):
             records.setdefault(leaf, []).append((seq, body))
         for number in sorted(receipts.keys() | records.keys()):
             yield Leaf(number, receipts.get(number), tuple(records.get(number, ())))

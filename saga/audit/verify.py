@@ -11,11 +11,12 @@ from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.leaf_checks import check_leaf, signature_fault
 from countermand.saga.audit.merkle import EMPTY_ROOT, Tree, leaf_hash
 from countermand.saga.audit.reader import Leaf, LogReader
+from countermand.saga.audit.record_checks import check_records
 from countermand.saga.model.reports import SagaState
 
 
 def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = ()) -> Verification:
-    """Verify a whole log.
+    """Verify a whole log, and the records of closed sagas in its database.
 
     A log that was truncated together with its own heads, or restored from a backup, is a valid shorter log. Only
     published heads reveal it.
@@ -27,6 +28,7 @@ def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = 
     check.heads()
     check.nodes()
     check.published(known)
+    check.findings += check_records(reader.connection, keyring)
     return Verification(
         receipts=check.receipts,
         size=check.tree.size,

@@ -98,8 +98,10 @@ class DrivenSaga(ABC):
         self._requests_running += 1
         try:
             result = await self._run(request)
-        except (ToolError, SagaFailed) as error:
-            problem = str(error)
+        except ToolError as error:
+            problem = error.for_model(request.tool)
+        except SagaFailed as error:
+            problem = error.cause.for_customer(workflow.info().workflow_id).message
         finally:
             self._requests_running -= 1
         self.renew()

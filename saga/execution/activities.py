@@ -31,6 +31,7 @@ from countermand.saga.model.activity_inputs import (
 )
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.ijson import well_formed, well_formed_texts
+from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.money import Money
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, over_limit, truncated
@@ -216,7 +217,9 @@ def _probe(tool: AnyTool, attempts: LateAttempts) -> Activity:
         except ApplicationError:
             # The call landed, and can be undone without its result.
             result = None
-        return ProbeOutput(answer=probed.answer, result=result, failure=truncated(well_formed(probed.failure)))
+        return ProbeOutput(
+            answer=probed.answer, result=result, failure=truncated(masked_refusal(well_formed(probed.failure)))
+        )
 
     return probe
 

@@ -9,6 +9,7 @@ from temporalio.exceptions import ActivityError, ApplicationError
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.model.activity_inputs import (
+    REFUSED,
     STEP,
     PriceInput,
     ProbeOutput,
@@ -25,6 +26,7 @@ from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, PROBE_POLICY, Call
 from countermand.saga.model.sizes import INLINE_BYTES
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, ProbeAnswer
+from countermand.saga.model.wording import NOT_AVAILABLE
 
 _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 """The workflow waits for a cancelled call, which may still have its effect."""
@@ -101,7 +103,8 @@ async def call_price(tool: AnyTool, args: JsonObject) -> Money | None:
             retry_policy=_retries(PROBE_POLICY, PROBE_POLICY.max_attempts),
         )
     except ActivityError as error:
-        reason = error.cause.message if isinstance(error.cause, ApplicationError) else str(error.cause or error)
+        failure = error.cause
+        reason = failure.message if isinstance(failure, ApplicationError) and failure.type == REFUSED else NOT_AVAILABLE
         raise ToolRefused(f"its price can't be determined: {reason}") from error
 
 

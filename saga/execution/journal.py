@@ -54,7 +54,7 @@ class Journal:
 
     def record_message(self, text: str, *, by: str) -> None:
         """A person sent the message that the saga acts on. ``by`` is their account."""
-        self._add(MessageEntry, f"operator:{by}", text=digest(text))
+        self._add(MessageEntry, f"customer:{by}", text=digest(text))
 
     def record_decision(self, agent: str, *, model: str, prompt: str, reply: JsonValue) -> None:
         """A model replied. ``prompt`` is the digest of everything it received."""

@@ -107,7 +107,7 @@ class Ledger:
 
     def _failed_tool(self, cause: Cause) -> str | None:
         # An agent that gives up after a refusal names no step.
-        by_agent = {CauseKind.ABORTED, CauseKind.NOT_COMMITTED, CauseKind.REFUSED, CauseKind.NO_EFFECT}
+        by_agent = {CauseKind.ABORTED, CauseKind.ERROR, CauseKind.NOT_COMMITTED, CauseKind.REFUSED, CauseKind.NO_EFFECT}
         gave_up = not cause.step_no and cause.kind in by_agent
         failed = [
             step

@@ -127,7 +127,7 @@ def _incomplete(ledger: Ledger) -> bool:
     bug = cause is not None and cause.kind is CauseKind.BUG
     failed = cause is not None and any(s.no == cause.step_no and s.outcome is not Outcome.DONE for s in ledger.steps)
     unknown = any(not step.settled and step.outcome is Outcome.UNKNOWN for step in ledger.steps)
-    unwanted = cause is not None and cause.kind in {CauseKind.POLICY, CauseKind.ABORTED}
+    unwanted = cause is not None and cause.kind in {CauseKind.POLICY, CauseKind.ABORTED, CauseKind.ERROR}
     made = sum(step.irreversible and step.outcome is Outcome.DONE for step in ledger.steps)
     missing = ledger.planned_irreversible is None or made < ledger.planned_irreversible
     return missing or bug or unwanted or failed or unknown

@@ -54,7 +54,7 @@ def closed_sagas_of(client: Client) -> ClosedSagas | None:
 
 
 async def read_closed(client: Client, saga_id: str) -> ClosedSaga | None:
-    """A saga's record, if there is one. Raises ``AuditError`` if the database is unavailable."""
+    """A saga's record, if there is one. Raises ``AuditError`` if it was edited, or is unavailable."""
     records = closed_sagas_of(client)
     return await records.find(client, saga_id) if records else None
 

@@ -23,6 +23,7 @@ from typing import Any
 from temporalio.exceptions import ApplicationError, TemporalError
 
 from countermand.saga.model.reports import Cause, SagaReport, SagaState
+from countermand.saga.model.wording import NOT_AVAILABLE
 
 
 class CountermandError(Exception):
@@ -39,6 +40,10 @@ class CountermandError(Exception):
 
 class ToolError(CountermandError):
     """A tool call failed in a way that the tool itself understands."""
+
+    def for_model(self, tool: str) -> str:
+        """Why a call has no result. Only a refusal's own text is meant for a model and its user."""
+        return str(self) if isinstance(self, ToolRefused) else f"{tool}: {NOT_AVAILABLE}"
 
 
 class ToolRefused(ToolError):

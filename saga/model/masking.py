@@ -3,7 +3,7 @@
 import logging
 import os
 import re
-from collections.abc import Generator, Mapping
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache
@@ -31,8 +31,13 @@ _SECRET_FIELDS = frozenset(
     }
 )
 
-# ISO/IEC 7812: 14 to 19 digits with a payment network's prefix, grouped or not. The lookarounds exclude IBANs.
-_CARD = re.compile(r"(?<!\d)(?<!\d[ -])(?:[3-6]\d|2[2-7])(?:[ -]?\d){12,17}(?![ -]?\d)")
+# Numbers that follow each other and have enough digits for a card, unless they are part of an IBAN.
+_NUMBERS = re.compile(r"(?P<iban>\b[A-Z]{2}\d\d(?: \d{4})+)|\d(?:[ \u00a0-]?\d){13,}")
+_GROUP = re.compile(r"\d+")
+# ISO/IEC 7812: 14 to 19 digits with a payment network's prefix.
+_CARD = re.compile(r"(?:[3-6]\d|2[2-7])\d{12,17}")
+_CARD_GROUPS = ((4, 4, 4, 4, 3), (4, 4, 4, 4), (4, 6, 5), (4, 6, 4), *((length,) for length in range(14, 20)))
+"""How a card number must be grouped to be recognized among other numbers."""
 _SECRET = re.compile(
     r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)"
     r"|\b(?:sk|rk|pk)[-_](?:live_|test_|proj-|ant-)?[A-Za-z0-9_-]{16,}"
@@ -42,9 +47,18 @@ _SECRET = re.compile(
     r"|(?<=://)[^\s/:@]*:[^\s/@]+(?=@)",
     re.DOTALL,
 )
-_BEARER = re.compile(r"(?i)\b(bearer )[A-Za-z0-9._~+/=-]{8,}")
+_BEARER = re.compile(r"(?i)\b(bearer |authorization\W{1,4}basic )[A-Za-z0-9._~+/=-]{8,}")
+_NAME = (
+    r"(?i:pass(?:word|wd|phrase)|secret|cv[cv]|(?:api|access|private|secret)[ _-]?key"
+    r"|(?:api|access|auth|refresh|session)[ _-]?token)"
+)
+# As in a URL's query, a connection string, a header or JSON. A value that is masked already stays.
+_NAMED = re.compile(
+    rf"""((?:{_NAME}|[?&]token|;(?i:pwd))\\?["']? ?[=:] ?)(?!\\?["']?\[(?:secret|card number) left out)"""
+    r"""(?:(\\?["']).+?(?=\2)|[^\s"'&;,]+)"""
+)
 _CARD_TOKEN = re.compile(r"\b(?:tok|pm)_[A-Za-z0-9_]+")
-_ADDRESS = re.compile(r"[\w.+-]+@[\w-]+(?:\.[\w-]+)+")
+_ADDRESS = re.compile(r"(?<![\w.+-])[\w.+-]+@[\w-]+(?:\.[\w-]+)+")
 _NAMES_A_SECRET = re.compile(r"(?:KEY|TOKEN|SECRET|PASSWORD)$")
 _MIN_SECRET = 8
 """Shorter values of environment variables are not masked: they would match ordinary words."""
@@ -53,20 +67,39 @@ _silenced = ContextVar("silenced", default="")
 
 
 def masked(text: str) -> str:
-    """Mask card numbers (by the Luhn check, ISO/IEC 7812-1) and API keys. Idempotent."""
-    return _BEARER.sub(rf"\1{SECRET}", _SECRET.sub(SECRET, _CARD.sub(_card, text)))
+    """Mask card numbers (by the Luhn check), API keys, and values that follow a secret's name. Idempotent."""
+    text = _BEARER.sub(rf"\1{SECRET}", _SECRET.sub(SECRET, _NUMBERS.sub(_without_cards, text)))
+    return _NAMED.sub(rf"\1\2{SECRET}", text)
+
+
+def masked_json(value: JsonValue, name: str = "") -> JsonValue:
+    """Mask all texts in a value, and the fields that have a secret's name."""
+    match value:
+        case dict():
+            return {field: masked_json(item, field) for field, item in value.items()}
+        case list():
+            return [masked_json(item, name) for item in value]
+        case str():
+            return SECRET if re.search(f"{_NAME}$", name) else masked(value)
+        case _:
+            return value
 
 
 Masked = Annotated[str, AfterValidator(masked)]
 """Text from a user, masked on validation."""
 
 
-def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> str:
-    """Like ``masked``; also masks card tokens, e-mail addresses and the secrets in environment variables."""
+def masked_refusal(text: str, environment: Mapping[str, str] = os.environ) -> str:
+    """Like ``masked``; also masks the secrets in environment variables, which a provider may repeat."""
     for name, value in environment.items():
         if _NAMES_A_SECRET.search(name) and len(value) >= _MIN_SECRET:
             text = text.replace(value, SECRET)
-    return _ADDRESS.sub(ADDRESS, _CARD_TOKEN.sub(SECRET, masked(text)))
+    return masked(text)
+
+
+def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> str:
+    """For logs and unexpected errors: like ``masked_refusal``; also masks card tokens and e-mail addresses."""
+    return _ADDRESS.sub(ADDRESS, _CARD_TOKEN.sub(SECRET, masked_refusal(text, environment)))
 
 
 @contextmanager
@@ -93,11 +126,30 @@ def secret_field(model: type[BaseModel]) -> str | None:
     return _secret_in(model.model_json_schema())
 
 
-def _card(match: re.Match[str]) -> str:
-    digits = [int(digit) for digit in match[0] if digit.isdigit()]
+def _without_cards(match: re.Match[str]) -> str:
+    text, groups = match[0], [*_GROUP.finditer(match[0])]
+    if match["iban"]:
+        return text
+    if _is_card(groups):
+        return CARD_NUMBER
+    kept, start = "", 0
+    for first, group in enumerate(groups):
+        for lengths in _CARD_GROUPS if group.start() >= start else ():
+            card = groups[first : first + len(lengths)]
+            if tuple(len(part[0]) for part in card) == lengths and _is_card(card):
+                kept, start = kept + text[start : group.start()] + CARD_NUMBER, card[-1].end()
+                break
+    return kept + text[start:]
+
+
+def _is_card(groups: Sequence[re.Match[str]]) -> bool:
+    number = "".join(group[0] for group in groups)
+    if not _CARD.fullmatch(number):
+        return False
+    digits = [*map(int, number)]
     # Luhn: double every second digit from the right, and add up the digits of each result.
     doubled = (sum(divmod(2 * digit, 10)) for digit in digits[-2::-2])
-    return CARD_NUMBER if (sum(digits[-1::-2]) + sum(doubled)) % 10 == 0 else match[0]
+    return (sum(digits[-1::-2]) + sum(doubled)) % 10 == 0
 
 
 def _secret_in(schema: JsonValue) -> str | None:

@@ -71,13 +71,14 @@ class CauseKind(StrEnum):
         CANCELLED: The run was cancelled.
         TERMINATED: Its workflow was terminated or timed out.
         REVOKED: It was revoked after it had committed.
-        ABORTED: The agent or the calling code gave up, or your graph raised.
+        ABORTED: The agent or the calling code gave up.
         NOT_COMMITTED: The run ended without a commit.
         EXPIRED: A deadline passed, such as the lease of a process that died.
         LIMIT: It reached a limit.
         POLICY: The policy did not allow a call.
         MODEL: The language model failed.
         INVALID: Its input was invalid.
+        ERROR: Your graph or the calling code raised an exception.
         BUG: Workflow code raised an unexpected exception.
 
     Example::
@@ -99,7 +100,18 @@ class CauseKind(StrEnum):
     POLICY = "policy"
     MODEL = "model"
     INVALID = "invalid"
+    ERROR = "error"
     BUG = "bug"
+
+
+_PLAIN_CAUSES = {
+    CauseKind.UNAVAILABLE: "a service was not available",
+    CauseKind.UNKNOWN: "a step gave no clear answer",
+    CauseKind.MODEL: "the model call failed",
+    CauseKind.ERROR: "an error occurred",
+    CauseKind.BUG: "an internal error occurred",
+}
+"""What a customer reads instead of a message that may quote an exception."""
 
 
 class Cause(Frozen):
@@ -108,7 +120,7 @@ class Cause(Frozen):
     Attributes:
         kind: The category, for code to act on.
         step_no: The step that failed, counted from 1; None if no step did.
-        message: The explanation, for people.
+        message: The explanation, for operators. It may quote an exception, in which secrets are masked.
 
     Example::
 
@@ -119,6 +131,11 @@ class Cause(Frozen):
     kind: CauseKind
     step_no: int | None = None
     message: Text
+
+    def for_customer(self, saga_id: str) -> "Cause":
+        """The cause without the text of an exception; the saga's id is the reference by which an operator finds it."""
+        plain = _PLAIN_CAUSES.get(self.kind)
+        return self.model_copy(update={"message": f"{plain} (reference: {saga_id})"}) if plain else self
 
 
 class StepReport(Frozen):
@@ -232,6 +249,11 @@ class Residual(Frozen):
     tool: str
     message: Text
     status: ResidualStatus = ResidualStatus.IN_EFFECT
+
+    def for_customer(self) -> "Residual":
+        """The residual without the error of its undo, which follows the message's first colon."""
+        quotes = self.status in {ResidualStatus.FAILED, ResidualStatus.RETRYING}
+        return self.model_copy(update={"message": self.message.partition(": ")[0]}) if quotes else self
 
 
 class ApprovalRequest(Frozen):

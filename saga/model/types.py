@@ -8,6 +8,7 @@ from typing import Annotated, Generic, TypeVar
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
 from countermand.saga.model.idempotency_keys import StepKey
+from countermand.saga.model.masking import Masked
 from countermand.saga.model.sizes import truncated
 
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -21,8 +22,8 @@ JsonObject = dict[str, JsonValue]
 JSON_OBJECT: TypeAdapter[JsonObject] = TypeAdapter(JsonObject)
 """Checks that a value is a JSON object."""
 
-Text = Annotated[str, AfterValidator(truncated)]
-"""An explanation for people; truncated where it is too long for a payload."""
+Text = Annotated[Masked, AfterValidator(truncated)]
+"""An explanation for people: masked, and truncated where it is too long for a payload."""
 
 
 class Frozen(BaseModel):

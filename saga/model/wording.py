@@ -7,6 +7,9 @@ from pydantic import ValidationError
 
 MAX_CHARACTERS = 300
 
+NOT_AVAILABLE = "it failed, and may be unavailable for the moment"
+"""What a model reads about a call that failed without a refusal: it could repeat an exception's text to its user."""
+
 _MORE = re.compile(
     r"\(?(?:for further information visit|background on this error at:?)?\s*\bhttps?://\S+", re.IGNORECASE
 )

@@ -1,5 +1,6 @@
 """The SQL of the record. Writers run one at a time, and a list reads little more than the rows that it returns."""
 
+import secrets
 from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
@@ -7,7 +8,9 @@ from typing import NamedTuple
 from sqlalchemy import ColumnElement, Connection, Select, delete, exists, func, insert, or_, select, update
 from sqlalchemy.orm import aliased
 
+from countermand.saga.audit.chain import RecordSeal
 from countermand.saga.audit.database import ClosingRow, CountRow, RecordRow, TermRow
+from countermand.saga.audit.record_checks import StoredClosing
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Principal
@@ -33,8 +36,8 @@ def microseconds(time: datetime) -> int:
     return (time - EPOCH) // timedelta(microseconds=1)
 
 
-def write(closing: Closing, connection: Connection) -> None:
-    """Add a closing to its saga's record. Closings may arrive in any order: an append can be retried for hours."""
+def write(closing: Closing, connection: Connection, leaf: int) -> RecordSeal:
+    """A ``RecordWriter``. Closings may arrive in any order: an append can be retried for hours."""
     saga, owner = closing.saga, closing.saga.principal
     key = {"saga": saga.id, "execution": saga.steps[0].call.execution}
     failed_tool = saga.failed_tool or ""
@@ -61,12 +64,14 @@ def write(closing: Closing, connection: Connection) -> None:
             connection.execute(latest.filter_by(id=record))
             _count(connection, (tenant, started, known.state, known.failed_tool), -1)
             _count(connection, (tenant, started, saga.state, failed_tool), +1)
-    connection.execute(
-        insert(ClosingRow), {"record": record, "decided": decided, "line": closing.line, "body": closing.body}
-    )
+    own = (decided, saga.state.value, secrets.token_bytes(32), closing.line, closing.body)
+    stored = StoredClosing(leaf, saga.id, key["execution"], tenant, owner.user, started, *own)
+    columns = {name: getattr(stored, name) for name in ("leaf", "decided", "state", "nonce", "line", "body")}
+    connection.execute(insert(ClosingRow), {"record": record, **columns})
     if terms:
         rows = [{"record": record, "term": term, "tenant": tenant, "started": started} for term in terms]
         connection.execute(insert(TermRow), rows)
+    return stored.seal
 
 
 def remove(records: Collection[int], connection: Connection) -> None:

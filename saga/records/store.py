@@ -13,6 +13,9 @@ from typing_extensions import override
 
 from countermand.saga.audit.chain import Receipt
 from countermand.saga.audit.database import ClosingRow, ReceiptRow, RecordRow, reading, truncate_journal, writing
+from countermand.saga.audit.errors import AuditError
+from countermand.saga.audit.keys import Keyring
+from countermand.saga.audit.record_checks import StoredClosing, closings_of, record_fault
 from countermand.saga.history.closed import ClosedSaga, ClosedSagas, closed_sagas_of
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.serving import tools_of
@@ -42,21 +45,21 @@ class Records(ClosedSagas):
 
     Args:
         database: Returns the database, or None while there is none; called in a thread.
+        keys: Returns the keys whose receipts are trusted; called in a thread.
         retention: How long a saga is kept after its state last changed.
     """
 
-    def __init__(self, database: Callable[[], Engine | None], retention: timedelta) -> None:
+    def __init__(
+        self, database: Callable[[], Engine | None], keys: Callable[[], Keyring], retention: timedelta
+    ) -> None:
+        self._keys = keys
         self._database = database
         self._retention = retention
 
     @override
     async def find(self, client: Client, saga_id: str) -> ClosedSaga | None:
-        kept = select(RecordRow.id).where(RecordRow.saga == saga_id, RecordRow.decided >= self._horizon())
-        newest = kept.order_by(RecordRow.started.desc()).limit(1).scalar_subquery()
-        rows = await self._rows(
-            select(ClosingRow.body).where(ClosingRow.record == newest).order_by(ClosingRow.decided, ClosingRow.id)
-        )
-        closings = [await _unsealed(client, body, ClosedSaga) for (body,) in rows]
+        stored = await asyncio.to_thread(self._verified, saga_id)
+        closings = [await _unsealed(client, closing.body, ClosedSaga) for closing in stored]
         if not closings:
             return None
         # A later workflow may have taken over only some of the steps.
@@ -112,12 +115,27 @@ class Records(ClosedSagas):
         if engine := await asyncio.to_thread(self._database):
             await asyncio.to_thread(truncate_journal, engine)
 
+    def _verified(self, saga_id: str) -> list[StoredClosing]:
+        """The closings of a saga's newest execution. All executions are checked: an edit could hide the newest."""
+        if (engine := self._database()) is None:
+            return []
+        newest: list[StoredClosing] = []
+        with reading(engine) as connection:
+            executions = select(RecordRow.id).filter_by(saga=saga_id).order_by(RecordRow.started)
+            for record in connection.scalars(executions).all():
+                closings = closings_of(connection, record)
+                if fault := record_fault(connection, record, closings, self._keys()):
+                    raise AuditError(f"saga {saga_id!r}: {fault}, so it is not used: run `countermand audit verify`")
+                if closings[-1].decided >= self._horizon():
+                    newest = closings
+        return newest
+
     async def _lines(self, client: Client, records: Select[int] | list[int]) -> list[SagaLine]:
         rows = await self._rows(
             select(RecordRow.id, RecordRow.started, ClosingRow.line)
             .join(ClosingRow, ClosingRow.record == RecordRow.id)
             .where(RecordRow.id.in_(records))
-            .order_by(RecordRow.started.desc(), RecordRow.saga.desc(), ClosingRow.decided, ClosingRow.id)
+            .order_by(RecordRow.started.desc(), RecordRow.saga.desc(), ClosingRow.decided, ClosingRow.leaf)
         )
         lines: dict[int, SagaLine] = {}
         for record, started, sealed in rows:
@@ -152,7 +170,7 @@ class Records(ClosedSagas):
 def records_of(client: Client) -> Records:
     """The record that a client was connected with; an empty one without an audit log."""
     records = closed_sagas_of(client)
-    return records if isinstance(records, Records) else Records(lambda: None, timedelta())
+    return records if isinstance(records, Records) else Records(lambda: None, Keyring, timedelta())
 
 
 async def prepare(client: Client, saga: ClosedSaga) -> Closing:

@@ -51,7 +51,7 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
         client: Connected with ``CountermandPlugin``.
         saga_id: The saga.
         by: Identifies the request, to recognise a repeated one.
-        actor: The person who requested it, as the audit log names people (``operator:NAME`` or ``user``).
+        actor: The person who requested it, as the audit log names people (``operator:NAME``, ``customer:NAME``).
         reason: The reason, for the audit log.
 
     Returns:

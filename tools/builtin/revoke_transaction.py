@@ -58,10 +58,9 @@ async def revoke_transaction(call: StepContext, args: RevokeTransaction) -> Revo
     saga_id = await _find_saga(call, args)
     if saga_id is None:
         raise ToolRefused("this conversation has no transaction that can be cancelled, or it is too old for that")
+    actor = f"customer:{call.principal.user}" if call.principal.user else "user"
     try:
-        report = await revoke(
-            activity.client(), saga_id, by=call.step_key, actor="user", reason="cancelled by the user"
-        )
+        report = await revoke(activity.client(), saga_id, by=call.step_key, actor=actor, reason="cancelled by the user")
     except NotRevocable as error:
         raise ToolRefused(str(error)) from error
     return _revoked(report)
@@ -86,4 +85,4 @@ async def _find_saga(call: StepContext, args: RevokeTransaction) -> str | None:
 
 
 def _revoked(report: SagaReport) -> Revoked:
-    return Revoked(saga_id=report.id, state=report.state, left=report.residuals)
+    return Revoked(saga_id=report.id, state=report.state, left=tuple(left.for_customer() for left in report.residuals))

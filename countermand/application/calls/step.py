@@ -36,6 +36,7 @@ from countermand.saga.model.errors import (
     ToolError,
     ToolRefused,
 )
+from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import Failed, Queued
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
 from countermand.saga.model.scope import bound
@@ -48,6 +49,7 @@ from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.declaring import as_tool_error, record_result
 from countermand.tools.langchain.invocation import is_async, message_in, parse, text_of
 from countermand.tools.langchain.saga_tool import Invocation
+from countermand.tools.refusals import is_refusal
 
 _LONGEST_BLOCK = timedelta(hours=1)
 """A run that can be resumed is interrupted, rather than wait longer than this for a pending step."""
@@ -337,12 +339,15 @@ class StepCall:
         if call_id is None or interrupts(raised):
             raise raised or ToolRefused(self._reply.error)
         if refused and (message := message_in(refused[0])):
-            message.content, message.status = message.text + self._warning(), "error"
+            message.content, message.status = masked_refusal(message.text) + self._warning(), "error"
             return refused[0]
-        text, handler = text_of(refused[0]) if refused else str(raised or self._reply.error), tool.handle_tool_error
+        text, handler = text_of(refused[0]) if refused else self._reply.error, tool.handle_tool_error
         if isinstance(raised, ToolException) and not isinstance(handler, bool | None):
             text = text_of(handler(raised)) if callable(handler) else handler
-        message = ToolMessage(text + self._warning(), name=tool.name, tool_call_id=call_id, status="error")
+        elif raised and is_refusal(raised, tool.definition.declared.refusals or ()):
+            text = str(raised)
+        text = masked_refusal(text) + self._warning()
+        message = ToolMessage(text, name=tool.name, tool_call_id=call_id, status="error")
         return (message, None) if tool.response_format == "content_and_artifact" else message
 
     def _warning(self) -> str:

@@ -19,8 +19,14 @@ from countermand.application.engine.remote import RemoteSaga
 from countermand.application.notices import notice_of
 from countermand.saga.driven.application import Pause
 from countermand.saga.driven.messages import OpenTransaction
-from countermand.saga.model.errors import CountermandError, NoTransaction, SagaRolledBack, ToolDeclarationError
-from countermand.saga.model.masking import masked
+from countermand.saga.model.errors import (
+    CountermandError,
+    NoTransaction,
+    SagaRolledBack,
+    ToolDeclarationError,
+    ToolRefused,
+)
+from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState, undid_nothing
 from countermand.saga.model.tool import AnyTool
@@ -32,6 +38,7 @@ from countermand.tools.langchain import catalog
 from countermand.tools.langchain.saga_tool import Definition
 
 T = TypeVar("T")
+ErrorT = TypeVar("ErrorT", bound=Exception)
 OnRefusal = Literal["rollback", "continue"]
 PrincipalSource = Principal | Callable[[Runtime[Any]], Principal]
 
@@ -90,6 +97,11 @@ class Finished:
     notice: str = ""
     paused: bool = False
     open_until: datetime | None = None
+
+    def note_on(self, error: ErrorT) -> ErrorT:
+        """The error, with a note of what was undone."""
+        error.add_note(f"Saga {self.report and self.report.id}: {self.notice}")
+        return error
 
 
 class Transaction:
@@ -228,8 +240,8 @@ class Transaction:
             self.state = replace(self.state, notice=await notice_of(self.engine, report))
             await self._tell_threads(report, self.state.notice, caller)
         elif report is not None:
-            for refusal in self.ledger.refusals():
-                logger.warning("saga %s committed without a call that was refused: %s", report.id, masked(refusal))
+            for refusal in map(masked_for_log, self.ledger.refusals()):
+                logger.warning("saga %s committed without a call that was refused: %s", report.id, refusal)
         return self.state
 
     async def showing_undos(self, request: Awaitable[T], caller: Caller, expected: Callable[[], object]) -> T:
@@ -288,11 +300,12 @@ class Transaction:
     def _why_not_commit(self, error: BaseException | None) -> Cause | None:
         ledger = self.ledger
         if isinstance(error, Exception):
-            return Cause(kind=CauseKind.ABORTED, message=masked(f"{type(error).__name__}: {as_one_line(error)}"))
+            kind = CauseKind.ABORTED if isinstance(error, ToolRefused) else CauseKind.ERROR
+            return Cause(kind=kind, message=masked_for_log(f"{type(error).__name__}: {as_one_line(error)}"))
         if error is not None or self.unfinished or ledger.is_midway():
             return Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
         if reason := ledger.decision.abort_reason:
-            return Cause(kind=CauseKind.ABORTED, message=masked(reason))
+            return Cause(kind=CauseKind.ABORTED, message=reason)
         if forgotten := ledger.forgotten():
             message = f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
             return Cause(kind=CauseKind.NOT_COMMITTED, message=message)

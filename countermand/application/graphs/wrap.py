@@ -93,6 +93,11 @@ class _Wrapped:
         stream = _Stream(cast("Graph", self), self._wrapping, input, config or {}, options)
         return stream.achunks(cast("Any", super()).astream)
 
+    def astream_events(self, *given: object, **options: object) -> object:
+        # Its reader takes the result from ``on_chain_end``, which precedes a rollback. Only an error can correct that.
+        raising = {} if options.get("version") == "v3" else {"_wrapping": replace(self._wrapping, on_rollback="raise")}
+        return cast("Any", super()).astream_events(*given, **options, **raising)
+
 
 class _Stream:
     """One call of ``stream`` or ``astream``: LangGraph's chunks, and the saga's own in the same format."""
@@ -101,7 +106,8 @@ class _Stream:
         self, graph: Graph, wrapping: Wrapping, given: object, config: RunnableConfig, options: dict[str, Any]
     ) -> None:
         self._ended: list[Finished] = options.pop("_ended", [])
-        self._graph, self._wrapping, self._input, self._config, self._options = graph, wrapping, given, config, options
+        self._wrapping: Wrapping = options.pop("_wrapping", wrapping)
+        self._graph, self._input, self._config, self._options = graph, given, config, options
         mode = options.get("stream_mode") or graph.stream_mode
         self._modes: Iterable[str] = [mode] if isinstance(mode, str) else mode
         self._names_modes, self._values = isinstance(mode, list), None
@@ -196,8 +202,7 @@ class _Stream:
             return
         report = finished.report
         if error is not None and not isinstance(error, SagaRolledBack):
-            error.add_note(f"Saga {report.id}: {finished.notice}")
-            raise error
+            raise finished.note_on(error)
         if error is None and undid_nothing(report):
             return
         state: Any = self._values if run.watcher.output is None else run.watcher.output
@@ -208,8 +213,7 @@ class _Stream:
         if self._wrapping.on_rollback == "raise" or (state is not None and not added):
             rolled_back = SagaRolledBack(report)
             rolled_back.state = state
-            rolled_back.add_note(f"Saga {report.id}: {finished.notice}")
-            raise rolled_back from finished.failure
+            raise finished.note_on(rolled_back) from finished.failure
         added = added or closing_messages([], report, finished.notice)
         yield from self._formatted("messages", (added[-1], {"langgraph_node": WRITER}))
         yield from self._formatted("updates", {WRITER: {"messages": added}})

@@ -10,14 +10,14 @@ from temporalio.client import WorkflowHandle
 
 from countermand.agents.turn.graph_turn import ASK, INTERRUPT, Question
 from countermand.saga.driven.described import DescribedTool, describe
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
 from countermand.tools.langchain import catalog
 
 
 async def resumption(turn: WorkflowHandle[Any, Any], interrupts: Sequence[Interrupt]) -> Command[Any] | None:
-    """Ask a person, and return the input that resumes the graph. Raises ``CountermandError`` if nobody answers."""
+    """Ask a person, and return the input that resumes the graph. Raises ``ToolRefused`` if nobody answers."""
     if not interrupts:
         await _answer(turn, "The graph has reached a breakpoint. Continue?")
         return None
@@ -32,7 +32,7 @@ async def _answer(turn: WorkflowHandle[Any, Any], value: object) -> object:
         case _:
             closed = await _ask(turn, INTERRUPT, {"question": request})
     if closed.answer is not ApprovalStatus.GRANTED:
-        raise CountermandError(f"the graph's question was not answered ({closed.answer})")
+        raise ToolRefused(f"the graph's question was not answered ({closed.answer})")
     try:
         return json.loads(closed.reason or "true")
     except ValueError:

@@ -54,9 +54,9 @@ async def serve(
     settings = Settings()
     own_tenant = tenant or "default"
     door = _door(settings, users, token_env, own_tenant) if transport == "http" else None
-    cipher = load_cipher(settings.state_folder)
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
+        cipher = load_cipher(settings.state_folder)
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, _REDIS_OPTIONS, cipher=cipher))
         sessions = TemporalSessions(await connect(endpoints, settings=settings), tenant=own_tenant)
         server = create_server(sessions, ContextCache(redis), Feed(redis))

@@ -36,15 +36,15 @@ async def codec(
     """Serve until a signal stops the command."""
     settings = Settings()
     make_folder(settings.state_folder)
-    cipher = load_cipher(settings.state_folder)
-    if cipher is None:
-        raise CommandError(f"payloads are not encrypted: set {KEY_VARIABLE} to the key that the workers use", USAGE)
     token = os.environ.get(TOKEN_VARIABLE)
     if not token:
         if host != _LOOPBACK:
             raise CommandError(f"--host {host}: others can reach this address: set {TOKEN_VARIABLE}", USAGE)
         token = hmac.new(access_secret(settings.state_folder).encode(), b"countermand codec", "sha256").hexdigest()
     async with use_servers(settings, notify=print_progress) as endpoints:
+        cipher = load_cipher(settings.state_folder)
+        if cipher is None:
+            raise CommandError(f"payloads are not encrypted: set {KEY_VARIABLE} to the key that the workers use", USAGE)
         origins = [*ui, *([endpoints.temporal_ui] if endpoints.temporal_ui else [])]
         with listen_on(host, port) as listener:
             endpoint = f"{url_of(listener, host)}/{token}"
@@ -56,7 +56,8 @@ async def codec(
                 stderr().print(f"Codec endpoint for Temporal's web UI and command line: {endpoint}", soft_wrap=True)
                 stderr().print("Whoever has this address can read all payloads.", style="yellow")
 
-            app = codec_app(EncryptingCodec(cipher), token, origins)
+            # Temporal's tools send it every payload that they show.
+            app = codec_app(EncryptingCodec(cipher, accept_plain=True), token, origins)
             # The path has the token, so no request is logged.
             config = uvicorn.Config(app, lifespan="off", log_config=None, access_log=False, server_header=False)
             await serve_http(config, listener, announce)

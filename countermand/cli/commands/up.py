@@ -28,7 +28,9 @@ async def up(
     *,
     ephemeral: Annotated[bool, Parameter(help="Use a temporary state folder, deleted on exit.")] = False,
     temporal_port: Port = 0,
-    ui_port: Port = 0,
+    ui_port: Annotated[
+        int | None, Parameter(help="Also serve Temporal's web UI, which has no authentication; 0 selects a free port.")
+    ] = None,
     redis_port: Port = 0,
     world_port: Annotated[Port, Parameter(parse=has_world())] = 0,
     json_output: Json = False,
@@ -78,6 +80,8 @@ def _check_ports(requested: Ports, reply: SupervisorReply) -> None:
     }  # fmt: skip
     for name, port in requested:
         served = urlsplit(urls[name]).port
+        if name == "ui" and port is not None and served is None:
+            raise CommandError("--ui-port: the servers already run without the UI: stop them first (countermand down)")
         if port and port != served:
             raise CommandError(
                 f"--{name}-port {port}: the servers already run on port {served}: stop them first (countermand down)"

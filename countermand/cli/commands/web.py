@@ -69,10 +69,10 @@ async def web(
     # Loopback needs a token too: it is open to every user of the machine.
     token = "" if has_users else hmac.new(secret.encode(), b"countermand web", "sha256").hexdigest()
     door = open_door(settings, users, {token: User(name=local_user(), role=Role.OPERATOR)})
-    cipher = load_cipher(settings.state_folder)
     async with AsyncExitStack() as stack:
         listener = stack.enter_context(listen_on(host, port))
         endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
+        cipher = load_cipher(settings.state_folder)
         redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
         feed = Feed(redis)
         template = Chat(

@@ -13,8 +13,9 @@ from redis.asyncio import Redis
 from temporalio.api.namespace.v1 import NamespaceConfig
 from temporalio.api.workflowservice.v1 import DescribeNamespaceRequest, UpdateNamespaceRequest
 from temporalio.client import Client
-from temporalio.contrib.pydantic import pydantic_data_converter
 
+from countermand.cache.encoding import Cipher
+from countermand.payloads.converter import data_converter
 from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.errors import EmbeddedError
 from countermand.runtime.embedded.process import Server
@@ -53,10 +54,10 @@ READY_PREFIX = "ready: "
 
 
 class Ports(Frozen):
-    """The ports to serve on; 0 selects a free one."""
+    """The ports to serve on; 0 selects a free one. Temporal's web UI runs only if it is given a port."""
 
     temporal: int = Field(default=0, ge=0, le=65535)
-    ui: int = Field(default=0, ge=0, le=65535)
+    ui: int | None = Field(default=None, ge=0, le=65535)
     redis: int = Field(default=0, ge=0, le=65535)
     world: int = Field(default=0, ge=0, le=65535)
 
@@ -76,9 +77,9 @@ class Ports(Frozen):
         for name, port in self:
             if port in requested:
                 raise EmbeddedError(f"--{name}-port: port {port} is not available (requested twice): choose another")
-            requested |= {port} - {0}
+            requested |= {port} - {0, None}
         with ExitStack() as held:
-            ports = Ports(**{name: held.enter_context(_bound(name, port)) for name, port in self})
+            ports = Ports(**{name: held.enter_context(_bound(name, port)) for name, port in self if port is not None})
             if sys.platform != "linux":
                 # Elsewhere, a server can't listen on a port that another socket is bound to.
                 held.close()
@@ -110,7 +111,7 @@ def endpoints_of(settings: Settings, ports: Ports, secret: str = "") -> Endpoint
     user = f":{secret}@" if secret else ""
     embedded = Endpoints(
         temporal_host=f"127.0.0.1:{ports.temporal}",
-        temporal_ui=f"http://127.0.0.1:{ports.ui}",
+        temporal_ui=f"http://127.0.0.1:{ports.ui}" if ports.ui else None,
         namespace=settings.namespace,
         task_queue=settings.task_queue,
         redis_url=f"redis://{user}127.0.0.1:{ports.redis}/0",
@@ -121,12 +122,15 @@ def endpoints_of(settings: Settings, ports: Ports, secret: str = "") -> Endpoint
 
 
 def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
-    """Temporal's dev server with its web UI, on a database file."""
+    """Temporal's dev server, on a database file."""
     program = find_temporal(settings.temporal_program, folder)
     record_use(folder, "temporal", program)
     command = [
         str(program.path), "server", "start-dev", "--ip", "127.0.0.1", "--log-level", "warn",
-        "--port", str(ports.temporal), "--ui-port", str(ports.ui),
+        # The web UI accepts any host name, so any web page could cancel sagas through it.
+        "--port", str(ports.temporal), *(["--ui-port", str(ports.ui)] if ports.ui else ["--headless"]),
+        # The same holds for the HTTP API, which can't be switched off. No request has this host name.
+        "--dynamic-config-value", 'frontend.httpAllowedHosts=["no host"]',
         *(["--ui-disable-news-fetch"] if program.version >= _UI_FETCHES_NEWS else []),
         "--namespace", settings.namespace, *(f"--search-attribute={key.name}=Keyword" for key in SEARCH_ATTRIBUTES),
         "--db-filename", str(folder / "temporal.db"),
@@ -146,12 +150,12 @@ def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
     return Server("temporal", command, healthy, folder / "logs" / "temporal.log")
 
 
-async def prepare_namespace(endpoints: Endpoints) -> None:
+async def prepare_namespace(endpoints: Endpoints, cipher: Cipher | None = None) -> None:
     """Set a new namespace's retention, which is 24 hours by default, and create the janitor's schedule."""
     client = await Client.connect(
         endpoints.temporal_host,
         namespace=endpoints.namespace,
-        data_converter=pydantic_data_converter,
+        data_converter=data_converter(cipher),
         runtime=silent_runtime(),
     )
     config = NamespaceConfig()

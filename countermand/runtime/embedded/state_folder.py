@@ -9,6 +9,7 @@ from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
+from countermand._private_files import make_private_folder
 from countermand.runtime.embedded.errors import EmbeddedError
 
 _LONGEST_SOCKET = 100
@@ -26,7 +27,7 @@ def make_folder(folder: Path) -> None:
         EmbeddedError: It can't be created, is not writable, or belongs to another user.
     """
     try:
-        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        make_private_folder(folder)
         owner, mode = folder.stat().st_uid, folder.stat().st_mode
         if owner != os.getuid():
             raise EmbeddedError(

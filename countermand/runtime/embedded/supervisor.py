@@ -7,6 +7,8 @@ import os
 import signal
 from collections.abc import Callable
 
+from countermand.payloads.encryption import KEY_FILE as PAYLOAD_KEY_FILE
+from countermand.payloads.encryption import load_cipher, new_key
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.endpoints import Endpoints, SupervisorReply
 from countermand.runtime.embedded.errors import EmbeddedError
@@ -17,6 +19,7 @@ from countermand.runtime.embedded.state_folder import (
     make_folder,
     make_socket_folder,
     socket_path,
+    write_private,
 )
 from countermand.saga.audit.keys import KEY_FILE, create_development_key
 from countermand.settings import Settings
@@ -127,6 +130,9 @@ class Supervisor:
     async def _start(self, group: int, ports: servers.Ports) -> Endpoints:
         if not (self._folder / KEY_FILE).exists():
             create_development_key(self._folder)
+        if load_cipher(self._folder) is None:
+            # Every user of the machine can reach Temporal.
+            write_private(self._folder / PAYLOAD_KEY_FILE, new_key())
         secret = access_secret(self._folder)
         endpoints = servers.endpoints_of(self._settings, ports, secret)
         temporal = servers.temporal(self._settings, ports, self._folder)
@@ -145,7 +151,7 @@ class Supervisor:
 
     async def _prepare_temporal(self, temporal: Server, endpoints: Endpoints) -> None:
         await temporal.wait_healthy()
-        await servers.prepare_namespace(endpoints)
+        await servers.prepare_namespace(endpoints, load_cipher(self._folder))
 
     async def _keep_running(self, server: Server, group: int) -> None:
         """Restart a server whenever it exits: immediately at first, then with increasing delays."""

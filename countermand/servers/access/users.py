@@ -101,6 +101,11 @@ class User(Frozen):
         """The owner of what this user starts."""
         return Principal(user=self.name, tenant=self.tenant)
 
+    @property
+    def sees_errors(self) -> bool:
+        """Whether the user may read the text of exceptions; a customer gets a plain notice."""
+        return Permission.INSPECT in GRANTS[self.role]
+
     def scope(self, permission: Permission) -> Principal:
         """Whose things the user may do it with: their own, or (without a ``user``) the whole tenant's.
 

@@ -33,19 +33,21 @@ async def _session(call: Call, permission: Permission, name: str) -> Source:
     session, feed = await conversations.find(call, name, permission), call.site.feed.for_tenant(call.user.tenant)
 
     async def read(table: Table) -> None:
-        await SessionReader(call.site.client, feed, session, table).run()
+        await SessionReader(call.site.client, feed, session, table, call.user.sees_errors).run()
 
-    return Source(f"session {session}", read)
+    return Source(f"session {session} {call.user.sees_errors}", read)
 
 
 async def _saga(call: Call, permission: Permission, saga: str) -> Source:
     await OfSaga(saga=saga).check(call, permission)
-    return Source(f"saga {saga}", partial(follow_page, call.site.client, saga))
+    errors = call.user.sees_errors
+    return Source(f"saga {saga} {errors}", partial(follow_page, call.site.client, saga, with_errors=errors))
 
 
 async def _sagas(call: Call, permission: Permission, query: str) -> Source:
     scope, search = call.user.scope(permission), Search.model_validate(dict(parse_qsl(query)))
-    return Source(f"sagas {scope} {search}", repeated(partial(orders.follow, call.site.client, scope, search)))
+    read = partial(orders.follow, call.site.client, scope, search, with_errors=call.user.sees_errors)
+    return Source(f"sagas {scope} {search} {call.user.sees_errors}", repeated(read))
 
 
 async def _swarm(call: Call, permission: Permission, batch: str) -> Source:

@@ -27,7 +27,7 @@ from countermand.saga.recovery.sagas import SagaNotFound, read_report, read_saga
 from countermand.servers.web.live import Table, repeated
 from countermand.servers.web.markdown import as_elements
 from countermand.servers.web.subjects import subjects_of
-from countermand.servers.web.views import SagaView, StepView, as_json, is_final, step_views, total
+from countermand.servers.web.views import SagaView, StepView, is_final, step_views, total
 
 _TURNS = {AgentSaga.__name__, GraphTurn.__name__, RelayedTurn.__name__}
 _QUERY_TIMEOUT = timedelta(seconds=1)
@@ -242,16 +242,16 @@ def _attempts(events: Sequence[HistoryEvent]) -> dict[int, int]:
     return attempts
 
 
-async def follow_page(client: Client, saga_id: str, table: Table) -> None:
+async def follow_page(client: Client, saga_id: str, table: Table, *, with_errors: bool) -> None:
     """Write a saga to a table, also after it has ended: it may be revoked, and its residuals decided."""
     try:
         async for view in follow_saga(client, saga_id):
-            table.put("saga", as_json(view))
+            table.put("saga", view.shown(with_errors=with_errors))
     except RPCError as error:
         if error.status is not RPCStatusCode.NOT_FOUND:
             raise
 
     async def read(table: Table) -> None:
-        table.put("saga", as_json(await read_view(client, saga_id)))
+        table.put("saga", (await read_view(client, saga_id)).shown(with_errors=with_errors))
 
     await repeated(read)(table)

@@ -22,7 +22,7 @@ from countermand.saga.model.workflow_ids import REVOKE
 from countermand.saga.recovery.sagas import SagaNotFound
 from countermand.servers.web.live import Table
 from countermand.servers.web.sagas import changes, follow_saga, read_view
-from countermand.servers.web.views import SagaView, as_json
+from countermand.servers.web.views import SagaView
 
 RETRY_AFTER = 0.3
 """Seconds until a session or a turn is read again that does not exist yet."""
@@ -51,12 +51,14 @@ class SessionReader:
         feed: The feed of the sessions.
         session: The session.
         table: Where to write.
+        with_errors: Whether its readers may see the text of exceptions.
     """
 
     client: Client
     feed: Feed
     session: str
     table: Table
+    with_errors: bool
     _turns: dict[int, asyncio.Task[None]] = field(default_factory=dict[int, asyncio.Task[None]])
     _transactions: dict[int, str] = field(default_factory=dict[int, str])
     _committed: list[int] = field(default_factory=list[int])
@@ -152,7 +154,7 @@ class SessionReader:
 
     def _put(self, turn: int, view: SagaView) -> None:
         self._transactions[turn] = view.transaction or view.id
-        self.table.put(f"turn/{turn}", as_json(view))
+        self.table.put(f"turn/{turn}", view.shown(with_errors=self.with_errors))
 
     async def _read_words(self) -> None:
         """Collect the words of each answer. Without Redis, pages show an answer when its turn has ended."""

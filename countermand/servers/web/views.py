@@ -9,8 +9,7 @@ from pydantic import BaseModel, Field, JsonValue
 from countermand.agents.models.usage import Usage
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.idempotency_keys import without_execution
-from countermand.saga.model.ijson import map_texts
-from countermand.saga.model.masking import masked
+from countermand.saga.model.masking import masked_json
 from countermand.saga.model.reports import (
     UNFINISHED,
     ApprovalRequest,
@@ -70,6 +69,7 @@ class StepView(Frozen):
     pending: PendingStep | None = None
     queued: bool = False
     subjects: tuple[Subject, ...] = ()
+    refused: bool = Field(default=False, exclude=True, description="Whether ``message`` is a tool's own refusal.")
 
 
 class SagaView(Frozen):
@@ -92,6 +92,17 @@ class SagaView(Frozen):
     answer: tuple[JsonValue, ...] = ()
     ending: str = ""
     usage: Usage | None = None
+
+    def shown(self, *, with_errors: bool) -> JsonObject:
+        """The view in JSON's types, for staff or, without the text of any exception, for a customer."""
+        if with_errors:
+            return as_json(self)
+        plain = {
+            "cause": self.cause and self.cause.for_customer(self.transaction or self.id),
+            "residuals": tuple(residual.for_customer() for residual in self.residuals),
+            "steps": tuple(step if step.refused else step.model_copy(update={"message": ""}) for step in self.steps),
+        }
+        return as_json(self.model_copy(update=plain))
 
 
 def step_views(
@@ -143,6 +154,7 @@ def _step_view(
         approval=approval,
         pending=recorded.pending if recorded and not recorded.undo_no and not (report and report.outcome) else None,
         queued=report is not None and report.queued,
+        refused=recorded is not None and recorded.outcome is Outcome.REFUSED and not recorded.undo_no,
     )
 
 
@@ -174,4 +186,4 @@ def as_json(view: BaseModel) -> JsonObject:
 
 def without_secrets(value: JsonObject) -> JsonObject:
     """Mask secrets in a step's arguments or result: a provider may have returned one."""
-    return {name: map_texts(item, masked) for name, item in value.items()}
+    return {name: masked_json(item, name) for name, item in value.items()}

@@ -62,6 +62,15 @@ async def test_a_rollback_can_be_returned(sagas: Countermand, desk: Desk, last: 
     assert ([message.type for message in result["messages"]].count("tool"), desk.booked) == (2, [])
 
 
+async def test_a_reader_of_events_gets_a_rollback_as_an_error(sagas: Countermand, desk: Desk) -> None:
+    agent = sagas.wrap(desk.agent("book:seat", "book:car"), on_rollback="return")
+
+    with pytest.raises(SagaRolledBack):
+        _ = [event async for event in agent.astream_events(GO, version="v2")]
+
+    assert (desk.booked, desk.cancelled) == ([], [0])
+
+
 def test_steps_and_undos_are_streamed_as_they_happen(sagas: Countermand, desk: Desk) -> None:
     shown = threading.Event()
     hold = compensable(undo=lambda result: shown.wait(60) and desk.cancel(result))(desk.reserve)

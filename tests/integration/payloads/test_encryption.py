@@ -134,6 +134,8 @@ async def test_a_failed_saga_can_be_read_and_replayed_only_with_the_key(
     assert await check(bundle, SHARED) == []
 
 
-async def test_unencrypted_payloads_are_read_unchanged(temporal_local: Client) -> None:
+async def test_unencrypted_payloads_are_read_only_during_a_migration(temporal_local: Client) -> None:
     payloads = temporal_local.data_converter.payload_converter.to_payloads(["x"])
-    assert await EncryptingCodec(AesGcm([OLD])).decode(payloads) == payloads
+    assert await EncryptingCodec(AesGcm([OLD]), accept_plain=True).decode(payloads) == payloads
+    with pytest.raises(EncryptionError, match="COUNTERMAND_ACCEPT_PLAIN_PAYLOADS"):
+        await EncryptingCodec(AesGcm([OLD])).decode(payloads)

@@ -18,13 +18,14 @@ from contextlib import suppress
 from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 
-def functions():
+def attributes():
     modules = [module for module in sys.modules.copy().values() if type(module) is type(sys)]
     classes = [value for module in modules for value in [*vars(module).values()] if issubclass(type(value), type)]
     members = (((owner, name), value) for owner in modules + classes for name, value in [*vars(owner).items()])
-    return {place: value for place, value in members if type(value) is type(functions)}
+    # A package keeps its own state in private variables, such as the time of its last checkpoint.
+    return {place: value for place, value in members if not (place[1][0] == "_" and isinstance(value, int | None))}
 
-before = functions()
+before = attributes()
 
 from countermand import Countermand, SagaRolledBack, irreversible
 from tests.support.own_graphs import GO, THREAD, Desk
@@ -42,7 +43,7 @@ print(desk.cancelled, "__interrupt__" in waits, changed)
 """
 
 
-def test_it_replaces_no_function_of_another_package_and_exits_quietly(temporal_local: Client, tmp_path: Path) -> None:
+def test_it_replaces_no_attribute_of_another_package_and_exits_quietly(temporal_local: Client, tmp_path: Path) -> None:
     variables = os.environ | settings_for(temporal_local, tmp_path).environment
     command, root = [sys.executable, "-c", PROGRAM], Path(__file__).parents[3]
 

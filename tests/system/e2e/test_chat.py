@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from temporalio.client import Client
 
 from countermand import SagaState
 from countermand.agents.conversation.state import MAX_TEXT
@@ -18,6 +17,8 @@ from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.workflow import TurnResult
 from countermand.cli import main
+from countermand.runtime.client import connect
+from countermand.settings import Settings
 from countermand.testing.waiting import until
 from order_desk.testing import WorldUnderTest
 from order_desk.world.control import State
@@ -187,7 +188,7 @@ async def test_another_command_can_continue_a_conversation_until_it_is_closed(
     # An existing session does not need the default model.
     without_model = replace(commands, environment={"COUNTERMAND_MODEL": "gpt"})
     placed = await without_model.run("chat", "--session", session, "-m", "yes")
-    client = await Client.connect(running.endpoints.temporal_host, namespace=running.endpoints.namespace)
+    client = await connect(running.endpoints, settings=Settings(state_folder=commands.folder))
     await client.get_workflow_handle(session).signal(ChatSession.close)
     await client.get_workflow_handle(session).result()
     closed = await commands.run("chat", "--session", session, "-m", "hello")

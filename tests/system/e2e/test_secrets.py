@@ -3,7 +3,6 @@
 import asyncio
 import base64
 import json
-import os
 import re
 import uuid
 from collections.abc import AsyncGenerator, Callable
@@ -18,15 +17,13 @@ from temporalio.client import Client
 
 from countermand.agents.models.scripted import ScriptCall, ScriptStep
 from countermand.payloads.converter import decode_payloads
-from countermand.payloads.encryption import KEY_FILE, load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded.programs import find_temporal
-from countermand.runtime.plugin import CountermandPlugin
+from countermand.settings import Settings
 from countermand.testing.waiting import until
 from order_desk.teams import ORDER_TEAM
 from tests.support.commands import CommandResult, Commands, Running
 from tests.support.model_server import Provider, serve_provider
-from tests.support.toolset import SHARED
 from tests.system.e2e.leaky import CARD_TOKEN, CUSTOMER
 
 ORDER = f"a small environment in eu-west for {CUSTOMER} at ada.example.dev, card tok_visa"
@@ -52,10 +49,8 @@ async def provider() -> AsyncGenerator[Provider]:
 
 @pytest.fixture(scope="module")
 def seeded(tmp_path_factory: pytest.TempPathFactory, provider: Provider) -> Commands:
-    """Commands with a payload key, tools that leak, and secrets in their environment."""
+    """Commands with the defaults, tools that leak, and secrets in their environment."""
     folder = tmp_path_factory.mktemp("secrets") / "state"
-    folder.mkdir()
-    (folder / KEY_FILE).write_bytes(base64.b64encode(os.urandom(32)))
     environment = {
         "PYTHONPATH": str(Path(__file__).parents[3]),
         "COUNTERMAND_TOOLS": "order_desk.pack:DEMO,tests.system.e2e.leaky:TOOLS",
@@ -158,8 +153,7 @@ async def test_no_history_cache_or_log_contains_a_secret_and_no_log_contains_the
     await tools_that_leak(seeded, tmp_path, script)
     await a_provider_that_repeats_the_key(seeded, provider)
     endpoints = servers.endpoints
-    cipher = load_cipher(seeded.folder, {})
-    with_key = await connect(endpoints, CountermandPlugin(SHARED, cipher=cipher))
+    with_key = await connect(endpoints, settings=Settings(state_folder=seeded.folder))
     sessions = [one.id async for one in with_key.list_workflows("WorkflowType = 'ChatSession'")]
     await a_fact_with_a_card_number(seeded, sessions[0])
     exported = CommandResult(None, "", "")

@@ -13,6 +13,7 @@ from countermand.agents.swarm.client import NoSuchSwarm, SwarmUnresponsive
 from countermand.agents.swarm.report import LineReport
 from countermand.runtime.client import connect
 from countermand.saga.model.idempotency_keys import without_execution
+from countermand.settings import Settings
 from countermand.testing.waiting import until
 from order_desk.testing import WorldUnderTest
 from tests.support.commands import Commands, Running
@@ -77,7 +78,7 @@ async def test_killing_driver_worker_and_server_does_not_change_the_result(
     assert (ran.code, len(expected.states)) == (3, count)
 
     await fail_every_tenth_line(embedded_world, disturbed, count)
-    client = await connect(running.endpoints, tools=SHARED)
+    client = await connect(running.endpoints, settings=Settings(state_folder=commands.folder), tools=SHARED)
 
     async def until_ended(share: float) -> None:
         async def ended() -> bool:

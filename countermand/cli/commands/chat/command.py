@@ -102,8 +102,8 @@ async def _connect(
     stack: AsyncExitStack, settings: Settings, tools: Pack, *, session: str, model: str | None, team: Team | None
 ) -> tuple[Chat, Simulator | None]:
     """Start or continue a session. An existing one keeps its model and team; others are rejected."""
-    cipher = load_cipher(settings.state_folder)
     endpoints = await stack.enter_async_context(use_servers(settings, notify=print_progress))
+    cipher = load_cipher(settings.state_folder)
     redis = await stack.enter_async_context(Connection(endpoints.redis_url, cipher=cipher))
     client = await connect(endpoints, settings=settings, tools=tools)
     began = await read_session(client, session)

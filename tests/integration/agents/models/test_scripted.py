@@ -166,7 +166,7 @@ async def test_a_turn_that_differs_from_its_script_is_rolled_back(
 
     assert result.saga.cause is not None
     assert result.saga.cause.kind is CauseKind.MODEL
-    assert "step 3: expected a result of authorize_payment, got a result of reserve_stock" in result.text
+    assert "step 3: expected a result of authorize_payment, got a result of reserve_stock" in result.saga.cause.message
     assert await saga_env.world.active_effects() == []
 
 

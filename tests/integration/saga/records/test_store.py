@@ -2,16 +2,23 @@
 
 import os
 from collections.abc import Generator
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
-from sqlalchemy import Engine, select
+from sqlalchemy import select
 from temporalio.client import Client
 
 from countermand.payloads.converter import data_converter
 from countermand.payloads.encryption import AesGcm
-from countermand.saga.audit.database import LogTables, open_database, writing
+from countermand.saga.audit.database import LogTables
+from countermand.saga.audit.entries import RevokeEntry
+from countermand.saga.audit.errors import AuditError
+from countermand.saga.audit.findings import FindingKind
+from countermand.saga.audit.keys import create_development_key
+from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.reports import SagaState
@@ -19,16 +26,17 @@ from countermand.saga.model.types import Outcome, Principal, StepContext
 from countermand.saga.records.lines import Search
 from countermand.saga.records.statements import write
 from countermand.saga.records.store import Records, prepare
+from tests.support.audit.trails import Trail
 
 NOW = datetime.now(UTC)
 ACME, ADA = Principal(tenant="acme"), Principal(tenant="acme", user="ada")
 
 
 @pytest.fixture
-def engine(tmp_path: Path) -> Generator[Engine]:
-    engine = open_database(tmp_path / "audit.db", LogTables, create=True)
-    yield engine
-    engine.dispose()
+def log(tmp_path: Path) -> Generator[AuditLog]:
+    create_development_key(tmp_path)
+    with closing(AuditLog.in_folder(tmp_path)) as log:
+        yield log
 
 
 @pytest.fixture
@@ -48,18 +56,17 @@ def booking(
     return saga.model_copy(update=changes)
 
 
-async def records_with(client: Client, engine: Engine, *sagas: ClosedSaga) -> Records:
+async def records_with(client: Client, log: AuditLog, *sagas: ClosedSaga) -> Records:
     for saga in sagas:
-        closing = await prepare(client, saga)
-        with writing(engine) as connection:
-            write(closing, connection)
-    return Records(lambda: engine, timedelta(days=180))
+        entry = RevokeEntry(seq=1, time=datetime.now(UTC), actor="user")
+        log.append(saga.id, [entry], partial(write, await prepare(client, saga)))
+    return Records(lambda: log.engine, log.trusted_keys, timedelta(days=180))
 
 
-async def test_sagas_are_found_by_user_tool_state_date_and_provider_id(client: Client, engine: Engine) -> None:
+async def test_sagas_are_found_by_user_tool_state_date_and_provider_id(client: Client, log: AuditLog) -> None:
     records = await records_with(
         client,
-        engine,
+        log,
         booking("a"),
         booking("b", Principal(tenant="acme", user="bob")),
         booking("c", tool="book_hotel", state=SagaState.COMPENSATED),
@@ -84,15 +91,15 @@ async def test_sagas_are_found_by_user_tool_state_date_and_provider_id(client: C
         assert "".join(line.id for line in await records.search(client, scope, search)) == expected, (scope, search)
     assert (await records.search(client, ADA, Search(id="a")))[0].summary == "Book flight: Paris"
     assert [sum(count.sagas for count in await records.counts(scope)) for scope in (ACME, ADA)] == [4, 3]
-    with engine.connect() as connection:
+    with log.engine.connect() as connection:
         stored = str([connection.execute(select(table)).all() for table in LogTables.metadata.sorted_tables])
     assert [secret for secret in ("Paris", "bk_a") if secret in stored] == []
 
 
 @pytest.mark.parametrize("order", [1, -1])
-async def test_the_later_closing_is_true_whichever_arrives_first(client: Client, engine: Engine, order: int) -> None:
+async def test_the_later_closing_is_true_whichever_arrives_first(client: Client, log: AuditLog, order: int) -> None:
     closings = [booking("a", days_ago=1), booking("a", state=SagaState.COMPENSATED)]
-    records = await records_with(client, engine, *closings[::order])
+    records = await records_with(client, log, *closings[::order])
 
     saga = await records.find(client, "a")
     assert saga is not None
@@ -101,11 +108,53 @@ async def test_the_later_closing_is_true_whichever_arrives_first(client: Client,
     assert [(count.state, count.sagas) for count in await records.counts(ACME)] == [(SagaState.COMPENSATED, 1)]
 
 
-async def test_expired_and_erased_records_leave_no_row(client: Client, engine: Engine) -> None:
-    records = await records_with(client, engine, booking("old", days_ago=181), booking("new", days_ago=179))
+async def test_expired_and_erased_records_leave_no_row(client: Client, log: AuditLog, tmp_path: Path) -> None:
+    records = await records_with(client, log, booking("old", days_ago=181), booking("new", days_ago=179))
 
     await records.delete_expired()
     assert await records.ids_of(ADA) == {"new"}
     await records.erase(ADA)
-    with engine.connect() as connection:
-        assert [table.name for table in LogTables.metadata.sorted_tables if connection.scalar(select(table))] == []
+    with log.engine.connect() as connection:
+        filled = [table.name for table in LogTables.metadata.sorted_tables if connection.execute(select(table)).all()]
+    assert [name for name in filled if name.startswith("saga_")] == []
+    assert Trail(tmp_path).verify().ok
+
+
+async def test_a_saga_that_closes_again_after_its_erasure_verifies(
+    client: Client, log: AuditLog, tmp_path: Path
+) -> None:
+    await (await records_with(client, log, booking("a"))).erase(ADA)
+    records = await records_with(client, log, booking("a", state=SagaState.COMPENSATED))
+
+    assert await records.find(client, "a") is not None
+    assert Trail(tmp_path).verify().ok
+
+
+@pytest.mark.parametrize(
+    "edit",
+    [
+        "UPDATE saga_closings SET body = (SELECT body FROM saga_closings WHERE leaf = 2) WHERE leaf = 0",
+        "UPDATE saga_closings SET line = 'text' WHERE leaf = 1",
+        "UPDATE saga_closings SET decided = decided * 2 WHERE leaf = 0",
+        "UPDATE saga_closings SET record = 1 WHERE leaf = 2",
+        "INSERT INTO saga_closings SELECT 9, record, decided, state, nonce, line, body FROM saga_closings LIMIT 1",
+        "DELETE FROM saga_closings WHERE leaf = 1",
+        "DELETE FROM saga_closings WHERE leaf < 2",
+        "UPDATE saga_records SET account = 'eve' WHERE saga = 'a'",
+        "UPDATE saga_records SET state = 'committed' WHERE saga = 'a'",
+        "UPDATE saga_records SET saga = 'a', execution = 'other' WHERE saga = 'b'",
+        "UPDATE audit_receipts SET body = replace(body, '\"n\":2', '\"n\":3')",
+    ],
+)
+async def test_an_edited_record_is_not_used_and_fails_verification(
+    client: Client, log: AuditLog, tmp_path: Path, edit: str
+) -> None:
+    sagas = (booking("a", days_ago=1), booking("a", state=SagaState.COMPENSATED), booking("b"))
+    records, trail = await records_with(client, log, *sagas), Trail(tmp_path)
+    assert trail.verify().ok
+
+    trail.tamper(edit)
+
+    with pytest.raises(AuditError, match="audit verify"):
+        await records.find(client, "a")
+    assert (FindingKind.RECORD_EDITED, "a") in {(found.kind, found.saga) for found in trail.verify().findings}

@@ -123,7 +123,8 @@ async def test_a_permanent_error_is_not_retried(saga_env: DemoEnv, provider: Pro
     assert len(provider.requests) == 1
     assert result.saga.cause is not None
     assert result.saga.cause.kind is CauseKind.MODEL
-    assert "injected failure" in result.text
+    assert "injected failure" in result.saga.cause.message
+    assert "injected failure" not in result.text
     assert await saga_env.world.ledger() == []
 
 

@@ -22,5 +22,5 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Commands:
 @pytest.fixture(scope="package")
 async def running(shared: Commands) -> AsyncGenerator[Running]:
     """Servers for all tests that do not damage them."""
-    async with shared.up() as servers:
+    async with shared.up("--ui-port", "0") as servers:
         yield servers

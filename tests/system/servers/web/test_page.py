@@ -149,7 +149,7 @@ async def order_with_four_eyes(page: Page, served: Served) -> None:
     await decide_approval(served.client, waiting.id, granted=True, by="grace")
     await expect(page.locator(".track .end")).to_have_text("Committed")
     await page.get_by_role("link", name="Details").click()
-    await expect(page.locator(".audit .entries")).to_contain_text("message by operator:owner")
+    await expect(page.locator(".audit .entries")).to_contain_text("message by customer:owner")
     await expect(page.locator(".audit .entries")).to_contain_text("approval by operator:grace")
 
 

@@ -4,7 +4,16 @@ import pytest
 from pydantic import SecretBytes, SecretStr
 
 from countermand.saga.model.errors import ToolDeclarationError
-from countermand.saga.model.masking import ADDRESS, CARD_NUMBER, SECRET, masked, masked_for_log, secret_field
+from countermand.saga.model.masking import (
+    ADDRESS,
+    CARD_NUMBER,
+    SECRET,
+    masked,
+    masked_for_log,
+    masked_json,
+    masked_refusal,
+    secret_field,
+)
 from countermand.saga.model.types import Frozen, StepContext
 from countermand.tools.decorator import read_only
 
@@ -39,6 +48,8 @@ HARMLESS = [
     "quo_1a2b3c4d and tok_visa and chat-1a2b3c4d/t1:2",
     "two load balancers for ada@example.com at ada.example.dev",
     "0" * 16,
+    "sizes 30 31 32 33 34 35 36 37 38 39 40 41 42",
+    "card_token=tok_visa, secret_id: 7, and I forgot my password",
     "4242424242424242" * 2,
 ]
 """A wrong check digit, a timestamp, bank accounts, a phone number, ids, an order, and longer numbers."""
@@ -52,6 +63,40 @@ def test_a_card_number_is_masked(card: str) -> None:
 @pytest.mark.parametrize("key", KEYS)
 def test_an_api_key_is_masked(key: str) -> None:
     assert masked(f"use {key} now") == f"use {SECRET} now"
+
+
+@pytest.mark.parametrize("card", CARDS)
+@pytest.mark.parametrize("text", ["{} 12/28", "{} 987", "order 7 {}", "2026 {} 0428 55", "1-{0} {0}"])
+def test_a_card_number_beside_other_numbers_is_masked(card: str, text: str) -> None:
+    assert masked(text.format(card)) == text.format(CARD_NUMBER)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "https://db.example/x?user=ada&password={}&ssl=1",
+        "https://api.example/x?token={}",
+        "host=db password={} port=5432",
+        "Server=db;Pwd={};",
+        '{{"apiKey": "{}", "city": "Oslo"}}',
+        '{{\\"clientSecret\\": \\"{}\\"}}',
+        "{{'db_password': '{}'}}",
+        "X-Api-Key: {}",
+        "AWS_SECRET_ACCESS_KEY={}",
+        "Authorization: Basic {}",
+    ],
+)
+def test_a_value_after_a_secrets_name_is_masked_once(text: str) -> None:
+    assert masked(text.format("hunter2hunter2")) == masked(text.format(SECRET)) == text.format(SECRET)
+
+
+def test_a_field_with_a_secrets_name_is_masked_at_any_depth() -> None:
+    assert masked_json({"users": [{"apiKey": "k", "city": "Oslo"}]}) == {"users": [{"apiKey": SECRET, "city": "Oslo"}]}
+
+
+def test_a_refusal_keeps_the_users_address_but_no_secret_of_the_environment() -> None:
+    refusal = masked_refusal("ada@example.com: correct horse", {"SHOP_TOKEN": "correct horse"})
+    assert refusal == f"ada@example.com: {SECRET}"
 
 
 def test_a_bearer_token_and_a_password_in_a_url_are_masked() -> None:

@@ -1,0 +1,97 @@
+"""A customer reads a plain notice with a reference; the text of an exception is for operators."""
+
+import os
+from typing import Any
+
+import pytest
+from langchain_core.messages import ToolMessage
+from langgraph.graph import MessagesState  # pyright: ignore[reportMissingTypeStubs]
+
+from countermand import Agent, Countermand, Principal, SagaRolledBack, Team, ToolRefused, compensable, read_only
+from countermand.runtime.audit_log import log_location
+from countermand.saga.audit.leaf_checks import read_leaf
+from countermand.saga.audit.reader import read_log
+from countermand.saga.model.masking import SECRET
+from countermand.servers.web.sagas import read_view
+from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
+from tests.support.own_graphs import chain
+
+INTERNAL = "table customers is locked"
+KEY = "sk-live_" + "0" * 24
+
+
+def fail_to_release() -> None:
+    raise ToolRefused(INTERNAL)
+
+
+@compensable(undo=fail_to_release)
+def hold_seat() -> str:
+    """Hold a seat."""
+    return "held"
+
+
+@compensable(undo=lambda: None)
+def crash_booking() -> str:
+    """Book a seat."""
+    raise RuntimeError(INTERNAL)
+
+
+@read_only
+def crash_search() -> str:
+    """Find seats."""
+    raise RuntimeError(INTERNAL)
+
+
+def in_the_graph(_state: MessagesState) -> dict[str, Any]:
+    raise RuntimeError(INTERNAL)
+
+
+def in_a_tool(_state: MessagesState) -> dict[str, Any]:
+    return {"messages": [crash_booking()]}
+
+
+def in_an_undo(_state: MessagesState) -> dict[str, Any]:
+    hold_seat()
+    raise RuntimeError
+
+
+@pytest.mark.parametrize("node", [in_the_graph, in_a_tool, in_an_undo])
+async def test_only_operators_read_an_exception(sagas: Countermand, node: Any) -> None:
+    chat = sagas.chat(sagas.serve(chain(node), name=node.__name__), principal=Principal(user="eve"))
+
+    turn = await chat.asay("a seat")
+
+    view = await read_view(await sagas.client(), turn.saga.id)
+    assert f"(reference: {turn.saga.id})" in turn.text
+    assert INTERNAL not in f"{turn.text} {view.shown(with_errors=False)}"
+    assert INTERNAL in str(view.shown(with_errors=True))
+    with read_log(log_location(sagas.settings)) as log:
+        assert read_leaf(log.leaves_of(turn.saga.id)[0]).entries[0].actor == "customer:eve"
+
+
+async def test_a_teams_model_does_not_read_an_exception(sagas: Countermand) -> None:
+    model = ScriptedModel(steps=(ScriptStep(calls=(ScriptCall(tool="crash_search"),)), ScriptStep(say="Sorry.")))
+    team = Team(agents=(Agent(name="clerk", instructions="Find.", tools=("crash_search",), model=model),))
+
+    with Countermand(crash_search, settings=sagas.settings) as desk:
+        turn = desk.chat(team).say("a seat")
+
+    (told,) = [message for message in turn.messages if isinstance(message, ToolMessage)]
+    assert (told.status, INTERNAL in told.text) == ("error", False)
+
+
+@compensable(undo=lambda: None)
+def refuse_booking() -> str:
+    """Book a seat."""
+    raise ToolRefused(f"invalid key {KEY} or {os.environ['SHOP_TOKEN']}")
+
+
+def test_a_refusal_reaches_the_model_and_the_report_masked(sagas: Countermand, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SHOP_TOKEN", "token-from-environment")
+    answers: list[ToolMessage] = []
+
+    with pytest.raises(SagaRolledBack) as rolled_back, sagas.transaction():
+        answers.append(refuse_booking.invoke({"type": "tool_call", "name": "refuse_booking", "args": {}, "id": "1"}))
+
+    assert answers[0].text == f"invalid key {SECRET} or {SECRET}"
+    assert answers[0].text in str(rolled_back.value.report.cause)
