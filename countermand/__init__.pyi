@@ -27,6 +27,7 @@ from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin
 from countermand.saga.audit.log import AuditLog as AuditLog
 from countermand.saga.model.errors import CountermandError as CountermandError
 from countermand.saga.model.errors import NoTransaction as NoTransaction
+from countermand.saga.model.errors import PartlyDone as PartlyDone
 from countermand.saga.model.errors import PolicyRefused as PolicyRefused
 from countermand.saga.model.errors import SagaFailed as SagaFailed
 from countermand.saga.model.errors import SagaRolledBack as SagaRolledBack

@@ -2,13 +2,21 @@
 
 import inspect
 from collections.abc import Awaitable, Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from types import NoneType
 from typing import Any, Literal, cast, get_args
 
 from pydantic import BaseModel, RootModel
 
-from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import (
+    PartlyDone,
+    PresumedRefusal,
+    ToolDeclarationError,
+    ToolError,
+    ToolRefused,
+    ToolUnavailable,
+)
 from countermand.saga.model.idempotency_keys import KEY, ORIGINAL_KEY
 from countermand.saga.model.money import Money
 from countermand.saga.model.pending import Failed, Pending, StillPending
@@ -17,8 +25,8 @@ from countermand.saga.model.types import HEAL_FOR, Effect, JsonObject, ProbeAnsw
 from countermand.tools.declaration import with_options
 from countermand.tools.functions import Callback, Function
 from countermand.tools.options import Cost, Guarantees, ToolOptions
-from countermand.tools.refusals import Refusals
-from countermand.tools.results import Results, failure_in, finished
+from countermand.tools.refusals import Refusals, is_busy, is_refusal, retry_after
+from countermand.tools.results import Results, failure_in, finished, held_result
 
 _STEP_KEYS = {"call", "key", ORIGINAL_KEY}
 _CONTEXT = {*_STEP_KEYS, KEY, "principal", "reference", "undo_reference"}
@@ -26,7 +34,7 @@ _CONTEXT = {*_STEP_KEYS, KEY, "principal", "reference", "undo_reference"}
 
 @dataclass(frozen=True)
 class Declaration:
-    """The arguments of a decorator; see ``compensable``."""
+    """The arguments of a decorator; see ``compensable``. ``presumed``: its ``refusals`` are only the default."""
 
     effect: Effect
     options: ToolOptions
@@ -38,6 +46,19 @@ class Declaration:
     interrupts_first: bool = False
     alternatives: Collection[str] | None = None
     refused_if: Callable[[Any], object] | None = None
+    record: Callable[[Any], object] | None = None
+    presumed: bool = False
+
+    def tool_error(self, error: BaseException, results: Results) -> ToolError:
+        """What an error of the tool's code means for its step."""
+        if isinstance(error, PartlyDone):
+            return PartlyDone(str(error), result=None if error.result is None else results.record(error.result))
+        if self.effect is not Effect.READ and not isinstance(error, ToolRefused) and is_busy(error):
+            return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=retry_after(error))
+        if is_refusal(error, self.refusals or ()):
+            is_certain = isinstance(error, ToolRefused) or not self.presumed
+            return ToolRefused(str(error)) if is_certain else PresumedRefusal(str(error))
+        return ToolUnavailable(f"{type(error).__name__}: {error}", retry_after=retry_after(error))
 
 
 def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
@@ -50,8 +71,9 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
         raise ToolDeclarationError(
             f"tool {bare.name!r}: alternatives is {declared.alternatives!r}: list some of {names}"
         )
-    if inspect.iscoroutinefunction(declared.refused_if):
-        raise ToolDeclarationError(f"tool {bare.name!r}: refused_if is async: pass a plain function of the result")
+    for option, function in (("refused_if", declared.refused_if), ("record", declared.record)):
+        if inspect.iscoroutinefunction(function):
+            raise ToolDeclarationError(f"tool {bare.name!r}: {option} is async: pass a plain function of the result")
     if declared.undo is not None:
         undo = Callback.of(
             declared.undo, {*offered, "result", *results.fields}, bare.args, role=f"tool {bare.name!r}: its undo"
@@ -134,9 +156,15 @@ def _undo(
         if call.undo_reference is not None and not polled:
             # Another call could be another refund, so only a completion ends this wait.
             raise StillPending(Pending(reference=call.undo_reference, deadline=HEAL_FOR))
-        if recorded is None and needs_result:
+        result = None
+        if needs_result and (held := held_result.get()) and not (recorded is not None and results.is_exact(recorded)):
+            (result,) = held
+        elif recorded is None and needs_result:
             raise ToolRefused("the undo needs the call's result, which is not known: undo the call at its provider")
-        result = results.restore(recorded) if recorded is not None and from_result else None
+        elif recorded is not None and from_result:
+            # An undo that takes None as its result can do without it.
+            with suppress(*() if needs_result else (ToolError,)):
+                result = results.restore(recorded)
         fields = {name: _field(result, name) for name in from_result - {"result"}}
         returned = await callback({**_values(args, call), **fields, "result": result})
         return _as_undone(finished(returned), args, effect_is_known=recorded is not None)

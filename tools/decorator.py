@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any, Literal, cast, overload
 from pydantic import BaseModel
 from typing_extensions import Unpack
 
-from countermand.saga.model.errors import ToolDeclarationError, ToolRefused
+from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import Effect, StepContext
 from countermand.tools.callbacks import Declaration, complete
 from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.options import Cost, Guarantees, ToolOptions
-from countermand.tools.refusals import Refusals, is_refusal
+from countermand.tools.refusals import Refusals
 from countermand.tools.results import Results, finished, result_type
 
 if TYPE_CHECKING:
@@ -50,30 +50,35 @@ class Decorator:
 
     def define(self, function: _Typed[ArgsT, ResultT]) -> Tool[ArgsT, ResultT]:
         """Only the ``Tool`` of a function over models, without loading LangChain. Raises ``ToolDeclarationError``."""
-        name, refusals, hints = function.__name__, self._declared.refusals or (), hints_of(function)
+        name, declared, hints = function.__name__, self._declared, hints_of(function)
         args = cast("type[ArgsT]", hints[list(inspect.signature(function).parameters)[1]])
         result = result_type(hints.get("return"))
         if not (isinstance(result, type) and issubclass(result, BaseModel)):
             raise ToolDeclarationError(
                 f"tool {name!r}: its result must be annotated with a pydantic model, not {result!r}"
             )
+        if declared.record is not None:
+            raise ToolDeclarationError(f"tool {name!r}: its result's model says what is recorded: remove record=")
+        results = Results(result)
 
         async def forward(call: StepContext, given: BaseModel) -> BaseModel:
             try:
                 returned = cast("BaseModel", finished(await call_function(function, call, given)))
-            except refusals as error:
-                if is_refusal(error, refusals):
-                    raise ToolRefused(str(error)) from error
-                raise
-            if self._declared.refused_if and self._declared.refused_if(returned):
+            except Exception as error:
+                meaning = declared.tool_error(error, results)
+                # The worker logs an unexpected error with its traceback.
+                if isinstance(error, ToolRefused) or isinstance(meaning, ToolUnavailable):
+                    raise
+                raise meaning from error
+            if declared.refused_if and declared.refused_if(returned):
                 raise ToolRefused(str(returned))
             return returned
 
         description = inspect.getdoc(function) or name
         bare = Tool(
-            name=name, description=description, effect=self._declared.effect, args=args, result=result, forward=forward
+            name=name, description=description, effect=declared.effect, args=args, result=result, forward=forward
         )
-        return complete(bare, self._declared, Results(result))
+        return complete(bare, declared, results)
 
 
 def compensable(
@@ -86,6 +91,7 @@ def compensable(
     interrupts_first: bool = False,
     alternatives: Collection[str] | None = None,
     refused_if: Callable[[Any], object] | None = None,
+    record: Callable[[Any], object] | None = None,
     **options: Unpack[ToolOptions],
 ) -> Decorator:
     """Declare a tool whose effect can be undone.
@@ -100,12 +106,13 @@ def compensable(
             name what it needs: ``result`` or an annotated field of it, any argument or all as ``args``, the call's
             ``key``, its own ``idempotency_key``, ``principal``, or ``call``, the ``StepContext``.
         probe: Looks up a call that gave no answer, with parameters like the undo's. It returns the call's result, None
-            if the call had no effect, or a ``Probed``. It must not mistake another party's effect for this call's.
+            if the call had no effect, or a ``Probed``. It must not mistake another party's effect for this call's. An
+            undo counts only once the probe no longer finds the effect.
         guarantees: What the provider promises. By default nothing, or idempotence if the tool takes
             ``idempotency_key``. Without an undo by key or a probe, a person decides about an unanswered call.
         cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
-        refusals: The errors that mean "no effect", besides ``ToolRefused``; by default LangChain's ``ToolException``.
-            One that a timeout or a broken connection caused never counts.
+        refusals: The errors that mean "no effect", besides ``ToolRefused``; by default LangChain's ``ToolException``,
+            after which an undo by key runs all the same. One that a timeout or a broken connection caused never counts.
         interrupts_first: It has no effect before its last ``interrupt()``. Without this, a call that interrupts its
             graph is in doubt: LangGraph would run it again from its start.
         alternatives: In a wrapped graph, the arguments in which a later call may differ from a refused one and still
@@ -113,6 +120,7 @@ def compensable(
             the run's sole effect, and the tool has no ``cost``.
         refused_if: Says of a result whether it means "no effect"; any other result is a success. Without this, the
             outcome of a result that looks like an error is unknown.
+        record: Picks what the saga keeps of a result: what the undo gets, and also a team or a run that is resumed.
         options: See ``ToolOptions``.
 
     Returns:
@@ -143,6 +151,7 @@ def compensable(
             interrupts_first,
             alternatives,
             refused_if,
+            record,
         )
     )
 
@@ -159,6 +168,7 @@ def irreversible(
     interrupts_first: bool = False,
     alternatives: Collection[str] | None = None,
     refused_if: Callable[[Any], object] | None = None,
+    record: Callable[[Any], object] | None = None,
     **options: Unpack[ToolOptions],
 ) -> Decorator: ...
 def irreversible(
@@ -172,6 +182,7 @@ def irreversible(
     interrupts_first: bool = False,
     alternatives: Collection[str] | None = None,
     refused_if: Callable[[Any], object] | None = None,
+    record: Callable[[Any], object] | None = None,
     **options: Unpack[ToolOptions],
 ) -> object:
     """Declare a tool whose effect can't be undone: after it, a saga only goes forward. See ``compensable``.
@@ -187,6 +198,7 @@ def irreversible(
         interrupts_first: It has no effect before its last ``interrupt()``.
         alternatives: The arguments in which a later call may differ from a refused one that it replaces.
         refused_if: Says of a result whether it means "no effect".
+        record: Picks what the saga keeps of a result.
         options: See ``ToolOptions``.
 
     Returns:
@@ -213,6 +225,7 @@ def irreversible(
             interrupts_first,
             alternatives,
             refused_if,
+            record,
         )
     )
     return decorator if target is None else decorator(target)

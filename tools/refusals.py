@@ -1,9 +1,11 @@
-"""Which errors of a tool mean that its call certainly had no effect."""
+"""What an error of a tool says about the effect of its call."""
 
 import traceback
+from datetime import timedelta
 from http import HTTPStatus
 
-from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import PartlyDone, ToolRefused, ToolUnavailable
+from countermand.saga.model.retries import parse_retry_after
 
 Refusals = tuple[type[Exception], ...]
 
@@ -34,29 +36,59 @@ _CUT_OFF = {
 
 def is_refusal(error: BaseException, refusals: Refusals) -> bool:
     """Whether an error is of a refusal's type, and not caused by a timeout, a broken connection or a server error."""
-    if not isinstance(error, (ToolRefused, *refusals)):
+    return isinstance(error, (ToolRefused, *refusals)) and not any(map(_leaves_outcome_open, _chain(error)))
+
+
+def is_busy(error: BaseException) -> bool:
+    """Whether the provider has turned the call away with HTTP 429 (RFC 6585), and nothing else went wrong.
+
+    A read that is turned away is not the call's effect, which may have come before it.
+    """
+    turned_away = (cause for cause in _chain(error) if _status_of(cause) == HTTPStatus.TOO_MANY_REQUESTS)
+    if (cause := next(turned_away, None)) is None or any(map(_leaves_outcome_open, _chain(error))):
         return False
+    request = getattr(getattr(cause, "response", None), "request", None) or getattr(cause, "request_info", None)
+    return getattr(request, "method", None) not in {"GET", "HEAD"}
+
+
+def retry_after(error: BaseException) -> timedelta | None:
+    """How long the provider asks to wait, if it does."""
+    if isinstance(error, ToolUnavailable):
+        return error.retry_after
+    holders = (holder for cause in _chain(error) for holder in (cause, getattr(cause, "response", None)))
+    headers = (getattr(holder, "headers", None) for holder in holders)
+    asked = (found.get("Retry-After") or found.get("retry-after") for found in headers if found)
+    return parse_retry_after(str(next(filter(None, asked), "")))
+
+
+def _chain(error: BaseException) -> list[BaseException]:
     chain: list[BaseException] = []
     cause: BaseException | None = error
     while cause is not None and cause not in chain:
         chain.append(cause)
         cause = cause.__cause__ or cause.__context__
-    return not any(map(_leaves_outcome_open, chain))
+    return chain
 
 
-def _leaves_outcome_open(error: BaseException) -> bool:
-    names = [kind.__name__ for kind in type(error).__mro__]
+def _status_of(error: BaseException) -> int | None:
     statuses = (
         getattr(holder, name, None)
         for holder in (error, getattr(error, "response", None))
         for name in ("status_code", "status", "http_status")
     )
-    if status := next((status for status in statuses if isinstance(status, int)), None):
+    return next((status for status in statuses if isinstance(status, int)), None)
+
+
+def _leaves_outcome_open(error: BaseException) -> bool:
+    if status := _status_of(error):
         return status >= HTTPStatus.INTERNAL_SERVER_ERROR
+    names = [kind.__name__ for kind in type(error).__mro__]
     lost = any(name in _CUT_OFF or any(word in name for word in _LOST_ANSWER) for name in names)
     # ``response.json()`` on a proxy's error page, as opposed to a tool that parses its arguments.
     frames = traceback.walk_tb(error.__traceback__)
     lost |= "JSONDecodeError" in names and any(frame.f_code.co_name == "json" for frame, _ in frames)
     return (
-        lost or isinstance(error, ToolUnavailable) or any(map(_leaves_outcome_open, getattr(error, "exceptions", ())))
+        lost
+        or isinstance(error, PartlyDone | ToolUnavailable)
+        or any(map(_leaves_outcome_open, getattr(error, "exceptions", ())))
     )

@@ -1,11 +1,13 @@
 """How the value that a function returns is recorded, and restored for its undo."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence, Sized
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import is_dataclass
 from functools import reduce
 from http import HTTPStatus
+from itertools import starmap
 from types import UnionType
 from typing import Any, Union, cast, get_args, get_origin
 
@@ -13,6 +15,9 @@ from pydantic import BaseModel
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.pending import Failed, Pending, StillPending
+
+held_result: ContextVar[Sequence[object]] = ContextVar("held_result", default=())
+"""In an undo: the very object that its call has returned, if this process has made the call."""
 
 
 class Results:
@@ -33,6 +38,10 @@ class Results:
     def restore(self, recorded: BaseModel) -> object:
         """The value as the function returned it."""
         return recorded
+
+    def is_exact(self, _recorded: BaseModel, /) -> bool:
+        """Whether ``restore`` gives an equal value of the same type."""
+        return True
 
 
 def finished(returned: object) -> object:
@@ -65,9 +74,17 @@ def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
         case _:
             texts = [value for value in arguments.values() if isinstance(value, str)]
             for name, value in _fields_of(returned).items():
-                if _is_error(name, value) and value not in (arguments.get(name), *texts):
+                if _is_error(str(name), value) and value not in (arguments.get(name), *texts):
                     return f"{name}={value!r:.80}"
             return None
+
+
+def is_partial(returned: object) -> bool:
+    """Whether a result has a list of ``errors`` beside other values, like that of a batch of which some items fail."""
+    fields = {str(name).lower(): value for name, value in _fields_of(returned).items()}
+    has_list = isinstance(fields.pop("errors", None), list)
+    has_values = any(isinstance(value, Sized) and len(value) for value in fields.values())
+    return has_list and has_values and not any(starmap(_is_error, fields.items()))
 
 
 def _fields_of(returned: object) -> Mapping[str, object]:
@@ -80,8 +97,8 @@ def _fields_of(returned: object) -> Mapping[str, object]:
 
 
 def _is_error(name: str, value: object) -> bool:
-    match name, value:
-        case ("ok" | "success", False) | ("error" | "isError", True):
+    match name.lower(), value:
+        case ("ok" | "success", False) | ("error" | "iserror", True):
             return True
         case "error" | "errors", str() | list() | dict():
             return value not in ("", [], {})

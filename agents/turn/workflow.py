@@ -184,21 +184,27 @@ async def result_of_turn(saga_id: str) -> TurnResult | None:
 
 def describe_rollback(report: SagaReport) -> str:
     """What happened, for the user; not written by the model, which may be what failed."""
+    outcome, nothing_left = _outcome(report)
+    return f"{outcome} {(report.cause and report.cause.uncovered) or nothing_left}".rstrip()
+
+
+def _outcome(report: SagaReport) -> tuple[str, str]:
+    """What became of the steps; and, if none is in effect, the sentence that says so."""
     why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
     cause = as_one_line(why).rstrip(".")
     left = "; ".join(residual.for_customer().message for residual in report.residuals)
     if report.state is SagaState.COMPENSATING:
-        return f"Rolling back: {cause}. Still under way: {left}."
+        return f"Rolling back: {cause}. Still under way: {left}.", ""
     if report.state is SagaState.NEEDS_ATTENTION:
         ended = "Rolled back, but not completely" if any(step.undo_no for step in report.steps) else "Stopped"
-        return f"{ended}: {cause}. Still in effect, until an operator resolves it: {left}."
+        return f"{ended}: {cause}. Still in effect, until an operator resolves it: {left}.", ""
     if left:
-        return f"Rolled back: {cause}. Not undone: {left}."
+        return f"Rolled back: {cause}. Not undone: {left}.", ""
     undone = sorted((step for step in report.steps if step.undo_no), key=lambda step: step.undo_no or 0)
     if not undone:
-        return f"Rolled back: {cause}. Nothing had been done."
+        return f"Rolled back: {cause}.", "Nothing had been done."
     names = ", ".join(f"{step.tool} (step {step.no})" for step in undone)
-    return f"Rolled back: {cause}. Undone, in this order: {names}. Nothing remains in effect."
+    return f"Rolled back: {cause}. Undone, in this order: {names}.", "Nothing remains in effect."
 
 
 def describe_settlement(report: SagaReport) -> str:

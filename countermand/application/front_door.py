@@ -4,9 +4,10 @@
 # graph would otherwise take twice as long to start.
 
 import asyncio
+import os
 import sys
 import uuid
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from datetime import timedelta
@@ -22,7 +23,7 @@ from countermand._env_file import load_env_file
 from countermand.agents.team.definition import ServedGraph, Team
 from countermand.agents.team.packs import Pack
 from countermand.application.block import TransactionBlock
-from countermand.application.calls.transaction import OnRefusal, PrincipalSource, Terms, Transaction
+from countermand.application.calls.transaction import OnRefusal, OnUndeclared, PrincipalSource, Terms, Transaction
 from countermand.application.engine.activities import ToolActivities
 from countermand.application.engine.caller import AsyncCaller, Caller, SyncCaller, blocking
 from countermand.application.engine.engine import Engine, Engines
@@ -59,8 +60,9 @@ class Countermand:
 
     Args:
         tools: Toolsets and packs to serve. Tools that are declared when a module is imported need not be listed.
-        name: Processes with the same name share a task queue, and undo each other's calls. By default it is derived
-            from the path of the calling file: set it on a shared cluster, and wherever that path changes.
+        name: Processes with the same name share a task queue, and undo the calls of those that have died. Under
+            pytest, they share another. By default it is derived from the path of the calling file, and the working
+            folder and variables like ``DATABASE_URL`` must be the same too. Set it wherever that path changes.
         lease: How long after its process has died a saga is rolled back, unless its run is resumed.
         resume_within: How long an interrupted run keeps its saga open.
         undo_context: The context variables, and the names in a run's ``configurable``, that undos read. Their values,
@@ -87,15 +89,16 @@ class Countermand:
     ) -> None:
         # As with ``namedtuple`` or ``TypeVar``, the default comes from the calling module.
         calling_file = sys._getframe(1).f_globals.get("__file__", ".")  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        self._is_named = name is not None
         name = name_after(calling_file) if name is None else checked_id("name", name)
         if not all(type(time) is timedelta and time > timedelta() for time in (lease, resume_within)):
             raise ValueError(f"lease is {lease!r} and resume_within is {resume_within!r}: pass positive timedeltas")
         if settings is None:
             load_env_file()
-        self.settings, self.activities = settings or Settings(), ToolActivities()
+        self.settings, self.activities = settings or Settings(), ToolActivities(Toolset(*tools))
         self._given, self.activities.listed = tools, tuple(undo_context)
         self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
-        self.task_queue = f"{self.settings.task_queue}-app-{name}"
+        self.task_queue = f"{self.settings.task_queue}-app-{name}{'-test' if 'PYTEST_VERSION' in os.environ else ''}"
         self._lease, self._resume_within = lease, resume_within
         self.interceptors: list[Interceptor] = []
         self._engine: Engine | None = None
@@ -109,6 +112,8 @@ class Countermand:
         on_refusal: OnRefusal | None = None,
         on_rollback: OnRollback = "raise",
         keep_open: timedelta | None = None,
+        reads: Collection[str] = (),
+        undeclared: OnUndeclared = "report",
     ) -> GraphT:
         """Make each run of a graph a saga, with its subgraphs and subagents. Wrap the outermost graph.
 
@@ -123,6 +128,8 @@ class Countermand:
             on_rollback: With ``return``, a run returns its last state instead of raising ``SagaRolledBack``. The
                 state's ``messages`` end with a notice of what was undone.
             keep_open: Keep the saga open this long for the thread's next message; see ``KeepOpenMiddleware``.
+            reads: The names of undeclared tools that have no effect, or patterns such as ``get_*``.
+            undeclared: A rollback names any other undeclared tool that has run; with ``refuse``, none can run.
 
         Returns:
             A graph of the same class.
@@ -136,7 +143,8 @@ class Countermand:
 
             agent = sagas.wrap(create_agent(model, tools), principal=lambda run: Principal(user=run.context.user_id))
         """
-        return wrap(graph, Wrapping(self, self._begin, Terms(principal, policy, on_refusal, keep_open), on_rollback))
+        terms = Terms(principal, policy, on_refusal, keep_open, reads, undeclared)
+        return wrap(graph, Wrapping(self, self._begin, terms, on_rollback))
 
     def report(self, result: object) -> SagaReport | None:
         """Return the report of the run that returned a state; None if the run had no step.
@@ -484,7 +492,8 @@ class Countermand:
             engine.check_not_forked()
         if engine is None or not engine.running or self not in engine.owners:
             key, parts = (self.task_queue, self.settings), (*self._given, *self.interceptors)
-            start = partial(Engine, self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
+            given = (self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
+            start = partial(Engine, *given, is_named=self._is_named)
             engine = self._engine = _engines.acquire(self, key, parts, start)
             # A script that is run again has made its context variables again.
             engine.activities.listed = self.activities.listed

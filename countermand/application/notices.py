@@ -33,8 +33,9 @@ async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False
     undone = ", ".join(calls[step.no] for step in report.steps if step.compensation is Compensation.DONE)
     residuals = [residual.for_customer() for residual in report.residuals]
     left = "; ".join(f"{calls.get(each.step_no, each.tool)}: {each.message}" for each in residuals) or "its effects"
+    uncovered = report.cause.uncovered if report.cause else ""
     ending = {
-        SagaState.COMPENSATED: "Nothing of it remains in effect.",
+        SagaState.COMPENSATED: "" if uncovered else "Nothing of it remains in effect.",
         SagaState.PARTLY_COMPENSATED: f"Not undone: {left}.",
         SagaState.COMPENSATING: f"Still being undone: {left}.",
     }
@@ -45,6 +46,7 @@ async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False
         f"{which} transaction was {ended} ({why}).",
         undone and f"Undone: {undone}.",
         ending.get(report.state, f"Not undone, and left to a person: {left}."),
+        uncovered,
     )
     return " ".join(filter(None, sentences))
 

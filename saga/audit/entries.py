@@ -136,13 +136,17 @@ class OutcomeEntry(EntryBase):
 
 
 class UndoEntry(EntryBase):
-    """The outcome of a step's compensation. ``undo_no`` is its position in the rollback, from 1."""
+    """The outcome of a step's compensation. ``undo_no`` is its position in the rollback, from 1.
+
+    ``verified``: the tool's probe no longer finds the effect.
+    """
 
     kind: Literal["undo"] = "undo"
     step_no: int = Field(ge=1)
     undo_no: int = Field(ge=1)
     key: str
     compensation: Compensation
+    verified: bool = False
 
 
 class RecoveryEntry(EntryBase):

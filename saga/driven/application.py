@@ -14,11 +14,22 @@ from countermand.saga.driven.workflow import DrivenSaga, result_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, ToolRefused
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep
-from countermand.saga.model.types import Frozen, JsonObject, Outcome, Principal, RecordedContext, StepContext
+from countermand.saga.model.types import (
+    CallingProcess,
+    Frozen,
+    JsonObject,
+    Outcome,
+    Principal,
+    RecordedContext,
+    StepContext,
+)
 from countermand.saga.model.wording import as_time
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Admitted, Call, Consent
 from countermand.saga.policy.session import SessionState
+
+UNDECLARED = "undeclared"
+"""The only note that the saga reads itself: the names of the tools that its client has run outside it."""
 
 
 class CallDetails(Frozen):
@@ -26,7 +37,7 @@ class CallDetails(Frozen):
 
     Attributes:
         identity: A call with the identity of one that is done gets its result; after a refusal, it is made again.
-        queue: The task queue of the calling process.
+        process: The calling process.
         notes: Changes to what the client keeps here for the process that resumes it.
         seen: What the client has read since its last call.
         reason: Why its user has refused the call.
@@ -34,7 +45,7 @@ class CallDetails(Frozen):
 
     identity: str
     tool: DescribedTool
-    queue: str
+    process: CallingProcess
     notes: JsonObject = Field(default={})
     seen: SessionState = SessionState()
     reason: str = ""
@@ -108,8 +119,7 @@ class ApplicationSaga(DrivenSaga):
     @workflow.signal(name="countermand.pause")
     def pause(self, pause: Pause) -> None:
         """Keep the client's notes, and wait for it longer than its lease."""
-        self._notes |= pause.notes
-        self._guard.seen = self._guard.seen.merged(pause.seen)
+        self._learn(pause.notes, pause.seen)
         self._lease = pause.deadline or self._lease
         self._awaits_message = pause.for_message
         self.renew()
@@ -149,6 +159,12 @@ class ApplicationSaga(DrivenSaga):
         if self._gone and self._awaits_message:
             raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(workflow.now())}"))
 
+    def _learn(self, notes: JsonObject, seen: SessionState) -> None:
+        self._notes |= notes
+        self._guard.seen = self._guard.seen.merged(seen)
+        if isinstance(undeclared := notes.get(UNDECLARED), list):
+            self._saga.note_undeclared(tuple(map(str, undeclared)))
+
     async def _reply_unless_pending(self, request: CallRequest, identity: str) -> Reply:
         earlier = self._unanswered.get(identity)
         sent = earlier or _Unanswered(request.id, asyncio.create_task(super()._answer(request)))
@@ -182,8 +198,7 @@ class ApplicationSaga(DrivenSaga):
     @override
     async def _run(self, request: CallRequest) -> JsonObject | None:
         details = CallDetails.model_validate(request.details)
-        self._notes |= details.notes
-        self._guard.seen = self._guard.seen.merged(details.seen)
+        self._learn(details.notes, details.seen)
         while details.identity in self._in_flight:
             await workflow.wait_condition(lambda: details.identity not in self._in_flight)
         earlier = self._identities.get(details.identity)
@@ -209,9 +224,9 @@ class ApplicationSaga(DrivenSaga):
         self._questions.pop(details.identity, None)
         admitted = self._guard.admit(call, ask=rule, consent=consent)
         step = self._steps[request.id] = self._identities[details.identity] = admitted.step
-        step.call = step.call.model_copy(update={"request": request.id, "context": details.context})
-        # Another process may commit, so a queued call runs wherever an undo can.
-        step.task_queue = None if step.tool.outbox else details.queue
+        # Another process may commit, so any can make a queued call.
+        process, step.lease = None if step.tool.outbox else details.process, self._start.lease
+        step.call = step.call.model_copy(update={"request": request.id, "context": details.context, "process": process})
         return admitted
 
     def _consent(self, request: CallRequest, details: CallDetails, call: Call) -> Consent | None:

@@ -4,20 +4,21 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, Literal
 
 from pydantic import BaseModel, ValidationError
 from temporalio import activity
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
-from countermand.saga.execution.evidence import undo_on_evidence
+from countermand.saga.execution.environment import check_environment
+from countermand.saga.execution.evidence import undo_on_evidence, verified_undo
 from countermand.saga.execution.late_attempts import LateAttempts
 from countermand.saga.history.ledgers import read_left_out
 from countermand.saga.model.activity_inputs import (
     REFUSED,
-    RESULT_INVALID,
-    RESULT_TOO_LARGE,
     UNAVAILABLE,
+    CallFailure,
     OwnsInput,
     PriceInput,
     ProbeOutput,
@@ -29,15 +30,24 @@ from countermand.saga.model.activity_inputs import (
     price_name,
     probe_name,
 )
-from countermand.saga.model.errors import ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import PartlyDone, PresumedRefusal, ToolRefused, ToolUnavailable
 from countermand.saga.model.ijson import well_formed, well_formed_texts
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.money import Money
 from countermand.saga.model.pending import StillPending
+from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, over_limit, truncated
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import JSON_OBJECT, Effect, JsonObject, ProbeAnswer, Probed, StepContext, Undone
-from countermand.saga.model.values import check_result, load
+from countermand.saga.model.types import (
+    JSON_OBJECT,
+    Effect,
+    JsonObject,
+    Outcome,
+    ProbeAnswer,
+    Probed,
+    StepContext,
+)
+from countermand.saga.model.values import UNRECORDED, check_result, load, load_recorded
 from countermand.saga.model.wording import as_one_line
 
 HEARTBEAT_INTERVAL = timedelta(seconds=0.5)
@@ -54,6 +64,10 @@ Watcher = Callable[[StepContext, Phase], Awaitable[None]]
 
 # The SDK's type for what a worker accepts as an activity.
 Activity = Callable[..., Any]
+
+
+class Unrecordable(ValueError):
+    """No payload can carry a result, or it could not be read back. A retry would change nothing."""
 
 
 def activities_of(
@@ -91,49 +105,72 @@ def _forward(tool: AnyTool, watcher: Watcher | None, attempts: LateAttempts) -> 
     @activity.defn(name=tool.name)
     async def forward(step: StepInput) -> StepOutput:
         call = _this_attempt(step.call, repeated=step.repeated)
-        async with _watched(watcher, call), _attempt():
-            work = attempt(call, load(tool.args, step.args))
+        async with _watched(watcher, call) as ended, _attempt():
+            work, result, failure = attempt(call, load(tool.args, step.args)), None, None
             try:
-                payload = await (attempts.run(tool, call, work) if may_land_late else work)
+                result = await (attempts.run(tool, call, work) if may_land_late else work)
             except StillPending as accepted:
-                return StepOutput(result={}, attempt=call.attempt, pending=accepted.pending)
-        return StepOutput(result=payload, attempt=call.attempt)
+                return StepOutput(result=None, attempt=call.attempt, pending=accepted.pending)
+            except (PartlyDone, PresumedRefusal, Unrecordable) as error:
+                result, failure = _failed(tool, error)
+                ended("refused" if failure.kind is CauseKind.REFUSED else "failed")
+        return StepOutput(result=result, attempt=call.attempt, failure=failure)
 
     return forward
 
 
-def result_payload(tool: AnyTool, result: BaseModel) -> JsonObject:
-    """A result as JSON for a payload: its texts are well-formed, and it is not too large.
+def _failed(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -> tuple[JsonObject | None, CallFailure]:
+    """What the undo of a call gets as its result, and why the call is not done."""
+    failure = CallFailure(message=masked_refusal(well_formed(str(error))))
+    if isinstance(error, PresumedRefusal):
+        outcome = Outcome.UNKNOWN if tool.undo and tool.undoes_by_key else Outcome.REFUSED
+        return None, failure.model_copy(
+            update={"outcome": outcome, "busy": error.busy, "retry_after": error.retry_after}
+        )
+    if tool.effect is Effect.READ:
+        failure = failure.model_copy(update={"outcome": Outcome.REFUSED})
+    if isinstance(error, Unrecordable):
+        return UNRECORDED, failure.model_copy(update={"kind": CauseKind.LIMIT})
+    try:
+        return result_payload(tool, error.result) if isinstance(error.result, BaseModel) else None, failure
+    except Unrecordable:
+        return UNRECORDED, failure
 
-    Raises:
-        ApplicationError: No payload can carry the result, or it could not be read back. The call had its effect and has
-            to be undone; a retry would change nothing.
-    """
+
+def result_payload(tool: AnyTool, result: BaseModel) -> JsonObject:
+    """A result as JSON for a payload: its texts are well-formed, and it is not too large. Raises ``Unrecordable``."""
     try:
         payload = JSON_OBJECT.validate_python(well_formed_texts(result.model_dump(mode="json", by_alias=False)))
         check_result(result, payload)
     except ValueError as error:
-        raise ApplicationError(
-            f"its result can't be kept: {well_formed(as_one_line(error))}", type=RESULT_INVALID, non_retryable=True
-        ) from error
+        raise Unrecordable(f"its result can't be kept: {as_one_line(error)}") from error
     why = over_limit("result", json_bytes(payload), tool.max_bytes)
     if why is None and activity.client().data_converter.external_storage is None:
         why = over_limit("result", json_bytes(payload), LARGEST_MAX_BYTES, "without an external storage")
     if why is not None:
-        raise ApplicationError(why, type=RESULT_TOO_LARGE, non_retryable=True, category=_EXPECTED)
+        raise Unrecordable(why)
     return payload
 
 
 def _readable_result(tool: AnyTool, result: JsonObject) -> BaseModel | None:
-    """A step's result, or None if it can't be read: every undo works without it, and nothing may stop a rollback.
+    """A step's result; None if it was not recorded, or can't be read and the undo finds the effect by its key.
 
     pydantic writes NaN and Infinity as null, and another version of the tool may have returned other fields.
     """
     try:
-        return load(tool.result, result)
-    except ValidationError as error:
+        return None if result == UNRECORDED else load_recorded(tool.result, result)
+    except ValueError as error:
+        if not tool.undoes_by_key:
+            raise ToolRefused(f"the call's result can't be read: {as_one_line(error)}") from error
         activity.logger.warning("undone without its result, which can't be read: %s", as_one_line(error))
         return None
+
+
+def _recorded_args(tool: AnyTool, args: JsonObject) -> BaseModel:
+    try:
+        return load_recorded(tool.args, args)
+    except ValueError as error:
+        raise ToolRefused(f"the call's arguments can't be read: {as_one_line(error)}") from error
 
 
 async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel:
@@ -153,7 +190,9 @@ async def _retry(tool: AnyTool, call: StepContext, args: BaseModel) -> BaseModel
     except ToolRefused as error:
         if tool.effect is Effect.READ:
             raise
-        raise ToolUnavailable(f"refused ({error}), but an earlier attempt may still be running") from error
+        pause = error.retry_after if isinstance(error, PresumedRefusal) else None
+        message = f"refused ({error}), but an earlier attempt may still be running"
+        raise ToolUnavailable(message, retry_after=pause) from error
 
 
 def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, attempts: LateAttempts) -> Activity:
@@ -165,30 +204,30 @@ def _undo(name: str, served: Mapping[str, AnyTool], watcher: Watcher | None, att
             if step.second_check and attempts.may_still_land(step.call):
                 raise ToolUnavailable("an attempt at the call may still take effect")
             try:
-                undone = await _undo_step(step, served, watcher)
+                return await _undo_step(step, served, watcher)
             except StillPending as accepted:
                 return UndoOutput(effective=False, pending=accepted.pending)
-        return UndoOutput(effective=undone.effective, detail=undone.detail)
 
     return undo
 
 
-async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Watcher | None) -> Undone:
+async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Watcher | None) -> UndoOutput:
     tool = served.get(step.tool)
     if tool is None or tool.undo is None:
         raise ApplicationError(
             f"this worker does not serve tool {step.tool!r}, or the tool has no compensation", non_retryable=True
         )
     async with _watched(watcher, step.call), _tool_errors():
-        given = (step.args, step.result)
+        await check_environment(step.call)
+        stored, result = step.args, step.result
         if step.left_out is not None:
-            given = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
-        args = load(tool.args, given[0])
-        call = _this_attempt(step.call)
-        if given[1] is None:
-            undone = await undo_on_evidence(tool, tool.undo, call, args, second_check=step.second_check)
+            stored, result = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
+        args, call, again = _recorded_args(tool, stored), _this_attempt(step.call), step.second_check
+        if result is None:
+            undo = partial(undo_on_evidence, tool, tool.undo, call, args, second_check=again)
         else:
-            undone = await tool.undo(call, args, _readable_result(tool, given[1]))
+            undo = partial(tool.undo, call, args, _readable_result(tool, result))
+        undone = await verified_undo(tool, undo, call, args, answered=result is not None, second_check=again)
     return undone.model_copy(update={"detail": well_formed(undone.detail)})
 
 
@@ -203,18 +242,19 @@ def _probe(tool: AnyTool, attempts: LateAttempts) -> Activity:
     async def probe(step: StepInput) -> ProbeOutput:
         may_still_land = attempts.may_still_land(step.call)
         async with _attempt():
+            await check_environment(step.call)
             args = step.args
             if step.left_out is not None:
                 args, _ = await read_left_out(activity.client(), step.call, tool.name, step.left_out)
             try:
-                probed = await (tool.probe or read_again)(_this_attempt(step.call), load(tool.args, args))
+                probed = await (tool.probe or read_again)(_this_attempt(step.call), _recorded_args(tool, args))
             except StillPending as accepted:
                 return ProbeOutput(answer=ProbeAnswer.UNKNOWN, pending=accepted.pending)
         if may_still_land and probed.answer is ProbeAnswer.NOT_LANDED:
             return ProbeOutput(answer=ProbeAnswer.UNKNOWN)
         try:
             result = None if probed.result is None else result_payload(tool, probed.result)
-        except ApplicationError:
+        except Unrecordable:
             # The call landed, and can be undone without its result.
             result = None
         return ProbeOutput(
@@ -253,15 +293,17 @@ def _this_attempt(call: StepContext, *, repeated: bool = False) -> StepContext:
 
 
 @asynccontextmanager
-async def _watched(watcher: Watcher | None, call: StepContext) -> AsyncGenerator[None]:
+async def _watched(watcher: Watcher | None, call: StepContext) -> AsyncGenerator[Callable[[Phase], None]]:
+    """Yields a function by which a body that raises nothing says that it is not done."""
+    ended: list[Phase] = ["done"]
     if watcher is None:
-        yield
+        yield ended.append
         return
     await watcher(call, "started")
     phase: Phase = "failed"
     try:
-        yield
-        phase = "done"
+        yield ended.append
+        phase = ended[-1]
     except ApplicationError as error:
         phase = "refused" if error.type == REFUSED else "failed"
         raise

@@ -1,10 +1,14 @@
 """The activities of a step, as its workflow schedules them: price, forward call, probe and undo."""
 
+from collections.abc import Awaitable, Callable
 from datetime import timedelta
+from functools import partial
+from typing import TypeVar
 
 from temporalio import workflow
 from temporalio.common import RetryPolicy
-from temporalio.exceptions import ActivityError, ApplicationError
+from temporalio.exceptions import ActivityError, ApplicationError, TimeoutType
+from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
@@ -28,11 +32,16 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, ProbeAnswer
 from countermand.saga.model.wording import NOT_AVAILABLE
 
+T = TypeVar("T")
+
 _WAIT = workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
 """The workflow waits for a cancelled call, which may still have its effect."""
 
 _PROCESS_GONE = timedelta(seconds=10)
 """How long a call waits on the queue of a single process."""
+
+_CALLER_GONE = timedelta(seconds=3)
+"""How long an undo or a probe waits for the process that made its call, before another process may run it."""
 
 _ONLY_ATTEMPT_LOST_AFTER = timedelta(seconds=10)
 """Giving up a call that is not repeated rolls its saga back, so a worker that only stalls gets more time."""
@@ -46,16 +55,19 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
     policy = step.tool.policy
     # Temporal takes 0 for no limit.
     attempts = max(1, (policy.max_attempts or max_attempts) - step.stray_attempt) if step.tool.repeatable else 1
+    process = step.call.process
+    # No other process could repeat the call, and a tool that holds the GIL also holds up its heartbeats.
+    silence = HEARTBEAT_TIMEOUT if attempts > 1 and not process else max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
     return await workflow.execute_activity(
         step.tool.name,
         StepInput(call=step.call, args=step.args, repeated=step.stray_attempt),
         result_type=StepOutput,
         activity_id=f"{STEP}{step.no}",
         summary=step.summary,
-        task_queue=step.task_queue,
-        schedule_to_start_timeout=_PROCESS_GONE if step.task_queue else None,
+        task_queue=process and process.queue,
+        schedule_to_start_timeout=process and _PROCESS_GONE,
         start_to_close_timeout=policy.start_to_close,
-        heartbeat_timeout=HEARTBEAT_TIMEOUT if attempts > 1 else _ONLY_ATTEMPT_LOST_AFTER,
+        heartbeat_timeout=silence,
         retry_policy=_retries(policy, attempts),
         cancellation_type=_WAIT,
     )
@@ -64,16 +76,18 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
 async def call_probe(step: Step) -> ProbeOutput:
     """Ask whether the forward call landed, and record its result if it did; a probe that fails means ``UNKNOWN``."""
     step.probe_unavailable = False
+    probe = partial(
+        workflow.execute_activity,
+        probe_name(step.tool),
+        StepInput(call=step.call, args=step.args, left_out=step.left_out),
+        result_type=ProbeOutput,
+        summary=f"did step {step.no} land?",
+        start_to_close_timeout=PROBE_POLICY.start_to_close,
+        heartbeat_timeout=HEARTBEAT_TIMEOUT,
+        retry_policy=_retries(PROBE_POLICY, 1 if step.wait else PROBE_POLICY.max_attempts),
+    )
     try:
-        output = await workflow.execute_activity(
-            probe_name(step.tool),
-            StepInput(call=step.call, args=step.args, left_out=step.left_out),
-            result_type=ProbeOutput,
-            summary=f"did step {step.no} land?",
-            start_to_close_timeout=PROBE_POLICY.start_to_close,
-            heartbeat_timeout=HEARTBEAT_TIMEOUT,
-            retry_policy=_retries(PROBE_POLICY, 1 if step.wait else PROBE_POLICY.max_attempts),
-        )
+        output: ProbeOutput = await _preferring_caller(step, probe)
     except ActivityError as error:
         step.probe_unavailable = not (isinstance(error.cause, ApplicationError) and error.cause.non_retryable)
         return ProbeOutput(answer=ProbeAnswer.UNKNOWN)
@@ -135,7 +149,8 @@ async def call_undo(step: Step, *, attempt: int | None = None) -> UndoOutput:
         attempt: Makes only the attempt of this number; by default it is retried for as long as a caller can wait.
     """
     policy = step.tool.undo_policy
-    return await workflow.execute_activity(
+    undo = partial(
+        workflow.execute_activity,
         step.tool.undo_name or step.tool.name,
         _undo_input(step, attempt or 1),
         result_type=UndoOutput,
@@ -147,6 +162,19 @@ async def call_undo(step: Step, *, attempt: int | None = None) -> UndoOutput:
         retry_policy=_retries(policy, 1 if attempt else policy.max_attempts),
         cancellation_type=_WAIT,
     )
+    return await _preferring_caller(step, undo)
+
+
+async def _preferring_caller(step: Step, execute: Callable[..., Awaitable[T]]) -> T:
+    """Run an activity in the process that made the call while that lives: no other is sure to reach the same world."""
+    if step.call.process is not None and not step.caller_gone:
+        try:
+            return await execute(task_queue=step.call.process.queue, schedule_to_start_timeout=_CALLER_GONE)
+        except ActivityError as error:
+            if not (isinstance(error.cause, ActivityTimeout) and error.cause.type is TimeoutType.SCHEDULE_TO_START):
+                raise
+            step.caller_gone = True
+    return await execute()
 
 
 def _retries(policy: CallPolicy, max_attempts: int | None) -> RetryPolicy:

@@ -1,10 +1,13 @@
-"""Undoes a call that has no result. An undo by its arguments alone could hit another party's effect."""
+"""An undo and its evidence: before it, that the effect is this call's, and after it, that the effect is gone."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
 from pydantic import BaseModel
 
+from countermand.saga.model.activity_inputs import UndoOutput
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool import AnyTool
@@ -15,11 +18,73 @@ _Undo = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Undone]]
 _NEVER_LANDED = Undone(effective=False, detail="the call never landed")
 _STILL_PENDING = "the call is still pending at its provider"
 
+_FIRST_PAUSE = 0.1
+"""Seconds between looks at an effect that is undone, but still visible."""
+
+
+async def verified_undo(
+    tool: AnyTool,
+    undo: Callable[[], Awaitable[Undone]],
+    call: StepContext,
+    args: BaseModel,
+    *,
+    answered: bool,
+    second_check: bool,
+) -> UndoOutput:
+    """Run an undo, and ask the tool's probe whether the effect is gone.
+
+    Args:
+        tool: The call's tool.
+        undo: Runs its undo.
+        call: The undo's context.
+        args: The call's arguments.
+        answered: Whether the call has returned, and so is known to have had its effect.
+        second_check: Whether the time has passed in which an effect can be hidden.
+
+    Raises:
+        ToolUnavailable: The probe still finds the effect.
+    """
+    may_be_hidden = answered and not (tool.fenced or second_check or call.undo_reference)
+    # A probe that lags finds nothing afterwards either. Its failure must not hold up the undo.
+    was_visible, patience = False, tool.undo_policy.start_to_close.total_seconds() / 2
+    with suppress(Exception):
+        async with asyncio.timeout(patience / 2):
+            was_visible = may_be_hidden and await _finds(tool, call, args) is not False
+    undone = await undo()
+    output = UndoOutput(effective=undone.effective, detail=undone.detail)
+    if not (answered or undone.effective or tool.fenced or second_check):
+        # The second check follows, and has a new key for an effect that arrives meanwhile.
+        return output
+    found, pause = await _finds(tool, call, args), _FIRST_PAUSE
+    # Not repeated at once: the provider may only be slow to show that the undo has worked.
+    left = min(tool.late_window.total_seconds(), patience)
+    while found and undone.effective and call.attempt == 1 and left > 0:
+        await asyncio.sleep(min(pause, left))
+        found, left, pause = await _finds(tool, call, args), left - pause, 2 * pause
+    if found:
+        raise ToolUnavailable("the undo has returned, but the probe still finds the effect")
+    if may_be_hidden and not (was_visible and undone.effective):
+        return output.model_copy(update={"evidence": "doubtful"})
+    return output if found is None else output.model_copy(update={"evidence": "verified"})
+
+
+async def _finds(tool: AnyTool, call: StepContext, args: BaseModel) -> bool | None:
+    """Whether the probe finds the effect; None if there is no probe, or it can't tell. Raises in an outage."""
+    try:
+        probed = tool.probe and await tool.probe(call.model_copy(update={"key": call.step_key}), args)
+    except StillPending:
+        return True
+    except ToolRefused:
+        return None
+    return None if probed is None or probed.answer is ProbeAnswer.UNKNOWN else probed.answer is ProbeAnswer.LANDED
+
 
 async def undo_on_evidence(
     tool: AnyTool, undo: _Undo, call: StepContext, args: BaseModel, *, second_check: bool
 ) -> Undone:
-    """Run the undo if a key, a reference or the probe identifies the effect.
+    """Undo a call that has no result, if a key, a reference or the probe identifies the effect.
+
+    An undo by its arguments alone could hit another party's effect.
 
     Raises:
         ToolRefused: Nothing identifies it.

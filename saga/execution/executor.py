@@ -93,6 +93,10 @@ class Executor:
         """
         self._ledger.planned_irreversible = steps
 
+    def note_undeclared(self, tools: tuple[str, ...]) -> None:
+        """Set the tools that have run outside the saga, which the cause of a rollback names."""
+        self._ledger.undeclared = tools
+
     def register(
         self, tool: AnyTool, args: JsonObject, *, agent: str | None = None, rule: str, needs_approval: bool = False
     ) -> Step:

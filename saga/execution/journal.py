@@ -94,7 +94,8 @@ class Journal:
 
     def record_undo(self, step: Step, actor: str = "executor") -> None:
         """A compensation finished or failed."""
-        self._add(UndoEntry, actor, step, undo_no=step.undo_no or 1, compensation=step.compensation)
+        ended = {"compensation": step.compensation, "verified": step.verified}
+        self._add(UndoEntry, actor, step, undo_no=step.undo_no or 1, **ended)
 
     def record_recovery(self, closed_as: str, state: SagaState) -> None:
         """The janitor recovers a saga whose workflow closed as ``closed_as`` in ``state``."""

@@ -49,6 +49,7 @@ class Ledger:
         self.state = SagaState.OPEN
         self.planned_irreversible: int | None = None
         self.failure: Cause | None = None
+        self.undeclared: tuple[str, ...] = ()
         self._entered: datetime | None = None
         self._rollback_began: datetime | None = None
         CompletionHandler(lambda: self.steps, options.approver).register()
@@ -71,7 +72,7 @@ class Ledger:
         Returns:
             The error for a caller that has to be stopped.
         """
-        self.failure = self.failure or cause
+        self.failure = self.failure or cause.model_copy(update={"undeclared": self.undeclared or cause.undeclared})
         return SagaFailed(self.failure)
 
     def enter(self, state: SagaState) -> None:

@@ -1,4 +1,4 @@
-"""The outcome of a forward call that returned no result: refused, done after all, or unknown."""
+"""The outcome of a forward call: done, refused or unknown."""
 
 import asyncio
 from contextlib import suppress
@@ -10,16 +10,24 @@ from temporalio.exceptions import TimeoutError as ActivityTimeout
 
 from countermand.saga.execution.activity_calls import call_probe
 from countermand.saga.execution.step import Step
-from countermand.saga.model.activity_inputs import (
-    REFUSED,
-    RESULT_INVALID,
-    RESULT_TOO_LARGE,
-    UNAVAILABLE,
-)
+from countermand.saga.model.activity_inputs import REFUSED, UNAVAILABLE, StepOutput
 from countermand.saga.model.pending import Delivery
 from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.types import Effect, Outcome, ProbeAnswer
 from countermand.saga.model.wording import as_time
+
+_NO_RESULT = "it landed, but its result is not known, or is over max_bytes"
+
+
+def record_answer(step: Step, output: StepOutput) -> None:
+    """Record the outcome of a call that has answered, or that it is pending."""
+    if output.pending is not None:
+        step.wait_for(output.pending)
+    elif output.failure is not None:
+        step.fail(output.failure.outcome, output.failure.kind, output.failure.message)
+    else:
+        step.outcome = Outcome.DONE
+    step.result, step.stray_attempt = output.result, output.attempt > 1
 
 
 async def find_outcome(step: Step, error: ActivityError) -> None:
@@ -35,10 +43,7 @@ async def find_outcome(step: Step, error: ActivityError) -> None:
     ):
         step.refuse("not run, because its process did not take the call")
         return
-    if isinstance(reason, ApplicationError) and reason.type == RESULT_TOO_LARGE:
-        # The call was made, so no probe is needed; but without its result the saga can't continue.
-        step.fail(Outcome.UNKNOWN, CauseKind.LIMIT, reason.message)
-    elif isinstance(reason, CancelledError):
+    if isinstance(reason, CancelledError):
         step.fail(Outcome.UNKNOWN, CauseKind.CANCELLED, "cancelled while it ran")
     elif isinstance(reason, ApplicationError) and reason.type == UNAVAILABLE:
         step.fail(Outcome.UNKNOWN, CauseKind.UNAVAILABLE, reason.message)
@@ -46,14 +51,10 @@ async def find_outcome(step: Step, error: ActivityError) -> None:
         step.fail(Outcome.UNKNOWN, CauseKind.UNKNOWN, str(reason or error))
     if step.tool.effect is Effect.READ:
         step.outcome = Outcome.REFUSED
-    elif not step.stopped and step.failure and step.failure.kind is not CauseKind.LIMIT:
+    elif not step.stopped:
         await ask_probe(step)
         if step.outcome is Outcome.DONE and step.result is None:
-            # The forward call may already have said why its result can't be used.
-            why = "it landed, but its result is not known, or is over max_bytes"
-            if isinstance(reason, ApplicationError) and reason.type == RESULT_INVALID:
-                why = reason.message
-            step.fail(Outcome.UNKNOWN, CauseKind.LIMIT, why)
+            step.fail(Outcome.UNKNOWN, CauseKind.LIMIT, _NO_RESULT)
 
 
 async def ask_probe(step: Step) -> None:
@@ -113,7 +114,7 @@ async def _poll(step: Step) -> None:
     elif step.result is not None:
         step.outcome = Outcome.DONE
     elif probed.answer is ProbeAnswer.LANDED:
-        step.fail(Outcome.UNKNOWN, CauseKind.LIMIT, "it landed, but its result is not known, or is over max_bytes")
+        step.fail(Outcome.UNKNOWN, CauseKind.LIMIT, _NO_RESULT)
 
 
 def _complete(step: Step, delivery: Delivery) -> None:

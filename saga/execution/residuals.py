@@ -261,7 +261,7 @@ class ResidualsWorkflow:
                     return f"the undo failed again: {step.undo_error}"
                 return "undone" if step.settled else "undone; its second check is still to come"
             case Choice.DONE_BY_HAND:
-                step.compensation, step.stray_attempt = Compensation.DONE, False
+                step.compensation, step.stray_attempt, step.evidence = Compensation.DONE, False, "returned"
                 return "done by hand"
             case Choice.GIVE_UP:
                 self._given_up.add(step)

@@ -2,7 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass, field
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Self
 
 from pydantic import BaseModel
@@ -11,6 +11,7 @@ from temporalio import workflow
 from countermand.saga.execution.healing import Healing
 from countermand.saga.execution.wait import Wait
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.activity_inputs import Evidence
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.reports import Cause, CauseKind, Compensation, Residual, ResidualStatus, StepReport
 from countermand.saga.model.tool import AnyTool
@@ -34,7 +35,9 @@ class Step:
         left_out: The digests of arguments and result, where the step was handed over without them.
         stray_attempt: An attempt ended without an answer, so it may still take effect, whatever later ones return.
         probe_unavailable: Its latest probe failed, but a later one may get an answer.
-        task_queue: The queue of the process that makes the call, if that is not any worker.
+        evidence: What its latest undo has shown.
+        caller_gone: The process that made the call takes no more work.
+        lease: How long that process may be silent before it counts as dead.
         wait: Set while the call or its undo is pending.
         completed_by: Who reported the call's outcome, for the audit log.
         queued: The call is in the outbox, or was when the saga ended.
@@ -59,7 +62,9 @@ class Step:
     left_out: LeftOut | None = None
     stray_attempt: bool = False
     probe_unavailable: bool = False
-    task_queue: str | None = None
+    evidence: Evidence = "returned"
+    caller_gone: bool = False
+    lease: timedelta = timedelta()
     wait: Wait | None = None
     completed_by: str = "executor"
     queued: bool = False
@@ -79,6 +84,7 @@ class Step:
             outcome=recorded.outcome,
             result=recorded.result,
             compensation=recorded.compensation,
+            evidence=recorded.evidence,
             first_undo=recorded.first_undo,
             undo_no=recorded.undo_no,
             undo_error=recorded.message,
@@ -98,6 +104,7 @@ class Step:
             result=self.result,
             compensation=self.compensation,
             undo_no=self.undo_no,
+            evidence=self.evidence,
             first_undo=self.first_undo,
             message=self.undo_error,
             failed_undo=self.failed_undo,
@@ -142,7 +149,9 @@ class Step:
 
     @property
     def awaits_second_check(self) -> bool:
-        """True if the step was undone, but its provider would still accept an attempt that is on its way."""
+        """True if the step was undone, but an attempt may still arrive, or its effect may not be visible yet."""
+        if self.evidence == "doubtful" and self.compensation in {Compensation.DONE, Compensation.NOOP}:
+            return self.first_undo is None
         if not self.stray_attempt or self.tool.fenced or self.first_undo is not None:
             return False
         if not self.tool.repeatable and not self.tool.undoes_by_key:
@@ -156,6 +165,11 @@ class Step:
         return not self.may_be_in_effect and not self.awaits_second_check
 
     @property
+    def verified(self) -> bool:
+        """True if the step is settled, and its probe no longer finds the effect."""
+        return self.evidence == "verified" and self.settled
+
+    @property
     def needs_person(self) -> bool:
         """True if the step may be in effect, and no undo is under way."""
         return self.may_be_in_effect and self.compensation is not Compensation.PENDING
@@ -167,8 +181,9 @@ class Step:
 
     @property
     def in_doubt(self) -> bool:
-        """True if the outcome is unknown, and neither a key nor a probe can identify the effect: a person decides."""
-        identified = self.tool.undoes_without_result(self.call) or self.tool.probe is not None
+        """True if the outcome is unknown, and no answer, key or probe can identify the effect: a person decides."""
+        answered = self.result is not None or bool(self.left_out and self.left_out.result)
+        identified = answered or self.tool.undoes_without_result(self.call) or self.tool.probe is not None
         return self.outcome is Outcome.UNKNOWN and not identified
 
     def wait_for(self, pending: Pending, *, undo: bool = False) -> None:
@@ -209,6 +224,7 @@ class Step:
             compensation=self.compensation,
             undo_no=self.undo_no,
             queued=self.queued and self.outcome is None,
+            verified=self.verified,
         )
 
     def residual(self, waits_for: "Step | None" = None) -> Residual:
@@ -224,7 +240,8 @@ class Step:
             status, message = ResidualStatus.PENDING, str(self.wait.pending)
         elif self.awaits_second_check or (pending and self.first_undo is not None):
             status = ResidualStatus.SECOND_CHECK
-            message = f"{name} will be checked again, because an unanswered request may still arrive"
+            why = "an unanswered request may still arrive" if self.stray_attempt else "its effect was not found yet"
+            message = f"{name} will be checked again, because {why}"
         elif waits_for is not None:
             status = ResidualStatus.WAITING
             until = "is known to have no effect" if waits_for.irreversible else "is undone"

@@ -1,20 +1,24 @@
 """The step runner: takes a registered step to its outcome."""
 
 import asyncio
+from contextlib import suppress
+from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.exceptions import ActivityError
 
 from countermand.saga.execution.activity_calls import call_forward
 from countermand.saga.execution.ledger import Ledger
-from countermand.saga.execution.outcomes import await_outcome, find_outcome
+from countermand.saga.execution.outcomes import await_outcome, find_outcome, record_answer
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
 from countermand.saga.execution.size_limits import InFlight, too_large
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.undo import await_undo, check_again, undo_step
+from countermand.saga.model.activity_inputs import StepOutput
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.lock_names import MAX_LOCKS
 from countermand.saga.model.reports import Cause, CauseKind
+from countermand.saga.model.retries import BUSY_ATTEMPTS
 from countermand.saga.model.types import Outcome
 
 PARALLEL_FAILED = "not run, because a parallel step was not done"
@@ -120,12 +124,7 @@ class StepRunner:
 
     async def _call_forward(self, step: Step) -> None:
         try:
-            output = await call_forward(step, max_attempts=self._ledger.options.max_attempts)
-            step.stray_attempt = output.attempt > 1
-            if output.pending is None:
-                step.outcome, step.result = Outcome.DONE, output.result
-            else:
-                step.wait_for(output.pending)
+            record_answer(step, await self._call_until_not_busy(step))
         except ActivityError as error:
             await find_outcome(step, error)
         if step.wait is not None:
@@ -133,6 +132,19 @@ class StepRunner:
             await await_outcome(step)
         if step.failure and not step.stopped:
             await self._apply_failure_policy(step, step.failure)
+
+    async def _call_until_not_busy(self, step: Step) -> StepOutput:
+        """A call that its provider has turned away had no effect, so it can be made again even without a key."""
+        pause, left = timedelta(seconds=1), BUSY_ATTEMPTS
+        while True:
+            output, left = await call_forward(step, max_attempts=self._ledger.options.max_attempts), left - 1
+            if not (output.failure and output.failure.busy and left):
+                return output
+            with suppress(TimeoutError, asyncio.CancelledError):
+                await workflow.wait_condition(lambda: step.stopped, timeout=output.failure.retry_after or pause)
+            if step.stopped or step.withdrawn or (step.irreversible and self._cancelled_while_waiting()):
+                return output
+            pause *= 2
 
     async def _apply_failure_policy(self, step: Step, failure: Cause) -> None:
         """Fail the saga, unless its tool is allowed to fail and leaves no effect."""

@@ -39,6 +39,8 @@ async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor:
         _complete(step, delivery.completion)
         _finish_attempt(ledger, step, f"operator:{delivery.completion.by}")
         return
+    step.caller_gone = any(other.caller_gone for other in ledger.steps if other.call.process == step.call.process)
+    step.evidence = "returned"
     try:
         await _lock_again(ledger, step, heal_for if healing else timedelta())
         await _find_result(step)
@@ -95,6 +97,7 @@ def _record_answer(step: Step, undone: UndoOutput) -> None:
     else:
         effective = undone.effective or step.first_undo is Compensation.DONE
         step.compensation, step.wait = Compensation.DONE if effective else Compensation.NOOP, None
+        step.evidence = undone.evidence
 
 
 def _complete(step: Step, completion: Completion) -> None:
@@ -141,7 +144,7 @@ async def _lock_again(ledger: Ledger, step: Step, within: timedelta) -> None:
 
 
 async def check_again(ledger: Ledger, step: Step, *, waited: timedelta = timedelta(), healing: bool = False) -> None:
-    """The second check: wait until no attempt at an undone step can arrive any more, and undo what has arrived."""
+    """The second check: wait until no effect of an undone step can appear any more, and undo what has appeared."""
     if waited < step.tool.late_window:
         await workflow.sleep(step.tool.late_window - waited, summary=f"late calls of step {step.no}")
     step.first_undo, step.compensation = step.compensation, Compensation.PENDING

@@ -16,6 +16,7 @@ from temporalio.exceptions import FailureError
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,
+    Evidence,
     ProbeOutput,
     StepInput,
     StepOutput,
@@ -50,6 +51,7 @@ class RecordedStep(Frozen):
         exclude_if=lambda first: first is None,
         description="How the first undo ended, once the second check has begun.",
     )
+    evidence: Evidence = "returned"
     undo_no: int | None = None
     started: datetime | None = None
     ended: datetime | None = None
@@ -71,6 +73,11 @@ class RecordedStep(Frozen):
     def no(self) -> int:
         """The step's number, from 1."""
         return self.call.step_no
+
+    @property
+    def verified(self) -> bool:
+        """Whether it is undone, and its probe no longer finds the effect."""
+        return self.evidence == "verified" and self.compensation in {Compensation.DONE, Compensation.NOOP}
 
 
 async def recorded_steps(events: Iterable[HistoryEvent], converter: DataConverter) -> list[RecordedStep]:
@@ -146,6 +153,7 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
         stray_attempt=known.stray_attempt or other.stray_attempt,
         started=min(filter(None, (known.started, other.started)), default=None),
         compensation=undo.compensation,
+        evidence=undo.evidence,
         first_undo=undo.first_undo,
         undo_started=undo.undo_started,
         undo_ended=undo.undo_ended,
@@ -213,9 +221,11 @@ async def _close_forward(
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         payloads = event.activity_task_completed_event_attributes.result
         output = await decode(converter, payloads, StepOutput)
+        step = _change(step, stray_attempt=output.attempt > 1)
         if output.pending is not None:
-            return _change(_awaiting(step, output.pending, when), stray_attempt=output.attempt > 1)
-        return _change(step, outcome=Outcome.DONE, result=output.result, stray_attempt=output.attempt > 1, ended=when)
+            return _awaiting(step, output.pending, when)
+        outcome, message = (output.failure.outcome, output.failure.message) if output.failure else (Outcome.DONE, "")
+        return _change(step, outcome=outcome, result=output.result, message=message, ended=when)
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
         failure = event.activity_task_failed_event_attributes.failure
         refused = failure.application_failure_info.type == REFUSED
@@ -285,6 +295,10 @@ async def delivery_in(event: HistoryEvent, converter: DataConverter) -> Delivery
 async def _close_undo(
     step: RecordedStep, undo: StepContext, event: HistoryEvent, converter: DataConverter, when: datetime
 ) -> RecordedStep:
+    timeout = event.activity_task_timed_out_event_attributes.failure.timeout_failure_info.timeout_type
+    if timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START:
+        # The calling process is gone, and another one gets the undo.
+        return step
     if event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         failed = event.activity_task_failed_event_attributes.failure
         message = truncated(await failure_message(converter, failed)) if failed.message else "timed out or cancelled"
@@ -296,7 +310,7 @@ async def _close_undo(
         return _change(step, pending=undone.pending.of_step(step.tool, undo, when, step.pending))
     effective = undone.effective or step.first_undo is Compensation.DONE
     compensation = Compensation.DONE if effective else Compensation.NOOP
-    return _change(step, compensation=compensation, undo_ended=when, pending=None)
+    return _change(step, compensation=compensation, evidence=undone.evidence, undo_ended=when, pending=None)
 
 
 async def failure_message(converter: DataConverter, failure: Failure) -> str:

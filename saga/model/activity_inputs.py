@@ -1,13 +1,25 @@
 """Inputs and outputs of a step's activities: the wire format of calls, probes, prices and undos."""
 
 import re
-from typing import Annotated
+from datetime import timedelta
+from typing import Annotated, Literal
 
 from pydantic import Field
 
 from countermand.saga.model.pending import Pending
+from countermand.saga.model.reports import CauseKind
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Frozen, JsonObject, Principal, ProbeAnswer, Reference, StepContext, Undone
+from countermand.saga.model.types import (
+    Frozen,
+    JsonObject,
+    Outcome,
+    Principal,
+    ProbeAnswer,
+    Reference,
+    StepContext,
+    Text,
+    Undone,
+)
 
 STEP = "step:"
 """Prefix of a saga's activity ids. Plain numbers are the SDK's ids for activities without one."""
@@ -16,11 +28,12 @@ STEP_ID = re.compile(rf"^{STEP}(?P<no>\d+)(?P<undo>:undo(?P<check>:check)?)?$")
 
 REFUSED = "ToolRefused"
 UNAVAILABLE = "ToolUnavailable"
-RESULT_TOO_LARGE = "ResultTooLarge"
-"""The call was made, but its result is larger than the tool's ``max_bytes`` and can't be kept in history."""
 
-RESULT_INVALID = "ResultInvalid"
-"""The call was made, but its result can't be read back from a payload."""
+Evidence = Literal["returned", "verified", "doubtful"]
+"""What shows that an effect is gone: only that its undo has ``returned``, or also its probe.
+
+``doubtful``: the call was done, but the undo or the probe did not find it. The provider may not show it yet.
+"""
 
 _Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending is None)]
 """Set if the provider has not finished; the other fields then say nothing about the effect."""
@@ -38,12 +51,26 @@ class StepInput(Frozen):
     repeated: bool = False
 
 
-class StepOutput(Frozen):
-    """The result of a forward call, and the attempt that returned it. No earlier attempt has a known outcome."""
+class CallFailure(Frozen):
+    """Why a call that has answered is not done. With the outcome ``unknown``, its undo runs.
 
-    result: JsonObject
+    ``busy``: the provider asks for the call to be made later, if it says when, after ``retry_after``.
+    """
+
+    message: Text
+    outcome: Outcome = Outcome.UNKNOWN
+    kind: CauseKind = CauseKind.REFUSED
+    busy: bool = False
+    retry_after: timedelta | None = None
+
+
+class StepOutput(Frozen):
+    """The answer to a forward call, and the attempt that got it. No earlier attempt has a known outcome."""
+
+    result: JsonObject | None
     attempt: int
     pending: _Unfinished = None
+    failure: CallFailure | None = Field(default=None, exclude_if=lambda failure: failure is None)
 
 
 class UndoInput(Frozen):
@@ -64,6 +91,7 @@ class UndoOutput(Undone):
     """The result of a compensation."""
 
     pending: _Unfinished = None
+    evidence: Evidence = "returned"
 
 
 class ProbeOutput(Frozen):

@@ -73,6 +73,34 @@ class ToolBusy(ToolRefused):
         return cls(f"busy: {resource} is in use by another saga, which waits for this one; roll back and try again")
 
 
+class PresumedRefusal(ToolRefused):
+    """An error that usually means no effect, but that its tool has not declared so. An undo by key runs all the same.
+
+    ``busy``: the provider asks for the call to be made later, if it says when, after ``retry_after``.
+    """
+
+    def __init__(self, message: str, *, busy: bool = False, retry_after: timedelta | None = None) -> None:
+        super().__init__(message)
+        self.busy, self.retry_after = busy, retry_after
+
+
+class PartlyDone(ToolError):
+    """The call failed after a part of its effect. That part is undone at once; then the call counts as refused.
+
+    Args:
+        message: Why it failed; the model reads it.
+        result: What the undo gets as the call's result. An undo by ``key`` needs none.
+
+    Example::
+
+        raise PartlyDone("no cars are left", result={"booking_ids": booked})
+    """
+
+    def __init__(self, message: str, *, result: object = None) -> None:
+        super().__init__(message)
+        self.result = result
+
+
 class PolicyRefused(ToolRefused):
     """The policy did not allow a call, so it was not made.
 

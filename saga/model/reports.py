@@ -121,6 +121,7 @@ class Cause(Frozen):
         kind: The category, for code to act on.
         step_no: The step that failed, counted from 1; None if no step did.
         message: The explanation, for operators. It may quote an exception, in which secrets are masked.
+        undeclared: The tools that a graph had run outside its saga. No state says anything about their effects.
 
     Example::
 
@@ -131,6 +132,13 @@ class Cause(Frozen):
     kind: CauseKind
     step_no: int | None = None
     message: Text
+    undeclared: tuple[str, ...] = Field(default=(), exclude_if=lambda undeclared: not undeclared)
+
+    @property
+    def uncovered(self) -> str:
+        """A sentence that names the ``undeclared`` tools; empty if there are none."""
+        names = ", ".join(self.undeclared)
+        return names and f"These tools ran outside the transaction, so anything that they changed remains: {names}."
 
     def for_customer(self, saga_id: str) -> "Cause":
         """The cause without the text of an exception; the saga's id is the reference by which an operator finds it."""
@@ -150,6 +158,7 @@ class StepReport(Frozen):
         compensation: The state of its undo.
         undo_no: Its place in the order of undos, from 1.
         queued: Whether the call waits in the outbox for the commit.
+        verified: Whether the tool's probe no longer finds the effect. Otherwise the undo has only returned.
 
     Example::
 
@@ -165,6 +174,7 @@ class StepReport(Frozen):
     compensation: Compensation
     undo_no: int | None
     queued: bool = Field(default=False, exclude_if=lambda queued: not queued)
+    verified: bool = False
 
 
 class PendingStep(Frozen):

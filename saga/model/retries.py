@@ -29,6 +29,8 @@ FORWARD_POLICY = CallPolicy()
 UNDO_ATTEMPTS = 5
 UNDO_POLICY = CallPolicy(max_attempts=UNDO_ATTEMPTS, initial_interval=timedelta(seconds=0.5))
 """The attempts that the saga's caller waits for: 7.5 seconds, in which a provider can restart."""
+BUSY_ATTEMPTS = 6
+"""The attempts at a call whose provider answers that it is busy; if it does not say for how long, within 31 seconds."""
 PROBE_POLICY = CallPolicy(max_attempts=3)
 
 HEARTBEAT_TIMEOUT = timedelta(seconds=3)

@@ -1,6 +1,7 @@
 """A tool's arguments and results as histories keep them: JSON by field name, whatever aliases their models have."""
 
 import json
+from itertools import starmap
 from typing import TypeVar
 
 from pydantic import BaseModel, JsonValue
@@ -11,6 +12,9 @@ ModelT = TypeVar("ModelT", bound=BaseModel)
 
 EXACT_VALUE = "$python"
 """The field of an untyped result that keeps the Python types which its JSON loses. Models don't read it."""
+
+UNRECORDED: JsonObject = {EXACT_VALUE: None}
+"""Stands for the result of a call that has returned, if no payload can carry that result."""
 
 
 def dump_args(args: BaseModel) -> JsonObject:
@@ -24,6 +28,41 @@ def load(model: type[ModelT], stored: JsonValue) -> ModelT:
     """Read stored arguments, or a stored result. Raises ``pydantic.ValidationError``."""
     # As JSON text, in which a strict model accepts strings for dates, decimals and enumerations.
     return model.model_validate_json(json.dumps(stored), by_alias=False, by_name=True)
+
+
+def load_recorded(model: type[ModelT], stored: JsonValue) -> ModelT:
+    """Read what an earlier release may have stored. Raises ``ValueError`` if a value would be lost or changed."""
+    loaded = load(model, stored)
+    # Arguments are stored for a round trip, and results with their computed fields.
+    dumps = (loaded.model_dump(mode="json", by_alias=False, round_trip=exact) for exact in (True, False))
+    differences = [difference(stored, dump) for dump in dumps]
+    if all(differences):
+        raise ValueError(differences[0])
+    return loaded
+
+
+def difference(stored: JsonValue, read: JsonValue, path: str = "") -> str:
+    """The first stored field that was read as something else, in words; empty if there is none."""
+    match stored, read:
+        case dict(), dict():
+            if lost := [name for name in stored if name not in read]:
+                return f"the recorded {path}{lost[0]} is no longer read"
+            parts = ((stored[name], read[name], f"{path}{name}.") for name in stored)
+        case list(), list():
+            # A set is written in another order by each process.
+            return "" if len(stored) == len(read) and _are_among(stored, read) else _changed(path)
+        case _:
+            return "" if stored == read else _changed(path)
+    return next(filter(None, starmap(difference, parts)), "")
+
+
+def _are_among(stored: list[JsonValue], read: list[JsonValue]) -> bool:
+    pairs = zip(stored, read, strict=True)
+    return all(not difference(item, same) or any(not difference(item, other) for other in read) for item, same in pairs)
+
+
+def _changed(path: str) -> str:
+    return f"the recorded {path.removesuffix('.') or 'value'} is now read as something else"
 
 
 def check_result(result: BaseModel, stored: JsonObject) -> None:

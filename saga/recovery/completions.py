@@ -26,7 +26,7 @@ from countermand.saga.execution.completion_handler import (
 from countermand.saga.history.ledgers import inherited_options
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import CountermandError, ToolError
 from countermand.saga.model.pending import COMPLETE, Completion, Delivery, step_of
 from countermand.saga.model.reports import UNFINISHED, Compensation, SagaState
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
@@ -178,7 +178,7 @@ def _validated(tool: AnyTool, result: JsonObject | None) -> JsonObject | None:
         if tool.restore is not None:
             tool.restore(value)
         return result_payload(tool, value)
-    except (ValueError, ApplicationError) as error:
+    except (ValueError, ToolError) as error:
         raise InvalidCompletion(f"this is not a result of {tool.name}: {as_one_line(error)}") from error
 
 

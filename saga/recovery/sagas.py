@@ -87,6 +87,7 @@ class SagaDetail(Frozen):
                 outcome=None if self.running and step.ended is None else step.outcome,
                 compensation=step.compensation,
                 undo_no=step.undo_no,
+                verified=step.verified,
             )
             for step in self.steps
         ]
@@ -264,9 +265,10 @@ async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | Non
     )
 
 
-async def list_saga_ids(client: Client) -> set[str]:
-    """The ids of all sagas within Temporal's retention."""
-    return {saga_id_of(execution.id) async for execution in client.list_workflows("SagaState IS NOT NULL")}
+async def list_saga_ids(client: Client, task_queues: Collection[str] = ()) -> set[str]:
+    """The ids of all sagas within Temporal's retention, or of those on some task queues."""
+    chosen = f" AND TaskQueue IN ({', '.join(map(quoted, task_queues))})" if task_queues else ""
+    return {saga_id_of(execution.id) async for execution in client.list_workflows(f"SagaState IS NOT NULL{chosen}")}
 
 
 def deciding_run(

@@ -1,15 +1,17 @@
-"""Steps that this process could not undo, because it lacks their tool or reads other arguments."""
+"""Steps that this process could not undo, because it lacks their tool or reads their values differently."""
 
-from pydantic import ValidationError
+from collections.abc import Collection
+
 from temporalio.client import Client
 
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.errors import ToolError
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, Outcome, Text
-from countermand.saga.model.values import load
+from countermand.saga.model.values import UNRECORDED, load_recorded
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import list_saga_ids, read_recorded_saga
 
@@ -23,13 +25,17 @@ class StrandedStep(Frozen):
     problem: Text
 
 
-async def stranded_steps(client: Client) -> list[StrandedStep]:
-    """The steps in effect of all sagas within Temporal's retention that this process's tools could not undo.
+async def stranded_steps(client: Client, task_queues: Collection[str] = ()) -> list[StrandedStep]:
+    """The steps in effect that this process's tools could not undo, of the sagas within Temporal's retention.
 
     An open saga may have to be recovered, and a committed one revoked. Each saga's histories are read.
+
+    Args:
+        client: Has the tools.
+        task_queues: Those of the applications to check; by default all sagas are checked.
     """
     by_saga = await bounded_gather(
-        lambda saga_id: _stranded_steps(client, saga_id), sorted(await list_saga_ids(client))
+        lambda saga_id: _stranded_steps(client, saga_id), sorted(await list_saga_ids(client, task_queues))
     )
     return [step for steps in by_saga for step in steps]
 
@@ -53,7 +59,13 @@ def _problem(step: RecordedStep, tools: Toolset) -> str:
     if tool.effect is not Effect.COMPENSABLE or step.left_out is not None:
         return ""
     try:
-        load(tool.args, step.args)
-    except ValidationError as error:
+        load_recorded(tool.args, step.args)
+    except ValueError as error:
         return f"its arguments are no longer valid: {as_one_line(error)}"
+    try:
+        if step.result not in (None, UNRECORDED) and not tool.undoes_by_key:
+            result = load_recorded(tool.result, step.result)
+            _ = tool.restore and tool.restore(result)
+    except (ValueError, ToolError) as error:
+        return f"its result can't be read: {as_one_line(error)}"
     return ""

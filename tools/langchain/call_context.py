@@ -10,7 +10,7 @@ import json
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
 from contextvars import ContextVar, copy_context
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import wraps
 from typing import Any, NoReturn, Self, TypeVar
@@ -22,6 +22,7 @@ from countermand.saga.model.scope import bound
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Principal, RecordedContext, StepContext
 from countermand.tools.langchain.saga_tool import block_scope
+from countermand.tools.results import held_result
 
 T = TypeVar("T")
 
@@ -33,10 +34,11 @@ _SETTING = "configurable."
 
 @dataclass(frozen=True)
 class CallContext:
-    """The context variables of a call, and the application's entries of its ``configurable``."""
+    """The context variables of a call, the application's entries of its ``configurable``, and what it has returned."""
 
     variables: Mapping[ContextVar[Any], object]
     settings: dict[str, Any]
+    held: list[object] = field(default_factory=list[object])
 
     @classmethod
     def capture(cls, config: RunnableConfig) -> Self:
@@ -87,6 +89,7 @@ def with_call_context(tool: AnyTool) -> AnyTool:
                 for variable, value in context.variables.items():
                     if not (captured and variable in of_activity):
                         stack.enter_context(bound(variable, value))
+                stack.enter_context(bound(held_result, context.held))
                 if context.settings:
                     stack.enter_context(bound(var_child_runnable_config, RunnableConfig(configurable=context.settings)))
                 return await function(call, *arguments)

@@ -1,6 +1,7 @@
 """Makes a ``SagaTool`` of a LangChain tool, a plain function or a ``Tool``."""
 
 import inspect
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from datetime import timedelta
@@ -11,10 +12,11 @@ from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool, Tool
 from langchain_core.tools import Tool as SimpleTool
 from pydantic import BaseModel, create_model
 
-from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import PartlyDone, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import is_key
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
+from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.adapters.external_tools import ExternalTool, args_model
 from countermand.tools.callbacks import Declaration, arguments_of, complete
@@ -24,10 +26,9 @@ from countermand.tools.langchain.application_loop import on_application_loop
 from countermand.tools.langchain.call_context import with_call_context
 from countermand.tools.langchain.invocation import code_of, content_of, error_in, is_async, parse, run_detached, text_of
 from countermand.tools.langchain.results import results_for
-from countermand.tools.langchain.saga_tool import Definition, SagaTool, StepParameters
+from countermand.tools.langchain.saga_tool import DECLARED, Definition, SagaTool, StepParameters
 from countermand.tools.options import Cost, Execution, Guarantees, Trust
-from countermand.tools.refusals import Refusals, is_refusal
-from countermand.tools.results import Results, failure_in, finished, result_type
+from countermand.tools.results import Results, failure_in, finished, is_partial, result_type
 
 _PATIENT = Execution(timeout=timedelta(minutes=5))
 """For an effect without a key or a probe: giving up on it early would only leave it in doubt."""
@@ -55,11 +56,11 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     tool = _without(tool, parameters.keys | parameters.contexts)
     guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))
     refusals = (ToolException,) if declared.refusals is None else declared.refusals
-    declared = replace(declared, guarantees=guarantees, refusals=refusals)
+    declared = replace(declared, guarantees=guarantees, refusals=refusals, presumed=declared.refusals is None)
     if declared.effect is not Effect.READ:
         execution = _PATIENT_UNDO if guarantees.idempotent or declared.probe else _PATIENT
         declared = replace(declared, options={"execution": execution, **declared.options})
-    results = results_for(result_type(hints.get("return", Any)))
+    results = results_for(result_type(hints.get("return", Any)), declared.record)
     bare = Tool(
         name=tool.name,
         description=tool.description,
@@ -98,9 +99,9 @@ def declare_typed(tool: Tool[ArgsT, ResultT], declared: Declaration | None = Non
 
 def _wrap(tool: BaseTool, definition: Definition) -> SagaTool:
     """A ``SagaTool`` that looks like ``tool``."""
-    return SagaTool(
-        **{name: getattr(tool, name) for name in BaseTool.model_fields}, wrapped=tool, definition=definition
-    )
+    fields = {name: getattr(tool, name) for name in BaseTool.model_fields}
+    fields["metadata"] = {**(tool.metadata or {}), DECLARED: definition.tool.effect.value}
+    return SagaTool(**fields, wrapped=tool, definition=definition)
 
 
 def _with_application_loop(declared: Declaration) -> Declaration:
@@ -203,18 +204,10 @@ def _forward(
         try:
             result = await call_function(run, tool=tool, arguments=arguments | parameters.values(call))
         except Exception as error:
-            raise as_tool_error(error, declared.refusals or ()) from error
+            raise declared.tool_error(error, results) from error
         return record_result(result, given, results, declared)
 
     return forward
-
-
-def as_tool_error(error: BaseException, refusals: Refusals) -> ToolRefused | ToolUnavailable:
-    """What an error of a tool's code means for its step."""
-    if is_refusal(error, refusals):
-        return ToolRefused(str(error))
-    retry_after = error.retry_after if isinstance(error, ToolUnavailable) else None
-    return ToolUnavailable(f"{type(error).__name__}: {error}", retry_after=retry_after)
 
 
 def record_result(
@@ -222,12 +215,24 @@ def record_result(
 ) -> BaseModel:
     """What a tool's code returned, for its step. Raises ``ToolError`` unless that is a success."""
     if (error := error_in(result)) is not None:
-        raise as_tool_error(ToolException(error), declared.refusals or ())
+        raise declared.tool_error(ToolException(error), results)
     result = finished(result)
     if declared.refused_if is not None:
         if declared.refused_if(result):
             raise ToolRefused(text_of(result))
     elif declared.effect is not Effect.READ and (failure := failure_in(content_of(result), arguments)):
+        if is_partial(result) and _takes_result(declared):
+            raise PartlyDone(f"it returned {failure}", result=results.record(result))
         # An error may as well hide a timeout.
         raise ToolUnavailable(f"it returned {failure}: declare refused_if, to say which results mean no effect")
-    return results.record(result)
+    recorded = results.record(result)
+    if _takes_result(declared) and getattr(recorded, EXACT_VALUE, ()) is None:
+        logging.getLogger("countermand").warning(
+            "a result of type %s can't be recorded, so only this process can undo its call: declare record=",
+            type(result).__name__,
+        )
+    return recorded
+
+
+def _takes_result(declared: Declaration) -> bool:
+    return declared.undo is not None and "result" in inspect.signature(declared.undo).parameters

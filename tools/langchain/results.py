@@ -5,7 +5,7 @@ import base64
 import dataclasses
 import json
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum
 from typing import Any, cast, get_args, get_origin, get_type_hints
@@ -15,24 +15,31 @@ from langchain_core.load import Serializable
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage, ToolMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.types import Command, Send
-from pydantic import BaseModel, JsonValue, PydanticUserError, RootModel, TypeAdapter
+from pydantic import BaseModel, JsonValue, PydanticUserError, RootModel, TypeAdapter, ValidationError
 from pydantic_core import to_json
 from typing_extensions import is_typeddict, override
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import JsonObject
-from countermand.saga.model.values import EXACT_VALUE
+from countermand.saga.model.values import EXACT_VALUE, difference
+from countermand.saga.model.wording import as_one_line
 from countermand.tools.adapters.external_tools import ExternalResult
+from countermand.tools.functions import hints_of
 from countermand.tools.results import Results
 
-_WRAPPED, _LITERAL, _PACKED = "result", "literal", "msgpack"
+_WRAPPED, _LITERAL, _PACKED, _CONVERTED = "result", "literal", "msgpack", "converted"
+
+_CONVERSIONS = ("model_dump", "to_dict", "_asdict", "tolist")
+"""The methods by which the objects of SDKs, pandas and NumPy give their data."""
 
 _ALWAYS_RESTORED = (AIMessage, Command, Document, HumanMessage, RemoveMessage, Send, SystemMessage, ToolMessage)
 """In addition to the standard library's values that LangGraph considers safe, such as dates, decimals and sets."""
 
 
-def results_for(annotation: object) -> Results:
-    """How to record the results of a function with this return annotation."""
+def results_for(annotation: object, pick: Callable[[Any], object] | None = None) -> Results:
+    """How to record the results of a function with this return annotation, or what ``pick`` takes of them."""
+    if pick is not None:
+        return AnyResults(hints_of(pick).get("return", Any), pick)
     if (
         isinstance(annotation, type)
         and issubclass(annotation, BaseModel)
@@ -49,8 +56,9 @@ class AnyResults(Results):
     of the return annotation, those that the tool has returned in this process, and a fixed list.
     """
 
-    def __init__(self, annotation: object) -> None:
+    def __init__(self, annotation: object, pick: Callable[[Any], object] = lambda value: value) -> None:
         super().__init__(ExternalResult)
+        self._pick = pick
         self.fields = set(getattr(annotation, "__required_keys__", ()))
         if dataclasses.is_dataclass(annotation):
             self.fields = {field.name for field in dataclasses.fields(annotation)}
@@ -63,10 +71,8 @@ class AnyResults(Results):
     def record(self, value: object) -> BaseModel:
         if isinstance(value, ExternalResult):
             return value
-        plain = as_json(value)
-        fields: JsonObject = {_WRAPPED: plain}
-        if isinstance(plain, dict) and plain.keys() != {_WRAPPED} and EXACT_VALUE not in plain:
-            fields = plain
+        value = self._pick(value)
+        fields = _as_fields(as_json(value))
         # The effect has happened, so no error of a validator or a comparison may lose its record.
         with suppress(Exception):
             restored = self._from_json(fields)
@@ -82,16 +88,24 @@ class AnyResults(Results):
         # That format turns tuples, such as rows, into lists.
         with suppress(Exception):
             exact = [_LITERAL, ascii(value)] if ast.literal_eval(ascii(value)) == value else exact
+        with suppress(Exception):
+            if exact is None:
+                fields, exact = _as_fields(json.loads(to_json(value, fallback=_converted))), [_CONVERTED, ""]
         return ExternalResult.model_validate({**fields, EXACT_VALUE: exact})
 
     @override
     def restore(self, recorded: BaseModel) -> object:
         fields = recorded.model_dump()
         if EXACT_VALUE not in fields:
-            return self._from_json(fields)
-        if fields[EXACT_VALUE] is None:
-            raise ToolRefused("the call's result could not be recorded: return JSON, a dataclass or a pydantic model")
-        kind, packed, *needed = fields[EXACT_VALUE]
+            try:
+                return _unchanged(fields, self._from_json(fields))
+            except ValidationError as error:
+                raise ToolRefused(f"the call's result can't be read: {as_one_line(error)}") from error
+        if (exact := fields.pop(EXACT_VALUE)) is None:
+            raise ToolRefused("the call's result could not be recorded: declare record=, to pick what the undo needs")
+        kind, packed, *needed = exact
+        if kind == _CONVERTED:
+            return json.loads(json.dumps(_unwrapped(fields)), object_hook=_Converted)
         if kind == _LITERAL:
             return ast.literal_eval(packed)
         if unknown := sorted(set(needed) - self._classes.keys()):
@@ -99,10 +113,44 @@ class AnyResults(Results):
             raise ToolUnavailable(f"the call's result contains a {unknown[0]}: add it to the tool's return type")
         serializer = JsonPlusSerializer(allowed_msgpack_modules=[*self._classes.values()])
         (value,) = serializer.loads_typed((_PACKED, base64.b64decode(packed)))
-        return value
+        return _unchanged(fields, value) if needed else value
+
+    @override
+    def is_exact(self, recorded: BaseModel, /) -> bool:
+        return recorded.model_dump().get(EXACT_VALUE, ()) not in (None, [_CONVERTED, ""])
 
     def _from_json(self, fields: JsonObject) -> object:
-        return self._adapter.validate_json(json.dumps(fields[_WRAPPED] if fields.keys() == {_WRAPPED} else fields))
+        return self._adapter.validate_json(json.dumps(_unwrapped(fields)))
+
+
+class _Converted(dict[str, object]):
+    """Stands for an SDK's object in a process that does not have it: its fields are attributes too."""
+
+    def __getattr__(self, name: str) -> object:
+        if name not in self:
+            raise AttributeError(f"{name!r} is not among the recorded fields of the call's result: declare record=")
+        return self[name]
+
+
+def _converted(value: object) -> object:
+    """Raises ``StopIteration`` for an object without a conversion."""
+    return next(getattr(value, name)() for name in _CONVERSIONS if hasattr(type(value), name))
+
+
+def _as_fields(plain: JsonValue) -> JsonObject:
+    is_object = isinstance(plain, dict) and plain.keys() != {_WRAPPED} and EXACT_VALUE not in plain
+    return cast("JsonObject", plain) if is_object else {_WRAPPED: plain}
+
+
+def _unwrapped(fields: JsonObject) -> JsonValue:
+    return fields[_WRAPPED] if fields.keys() == {_WRAPPED} else fields
+
+
+def _unchanged(fields: JsonObject, restored: object) -> object:
+    """Raises ``ToolRefused`` if a class has changed since the call, so that a default could replace a value."""
+    if changed := difference(_unwrapped(fields), as_json(restored)):
+        raise ToolRefused(f"the call's result can't be read: {changed}")
+    return restored
 
 
 def _name_of(known: type) -> str:

@@ -26,6 +26,9 @@ from countermand.tools.results import Results
 SCOPE = "__countermand"
 """The entry of a run's ``configurable`` that holds its ``Scope``. LangGraph stores no entry with this prefix."""
 
+DECLARED = "countermand_effect"
+"""The entry of a declared tool's metadata, by which a callback handler tells it from other tools."""
+
 
 @dataclass(frozen=True)
 class StepParameters:

@@ -10,12 +10,12 @@ result. An effect that is never claimed would stay behind unnoticed, so its saga
 
 import json
 import threading
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from pydantic import BaseModel, Field
 
 from countermand.saga.audit.entries import digest
-from countermand.saga.driven.application import Progress
+from countermand.saga.driven.application import UNDECLARED, Progress
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import JsonObject, Text
 
@@ -112,6 +112,7 @@ class Ledger:
     def __init__(self) -> None:
         self.entries: list[Entry] = []
         self.decision = Decision()
+        self.undeclared: set[str] = set()
         self.running_graphs: set[tuple[Position, str]] = set()
         self._runs = _Runs()
         self._failed: set[tuple[Position, str]] = set()
@@ -129,6 +130,8 @@ class Ledger:
         notes = dict(progress.notes)
         self._runs = _Runs.model_validate(notes.pop("runs", {}))
         self.decision = Decision.model_validate(notes.pop("decision", {}))
+        undeclared = cast("list[str]", notes.pop(UNDECLARED, []))
+        self.undeclared.update(() if committed_in else undeclared)
         for entry in map(Entry.model_validate, notes.values()):
             entry.done |= entry.identity in progress.done
             entry.committed_in = entry.committed_in or committed_in
@@ -144,6 +147,8 @@ class Ledger:
             notes: JsonObject = {"runs": self._runs.model_dump()}
             if decision := self.decision.model_dump(exclude_defaults=True):
                 notes["decision"] = decision
+            if self.undeclared:
+                notes[UNDECLARED] = [*sorted(self.undeclared)]
             for entry in self.entries:
                 notes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {
                     "released": self._is_loose(entry) and not entry.is_refused

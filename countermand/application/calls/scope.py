@@ -3,6 +3,7 @@
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from fnmatch import fnmatchcase
 from typing import Any, Self
 
 from langchain_core.runnables import RunnableConfig, ensure_config
@@ -87,6 +88,20 @@ class CallScope:
             entry = self.transaction.ledger.enter(task.position, name, None, by_model=call_id is not None)
             entry.running, entry.refusal = False, f"{name}: its arguments are invalid"
             entry.call_id, entry.excused = call_id, self.may_continue
+
+    def note_undeclared(self, name: str) -> None:
+        """Before a tool runs that is no step. Raises ``ToolDeclarationError`` if that is not allowed."""
+        terms = [scope.terms for scope in (self, *self.outer)]
+        # What a declared tool does is covered by its undo.
+        if self._calling_tool() or any(fnmatchcase(name, read) for each in terms for read in each.reads):
+            return
+        if any(each.undeclared == "refuse" for each in terms):
+            error = ToolDeclarationError(
+                f"tool {name!r} is not declared: decorate it, or if it has no effect, list it in wrap(reads=[...])"
+            )
+            self.transaction.fail(error)
+            raise error
+        self.transaction.ledger.undeclared.add(name)
 
     @contextmanager
     def _calling(self, invocation: Invocation) -> Generator[tuple[StepCall | None, Callable[[Any], object]]]:

@@ -35,6 +35,7 @@ from countermand.saga.model.errors import (
     ToolDeclarationError,
     ToolError,
     ToolRefused,
+    ToolUnavailable,
 )
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.pending import Failed, Queued
@@ -46,7 +47,7 @@ from countermand.saga.model.values import load
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.arguments import parse_arguments, stored_arguments
 from countermand.tools.langchain.call_context import CallContext
-from countermand.tools.langchain.declaring import as_tool_error, record_result
+from countermand.tools.langchain.declaring import record_result
 from countermand.tools.langchain.invocation import is_async, message_in, parse, text_of
 from countermand.tools.langchain.saga_tool import Invocation
 from countermand.tools.refusals import is_refusal
@@ -208,7 +209,7 @@ class StepCall:
         details = CallDetails(
             identity=entry.identity,
             tool=describe(checked),
-            queue=transaction.engine.own_queue,
+            process=transaction.engine.process,
             seen=transaction.reads.state_for(self._tool, args),
             reason=last.message if isinstance(last, Answer) else "",
             context=self._context.recorded(transaction.engine.activities.listed, transaction.remote.start.principal),
@@ -252,7 +253,7 @@ class StepCall:
     @contextmanager
     def _attempting(self) -> Generator[None]:
         """Around the tool's code: turns its errors into the ``ToolError`` that says what they mean for the step."""
-        declared = self._invocation.tool.definition.declared
+        declared, results = self._invocation.tool.definition.declared, self._invocation.tool.definition.results
         self._returned, self._refused, self._raised = [], [], None
         try:
             with bound(running_tool, (self._transaction, self._tool.name)), self._answers.for_attempt():
@@ -261,7 +262,7 @@ class StepCall:
             if self._returned:
                 # It returned ``Pending``, an error, or a result that does not fit its annotation.
                 self._returned = []
-                raise error if isinstance(error, ToolError) else as_tool_error(error, ()) from None
+                raise error if isinstance(error, ToolError) else ToolUnavailable(as_one_line(error)) from None
             self._raised = error
             if interrupts(error) and (declared.interrupts_first or self._tool.effect is Effect.READ):
                 raise ToolRefused("it interrupted the run before its effect") from None
@@ -272,7 +273,7 @@ class StepCall:
                 )
                 # Even if a probe finds the effect, nobody has answered the question.
                 self._transaction.fail(self._raised)
-            raise as_tool_error(self._raised, declared.refusals or ()) from None
+            raise declared.tool_error(self._raised, results) from None
 
     def _record(self, invocation: Invocation, result: object) -> BaseModel:
         if inspect.iscoroutine(result):
@@ -282,10 +283,12 @@ class StepCall:
         self._returned = [result]
         definition = invocation.tool.definition
         try:
-            return record_result(result, invocation.chosen, definition.results, definition.declared)
+            recorded = record_result(result, invocation.chosen, definition.results, definition.declared)
         except ToolRefused:
             self._refused = [] if isinstance(result, Failed) else [result]
             raise
+        self._context.held[:] = [] if definition.declared.record else [result]
+        return recorded
 
     async def _await_approval(self, approval: ApprovalRequest, caller: Caller) -> None:
         logger.warning(

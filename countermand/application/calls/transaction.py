@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -40,6 +40,7 @@ from countermand.tools.langchain.saga_tool import Definition
 T = TypeVar("T")
 ErrorT = TypeVar("ErrorT", bound=Exception)
 OnRefusal = Literal["rollback", "continue"]
+OnUndeclared = Literal["report", "refuse"]
 PrincipalSource = Principal | Callable[[Runtime[Any]], Principal]
 
 logger = logging.getLogger("countermand")
@@ -56,6 +57,8 @@ class Terms:
     policy: Policy | None = None
     on_refusal: OnRefusal | None = None
     keep_open: timedelta | None = None
+    reads: Collection[str] = ()
+    undeclared: OnUndeclared = "report"
 
     def __post_init__(self) -> None:
         """Reject what would otherwise be noticed after an effect."""
@@ -63,6 +66,10 @@ class Terms:
             raise ValueError(f"keep_open is {self.keep_open!r}: pass a positive timedelta")
         if self.on_refusal not in {None, "rollback", "continue"}:
             raise ValueError(f"on_refusal is {self.on_refusal!r}: pass 'rollback' or 'continue'")
+        if self.undeclared not in {"report", "refuse"}:
+            raise ValueError(f"undeclared is {self.undeclared!r}: pass 'report' or 'refuse'")
+        if isinstance(self.reads, str) or not all(type(name) is str for name in self.reads):
+            raise TypeError(f"reads is {self.reads!r}: pass a list of names, such as ['search', 'get_*']")
         if not (self.principal is None or isinstance(self.principal, Principal) or callable(self.principal)):
             raise TypeError(
                 f"principal is {self.principal!r}: pass Principal(user=...), or a function that returns one"
@@ -272,6 +279,8 @@ class Transaction:
         remote = self.remote
         if remote.started and remote.ended is None:
             try:
+                if cause and self.ledger.undeclared:
+                    await self.save()
                 await self.showing_undos(remote.end(cause), caller, lambda: cause)
             except CountermandError as problem:
                 if isinstance(error, Exception | None):
@@ -288,6 +297,7 @@ class Transaction:
         if cause is None or not self.ledger.entries:
             return None
         # None of its calls has reached Temporal.
+        cause = cause.model_copy(update={"undeclared": tuple(sorted(self.ledger.undeclared))})
         return SagaReport(id=remote.id, state=SagaState.COMPENSATED, cause=cause)
 
     async def _tell_threads(self, report: SagaReport, notice: str, caller: Caller) -> None:

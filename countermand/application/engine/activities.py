@@ -15,8 +15,9 @@ from typing_extensions import override
 from countermand.application.engine.handoff import CALLER_LEFT, Handoff
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.late_attempts import LateAttempts, LateResult
-from countermand.saga.model.activity_inputs import REFUSED, UNAVAILABLE, StepInput
+from countermand.saga.model.activity_inputs import REFUSED, STEP_ID, UNAVAILABLE, StepInput
 from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.workflow_ids import saga_id_of
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.application_loop import application_loop
@@ -34,7 +35,8 @@ class ToolActivities:
         listed: The application's ``undo_context``.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, given: Toolset) -> None:
+        self._given = given
         self.handoffs: dict[str, Handoff] = {}
         self.used: dict[str, dict[str, AnyTool]] = {}
         self.contexts: dict[str, dict[str | None, CallContext]] = {}
@@ -60,8 +62,10 @@ class ToolActivities:
         return ChainMap(catalog.tools(), *self.used.values()).get(name)
 
     @activity.defn(dynamic=True)
-    async def forward(self, given: Sequence[RawValue]) -> object:
-        """A call, on this process's own queue."""
+    async def own(self, given: Sequence[RawValue]) -> object:
+        """A call, or its undo or probe, on this process's own queue."""
+        if not _is_call():
+            return await self.recorded(given)
         step = _step_in(given)
         handoff = self.handoffs.get(step.call.request or "")
         if handoff is None:
@@ -94,7 +98,7 @@ class ToolActivities:
         captured_contexts.set((self.contexts.get(saga_id_of(activity.info().workflow_id or ""), {}), self.listed))
 
     def _tools(self, workflow_id: str) -> dict[str, AnyTool]:
-        return catalog.tools() | self.used.get(saga_id_of(workflow_id), {})
+        return {**catalog.tools(), **self._given, **self.used.get(saga_id_of(workflow_id), {})}
 
 
 class KeepEvidence(Interceptor):
@@ -115,11 +119,19 @@ class _KeepingEvidence(ActivityInboundInterceptor):
 
     @override
     async def execute_activity(self, input: ExecuteActivityInput) -> object:
-        output, call = await super().execute_activity(input), _step_in(input.args[0]).call
+        output = await super().execute_activity(input)
+        if not _is_call() or output.result is None or output.failure:
+            return output
+        call = _step_in(input.args[0]).call
         handoff = self._handoffs.get(call.request or "")
-        if handoff and (tool := handoff.tool).undo and not (tool.repeatable or tool.probe or output.pending):
+        if handoff and (tool := handoff.tool).undo and not (tool.repeatable or tool.probe):
             handoff.only_evidence = LateResult(tool=tool.name, call=call, result=output.result)
         return output
+
+
+def _is_call() -> bool:
+    step = STEP_ID.match(activity.info().activity_id)
+    return step is not None and not step["undo"]
 
 
 def _step_in(given: Sequence[RawValue]) -> StepInput:

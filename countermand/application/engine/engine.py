@@ -22,11 +22,14 @@ from temporalio.worker import Interceptor, Worker
 
 from countermand.application.engine.activities import KeepEvidence, ToolActivities
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
+from countermand.saga.execution.environment import read_environment
+from countermand.saga.history.closed import closed_sagas_of
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import SagaOptions
+from countermand.saga.model.types import CallingProcess, SagaOptions
 from countermand.settings import Settings
 from countermand.telemetry.runtimes import ForkedAfterConnect
 
@@ -43,8 +46,8 @@ class Engine:
     """Has its own loop, so that leases and undos continue while the application blocks, or between its loops.
 
     Attributes:
-        task_queue: Of the application: its workflows, undos and probes.
-        own_queue: Of this process: its calls.
+        task_queue: Of the application: its workflows, and the undos and probes of processes that have died.
+        process: This process; its own queue has its calls, and their undos and probes while it lives.
         before_exit: By saga, what has to be finished before the workers stop.
         owners: The ``Countermand`` objects that use it.
         transactions: Those that are still referred to.
@@ -57,6 +60,8 @@ class Engine:
         activities: ToolActivities,
         task_queue: str,
         interceptors: Sequence[Interceptor],
+        *,
+        is_named: bool,
     ) -> None:
         # A worker needs most of our modules, SQLAlchemy and Redis: an application starts faster without them. They are
         # loaded in this thread, because Python refuses some imports in others once the process exits.
@@ -73,8 +78,8 @@ class Engine:
             serving, settings, tools, task_queue, activities=[activities.recorded], interceptors=interceptors
         )
         self._read_options = partial(options_of, settings)
-        self._interceptors = interceptors
-        self.task_queue, self.own_queue = task_queue, f"{task_queue}-calls-{uuid.uuid4().hex[:12]}"
+        self._interceptors, self._is_named = interceptors, is_named
+        self.task_queue, self.process = task_queue, CallingProcess(queue=f"{task_queue}-calls-{uuid.uuid4().hex[:12]}")
         self.activities, self.options = activities, SagaOptions()
         self.before_exit: dict[object, Callable[[], Awaitable[object]]] = {}
         self._pid = os.getpid()
@@ -153,6 +158,8 @@ class Engine:
         try:
             async with self._serve_tools() as client:
                 self.options = await asyncio.to_thread(self._read_options)
+                environment = {} if self._is_named else await asyncio.to_thread(read_environment)
+                self.process = CallingProcess(queue=self.process.queue, environment=(*environment.items(),))
                 await _check_namespace(client)
                 async with self._worker_for_calls(client):
                     self._client.set_result(client)
@@ -164,10 +171,16 @@ class Engine:
 
     def _worker_for_calls(self, client: Client) -> Worker:
         # Without the plugin, whose activities would hide a tool of the same name.
+        plain = Client(
+            client.service_client,
+            namespace=client.namespace,
+            data_converter=client.data_converter,
+            interceptors=[ToolsetInterceptor(self.tools), *filter(None, [closed_sagas_of(client)])],
+        )
         return Worker(
-            Client(client.service_client, namespace=client.namespace, data_converter=client.data_converter),
-            task_queue=self.own_queue,
-            activities=[self.activities.forward],
+            plain,
+            task_queue=self.process.queue,
+            activities=[self.activities.own],
             interceptors=[KeepEvidence(self.activities), *self._interceptors],
             max_concurrent_activities=_CONCURRENT_CALLS,
             max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,

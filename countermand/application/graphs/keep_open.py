@@ -17,7 +17,8 @@ from countermand.application.engine.caller import SyncCaller
 from countermand.application.langgraph_internals import Graph
 from countermand.saga.model.errors import NoTransaction
 from countermand.saga.model.masking import masked
-from countermand.tools.langchain.saga_tool import current_scope
+from countermand.saga.model.types import Effect
+from countermand.tools.langchain.saga_tool import DECLARED, current_scope
 
 
 def _transaction() -> Transaction:
@@ -52,6 +53,9 @@ def abort_transaction(reason: str) -> str:
     transaction.ledger.decision.abort_reason = masked(reason) or "the agent aborted it"
     _save(transaction)
     return "It is undone when you have answered. Call no more tools."
+
+
+commit_transaction.metadata = abort_transaction.metadata = {DECLARED: Effect.READ.value}
 
 
 class _OpenState(AgentState[Any]):

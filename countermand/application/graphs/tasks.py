@@ -24,7 +24,7 @@ from countermand.saga.model.masking import masked
 from countermand.saga.model.types import Effect
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.invocation import error_in, message_in
-from countermand.tools.langchain.saga_tool import current_scope
+from countermand.tools.langchain.saga_tool import DECLARED, current_scope
 
 MAY_CONTINUE = "__countermand_may_continue"
 """The entry of the metadata by which a nested graph with ``on_refusal="continue"`` marks its tasks."""
@@ -174,11 +174,19 @@ class TaskWatcher(GraphCallbackHandler):
         *,
         run_id: UUID,
         parent_run_id: UUID | None = None,
+        metadata: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        self._within[run_id], self._parents[run_id] = self._within.get(parent_run_id), parent_run_id
+        self.on_retriever_start(serialized, input_str, run_id=run_id, parent_run_id=parent_run_id)
+        if DECLARED not in (metadata or {}):
+            scope = current_scope()
+            (scope if isinstance(scope, CallScope) else self.countermand_scope).note_undeclared(serialized["name"])
 
-    on_retriever_start = on_tool_start  # pyright: ignore[reportAssignmentType]
+    @override
+    def on_retriever_start(
+        self, serialized: dict[str, Any], query: str, *, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
+    ) -> None:
+        self._within[run_id], self._parents[run_id] = self._within.get(parent_run_id), parent_run_id
 
     @override
     def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:

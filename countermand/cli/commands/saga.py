@@ -121,7 +121,7 @@ def _row(step: RecordedStep, began: datetime | None, tools: Toolset) -> list[str
         step.call.agent or "",
         # A step that needed an undo could still land after its probe.
         Outcome.REFUSED if not_found and step.compensation is Compensation.NONE else outcome,
-        step.compensation,
+        f"{step.compensation}, verified" if step.verified else step.compensation,
         str(step.undo_no or ""),
         at,
         seconds,

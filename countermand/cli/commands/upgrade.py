@@ -4,7 +4,7 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
-from countermand.cli.options.sagas import temporal_client
+from countermand.cli.options.sagas import imported, temporal_client
 from countermand.cli.terminal.console import COMMITTED, NEEDS_ATTENTION, CommandError, Json, print_json, stdout
 from countermand.runtime.deployment import activate as activate_build
 from countermand.saga.recovery.stranded import StrandedStep, stranded_steps
@@ -15,14 +15,15 @@ upgrade = App(name="upgrade")
 
 @upgrade.command
 async def check(*, json_output: Json = False) -> int:
-    """List what this build could not undo: tools that it lacks, and arguments that its tools reject.
+    """List what this build could not undo: tools that it lacks, and recorded values that it would read differently.
 
-    Run it where the new build and its packs are installed. The exit code is 4 if it finds a step.
+    Run it where the new build and its packs are installed. If COUNTERMAND_TOOLS names only applications, as in
+    shop:sagas, it checks only their sagas. The exit code is 4 if it finds a step.
 
     Example: countermand upgrade check
     """
     async with temporal_client() as client:
-        stranded = await stranded_steps(client)
+        stranded = await stranded_steps(client, _applications(Settings()))
     if json_output:
         print_json([step.model_dump(mode="json") for step in stranded])
     else:
@@ -50,7 +51,7 @@ async def activate(
     """
     settings = Settings()
     async with temporal_client() as client:
-        stranded = [] if force else await stranded_steps(client)
+        stranded = [] if force else await stranded_steps(client, _applications(settings))
         if stranded:
             raise CommandError(
                 f"this build strands {len(stranded)} steps, such as {_line(stranded[0])}: "
@@ -63,6 +64,13 @@ async def activate(
     else:
         stdout().print(f"New sagas on {settings.task_queue} run on build {build_id}.")
     return COMMITTED
+
+
+def _applications(settings: Settings) -> list[str]:
+    """The task queues of the tools' applications; none if there is also a toolset, which any worker may serve."""
+    named = [imported("COUNTERMAND_TOOLS", name.strip()) for name in settings.tools.split(",") if name.strip()]
+    queues = [getattr(application, "task_queue", "") for application in named]
+    return queues if all(queues) else []
 
 
 def _line(step: StrandedStep) -> str:

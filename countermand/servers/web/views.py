@@ -37,6 +37,7 @@ class UndoView(Frozen):
     how: str
     started: datetime | None
     ended: datetime | None
+    verified: bool
 
 
 class Subject(Frozen):
@@ -166,6 +167,7 @@ def _undo_view(tool: AnyTool | None, recorded: RecordedStep | None, report: Step
         how=describe_undo(tool) if tool else "",
         started=recorded.undo_started if recorded else None,
         ended=recorded.undo_ended if recorded else None,
+        verified=newest is not None and newest.verified,
     )
 
 

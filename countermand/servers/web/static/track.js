@@ -124,7 +124,7 @@ function doCell(step) {
 }
 
 function undoCell(step, saga) {
-  const { state, no, how } = step.undo;
+  const { state, no, how, verified } = step.undo;
   const residual = !saga.running && saga.residuals.find((left) => left.step_no === step.no);
   const [tone, word] = REMAINS[residual?.status] ?? [];
   if (word) {
@@ -137,8 +137,9 @@ function undoCell(step, saga) {
     failed: "Undo failed",
     pending: step.undo.started ? "Undoing" : "Will be undone",
   };
-  if (words[state])
-    return h("span", { class: ["undo", state] }, h("span", { class: "name" }, words[state]), h("small", null, how));
+  const evidence = ["done", "noop"].includes(state) && (verified ? "Verified" : "Not verified");
+  const note = h("small", null, [evidence, how].filter(Boolean).join(" · "));
+  if (words[state]) return h("span", { class: ["undo", state] }, h("span", { class: "name" }, words[state]), note);
   if (step.effect === "read") return h("span", { class: "undo none" }, h("small", null, "Only reads"));
   if (step.outcome === "refused") return h("span", { class: "undo none" }, h("small", null, "Had no effect"));
   if (step.effect === "irreversible")

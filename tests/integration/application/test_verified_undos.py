@@ -1,0 +1,263 @@
+# pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
+"""An undo counts once its effect is gone, and a report says how that is known."""
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+
+import httpx2
+import pytest
+from langchain_core.tools import ToolException, tool
+
+from countermand import (
+    Countermand,
+    Execution,
+    Guarantees,
+    PartlyDone,
+    SagaReport,
+    SagaRolledBack,
+    SagaState,
+    ToolDeclarationError,
+    Undone,
+    compensable,
+)
+from countermand.operations import settled
+from countermand.runtime.audit_log import log_location
+from countermand.saga.audit.entries import UndoEntry
+from countermand.saga.audit.leaf_checks import read_leaf
+from countermand.saga.audit.reader import read_log
+from tests.support.own_graphs import GO, Desk
+
+PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=300))
+
+
+def roll_back(sagas: Countermand, *calls: Callable[[], object]) -> SagaReport:
+    def run() -> None:
+        with sagas.transaction():
+            for call in calls:
+                call()
+            raise LookupError
+
+    with pytest.raises(SagaRolledBack) as raised:
+        run()
+    return raised.value.report
+
+
+@dataclass
+class Cloud:
+    """Its deletes give the ``answers`` in place of an effect, and its reads the ``stale`` ones in place of the truth."""
+
+    answers: list[object]
+    stale: list[bool]
+    servers: set[str] = field(default_factory=set[str])
+    deletes: int = 0
+
+    def start(self, name: str) -> str:
+        self.servers.add(name)
+        return name
+
+    def delete(self, name: str) -> object:
+        self.deletes += 1
+        return self.answers.pop(0) if self.answers else self.servers.discard(name)
+
+    def find(self, name: str) -> bool:
+        return self.stale.pop(0) if self.stale else name in self.servers
+
+
+NOT_FOUND = Undone(effective=False)
+
+
+@pytest.mark.parametrize(
+    ("answers", "stale", "deletes"),
+    [
+        pytest.param([], [], 1, id="consistent"),
+        pytest.param([NOT_FOUND], [], 2, id="an early 404"),
+        pytest.param([None], [], 2, id="a success without effect"),
+        pytest.param([{"Errors": [{"Code": "SlowDown"}]}], [], 2, id="200 with errors"),
+        pytest.param([], [True, True], 1, id="still visible"),
+        pytest.param([None], [False, False], 2, id="not visible yet"),
+    ],
+)
+async def test_an_undo_counts_once_the_probe_no_longer_finds_the_effect(
+    sagas: Countermand, answers: list[object], stale: list[bool], deletes: int
+) -> None:
+    cloud = Cloud(answers, stale)
+    start = compensable(undo=cloud.delete, probe=cloud.find, guarantees=PROMPT)(cloud.start)
+
+    report = await settled(await sagas.client(), roll_back(sagas, lambda: start("web")))
+
+    assert (report.state, cloud.servers, cloud.deletes) == (SagaState.COMPENSATED, set(), deletes)
+    assert [step.verified for step in report.steps] == [True]
+
+
+async def test_nothing_to_undo_is_checked_again_without_a_probe(sagas: Countermand) -> None:
+    cloud = Cloud([NOT_FOUND], [])
+    start = compensable(undo=cloud.delete, guarantees=PROMPT)(cloud.start)
+
+    first = roll_back(sagas, lambda: start("web"))
+    report = await settled(await sagas.client(), first)
+
+    assert (first.state, report.state, cloud.servers) == (SagaState.COMPENSATING, SagaState.COMPENSATED, set())
+    assert [step.verified for step in report.steps] == [False]
+
+
+def test_reports_and_the_audit_log_tell_a_verified_undo_from_one_that_returned(sagas: Countermand, desk: Desk) -> None:
+    cloud = Cloud([], [])
+    start = compensable(undo=cloud.delete, probe=cloud.find)(cloud.start)
+
+    report = roll_back(sagas, lambda: desk.book("seat"), lambda: start("web"))
+
+    with read_log(log_location(sagas.settings)) as log:
+        entries = read_leaf(log.leaves_of(report.id)[0]).entries
+    assert [entry.verified for entry in entries if isinstance(entry, UndoEntry)] == [True, False]
+    assert [step.verified for step in sagas.lookup(report.id).steps] == [False, True]
+
+
+class Trips:
+    """Books items one by one, and has no cars."""
+
+    def __init__(self) -> None:
+        self.booked: dict[str, list[str]] = {}
+
+    def book(self, trip: str, items: str) -> None:
+        for item in items.split("+"):
+            if item == "car":
+                raise ToolException("no cars left")
+            self.booked.setdefault(trip, []).append(item)
+
+    def tool(self, style: str) -> Any:
+        def by_key(what: str, idempotency_key: str) -> None:
+            self.book(idempotency_key, what)
+
+        def says_so(what: str) -> None:
+            try:
+                self.book("t1", what)
+            except ToolException as error:
+                raise PartlyDone(str(error), result={"id": "t1"}) from error
+
+        def returns_errors(what: str) -> dict[str, object]:
+            with suppress(ToolException):
+                self.book("t1", what)
+            return {"id": "t1", "errors": ["no cars left"]}
+
+        if style == "by_key":
+            return compensable(undo=lambda key: self.booked.pop(key, None))(by_key)
+        function = says_so if style == "says_so" else returns_errors
+        return compensable(undo=lambda result: self.booked.pop(result["id"], None))(function)
+
+
+@pytest.mark.parametrize("style", ["by_key", "says_so", "returns_errors"])
+def test_a_call_that_is_partly_done_is_undone_and_refused(sagas: Countermand, desk: Desk, style: str) -> None:
+    trips = Trips()
+    agent = desk.agent(f"{style}:flight+car", "book:seat", tools=[trips.tool(style)])
+
+    result = sagas.wrap(agent, on_refusal="continue").invoke(GO)
+
+    assert (trips.booked, desk.booked) == ({}, ["seat"])
+    assert (result["messages"][2].status, "no cars left" in result["messages"][2].text) == ("error", True)
+
+
+@pytest.mark.parametrize(("method", "orders", "state"), [("POST", 1, None), ("GET", 0, SagaState.NEEDS_ATTENTION)])
+def test_a_call_that_is_turned_away_is_made_again(
+    sagas: Countermand, method: str, orders: int, state: SagaState | None
+) -> None:
+    statuses, placed, ended = [429, 201], list[str](), None
+
+    @compensable(undo=lambda result: placed.remove(result))
+    def order() -> str:
+        request = httpx2.Request(method, "https://shop.example/orders")
+        httpx2.Response(statuses.pop(0), headers={"Retry-After": "1"}, request=request).raise_for_status()
+        placed.append("lamp")
+        return "lamp"
+
+    try:
+        with sagas.transaction():
+            order()
+    except SagaRolledBack as error:
+        ended = error.report.state
+
+    assert (len(placed), ended) == (orders, state)
+
+
+class Handle:
+    """Has no conversion to data."""
+
+    def __init__(self, name: str, padding: int = 0) -> None:
+        self.name, self.padding = name, padding
+
+    def __repr__(self) -> str:
+        return "x" * self.padding
+
+
+@pytest.mark.parametrize("padding", [0, 3_000_000], ids=["no data", "too large"])
+def test_the_calling_process_undoes_with_a_result_that_it_could_not_record(
+    sagas: Countermand, desk: Desk, padding: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    cloud = Cloud([], [])
+
+    @compensable(undo=lambda result: cloud.delete(result.name), execution=Execution(undo_attempts=1))
+    def start(name: str) -> Handle:
+        return Handle(cloud.start(name), padding)
+
+    report = roll_back(sagas, lambda: desk.book("seat"), lambda: start("web"))
+
+    assert (report.state, cloud.servers, desk.booked) == (SagaState.COMPENSATED, set(), [])
+    assert "declare record=" in caplog.text
+
+
+def test_an_undo_gets_what_record_has_picked(sagas: Countermand) -> None:
+    cloud, returned = Cloud([], []), list[Handle]()
+
+    @compensable(undo=lambda result: cloud.delete(result), record=lambda handle: handle.name)
+    def start(name: str) -> Handle:
+        return Handle(cloud.start(name), 3_000_000)
+
+    report = roll_back(sagas, lambda: returned.append(start("web")))
+
+    assert (report.state, cloud.servers, returned[0].name) == (SagaState.COMPENSATED, set(), "web")
+
+
+def test_tests_do_not_share_a_queue_with_a_running_server(monkeypatch: pytest.MonkeyPatch) -> None:
+    of_tests = Countermand(name="shop").task_queue
+    monkeypatch.setattr(os, "environ", {name: value for name, value in os.environ.items() if "PYTEST" not in name})
+
+    assert Countermand(name="shop").task_queue != of_tests
+
+
+def scribbler(notes: list[str]) -> list[Any]:
+    @tool(description="Write a note.")
+    def write_note(what: str) -> None:
+        notes.append(what)
+
+    @tool(description="Read the notes.")
+    def get_notes() -> list[str]:
+        return notes
+
+    return [write_note, get_notes]
+
+
+@pytest.mark.parametrize(
+    "script", [("write_note:a", "book:seat", "book:lost"), ("book:seat", "book:car", "write_note:a")]
+)
+def test_a_rollback_names_the_undeclared_tools_that_ran(sagas: Countermand, desk: Desk, script: tuple[str]) -> None:
+    agent = desk.agent("get_notes:", *script, tools=scribbler([]))
+
+    result = sagas.wrap(agent, reads=["get_*"], on_rollback="return").invoke(GO)
+
+    notice, report = result["messages"][-1].text, sagas.report(result)
+    assert (notice.endswith("remains: write_note."), "Nothing of it" in notice) == (True, False)
+    assert report is not None
+    assert [each.cause and each.cause.undeclared for each in (report, sagas.lookup(report.id))] == 2 * [("write_note",)]
+
+
+def test_undeclared_tools_can_be_refused(sagas: Countermand, desk: Desk) -> None:
+    notes: list[str] = []
+    agent = desk.agent("get_notes:", "book:seat", "write_note:a", tools=scribbler(notes))
+
+    with pytest.raises(ToolDeclarationError, match="'write_note' is not declared"):
+        sagas.wrap(agent, reads=["get_notes"], undeclared="refuse").invoke(GO)
+
+    assert (notes, desk.made, desk.booked) == ([], ["seat"], [])

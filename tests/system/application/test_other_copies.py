@@ -1,0 +1,165 @@
+"""Another copy, or a later release, of an application undoes a call correctly, or says that it can't."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from temporalio.client import Client
+
+from countermand.saga.recovery.sagas import read_saga
+from countermand.testing import until
+from tests.support.own_graphs import settings_for
+
+APP = """
+import ctypes, os, sys
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+
+from countermand import Countermand, SagaRolledBack, compensable
+
+def add(amount):
+    stock = Path(os.environ["STOCK_DB"])
+    stock.write_text(str(int(stock.read_text()) + amount))
+
+@dataclass
+class Hold:
+    units: int = 1
+
+class Receipt:
+    def to_dict(self):
+        return {"count": 5}
+
+@compensable(undo=lambda qty: add(qty))
+def by_argument(qty: int = 1) -> None:
+    add(-qty)
+
+@compensable(undo=lambda result: add(result.units))
+def by_result(amount: int) -> Hold:
+    add(-amount)
+    return Hold(amount)
+
+@compensable(undo=lambda result: add(result.count))
+def by_object(amount: int):
+    add(-amount)
+    return Receipt()
+
+sagas = Countermand(lease=timedelta(seconds=int(os.environ.get("LEASE", "2"))))
+
+def main(command, *arguments):
+    if command == "idle":
+        print("ready", flush=True)
+        sys.stdin.read()
+    elif command == "revoke":
+        print(sagas.revoke(arguments[0], by="grace", reason="returned").state)
+    elif command == "fail":
+        for _ in range(8):
+            try:
+                with sagas.transaction():
+                    by_argument(1)
+                    raise LookupError
+            except SagaRolledBack:
+                pass
+    elif command == "stall":
+        @compensable(undo=lambda: add(1))
+        def compute():
+            add(-1)
+            ctypes.PyDLL(None).sleep(12)  # PyDLL keeps the GIL.
+        with sagas.transaction():
+            compute()
+    else:
+        with sagas.transaction() as saga:
+            globals()[command](5)
+            print(saga.id, flush=True)
+            if arguments:
+                os._exit(0)
+
+if __name__ == "__main__":
+    with sagas:
+        main(*sys.argv[1:])
+"""
+
+
+class Shop:
+    """One application in a folder, with a stock of 10 in each of two databases."""
+
+    def __init__(self, client: Client, folder: Path) -> None:
+        self.folder, self.code = folder, folder / "shop.py"
+        self.variables = os.environ | settings_for(client, folder / "state").environment
+        self.variables |= {"COUNTERMAND_TOOLS": "shop:sagas", "PYTHONDONTWRITEBYTECODE": "1", "STOCK_DB": "live"}
+        self.code.write_text(APP)
+        for database in ("live", "staging"):
+            (folder / database).write_text("10")
+
+    @property
+    def stock(self) -> tuple[int, ...]:
+        return tuple(int((self.folder / database).read_text()) for database in ("live", "staging"))
+
+    def run(self, *arguments: str) -> str:
+        command = [sys.executable, *arguments]
+        return subprocess.run(
+            command, cwd=self.folder, env=self.variables, stdout=subprocess.PIPE, text=True, check=False
+        ).stdout.strip()
+
+    @contextmanager
+    def idle(self, database: str) -> Generator[None]:
+        command, variables = [sys.executable, "shop.py", "idle"], self.variables | {"STOCK_DB": database}
+        pipe = subprocess.PIPE
+        with subprocess.Popen(command, cwd=self.folder, env=variables, stdin=pipe, stdout=pipe) as process:
+            assert process.stdout is not None
+            assert process.stdout.readline() == b"ready\n"
+            yield
+
+
+@pytest.fixture
+def shop(temporal_local: Client, tmp_path: Path) -> Shop:
+    return Shop(temporal_local, tmp_path)
+
+
+def test_a_living_process_undoes_its_own_calls(shop: Shop) -> None:
+    shop.code.write_text(APP.replace("Countermand(lease", f"Countermand(name='{shop.folder.name}', lease"))
+
+    with shop.idle("staging"):
+        shop.run("shop.py", "fail")
+
+    assert shop.stock == (10, 10)
+
+
+async def test_only_the_same_environment_undoes_the_calls_of_a_dead_process(shop: Shop, temporal_local: Client) -> None:
+    async def is_refused() -> bool:
+        return "another STOCK_DB" in str((await read_saga(temporal_local, saga_id)).residuals)
+
+    async def is_undone() -> bool:
+        return shop.stock == (10, 10)
+
+    with shop.idle("staging"):
+        saga_id = shop.run("shop.py", "by_object", "and die")
+        await until(is_refused)
+    assert shop.stock == (5, 10)
+
+    with shop.idle("live"):
+        await until(is_undone)
+
+
+@pytest.mark.parametrize(("tool", "field"), [("by_argument", "qty"), ("by_result", "units")])
+def test_a_default_never_replaces_a_recorded_value(shop: Shop, tool: str, field: str) -> None:
+    saga_id = shop.run("shop.py", tool)
+    shop.code.write_text(APP.replace(field, "renamed"))
+
+    found = shop.run("-m", "countermand", "upgrade", "check")
+
+    assert f"the recorded {field} is no longer read" in found
+    assert found.endswith("1 steps could not be undone by this build.")
+    assert (shop.run("shop.py", "revoke", saga_id), shop.stock) == ("needs_attention", (5, 10))
+
+
+def test_a_tool_that_holds_the_gil_for_less_than_the_lease_commits(shop: Shop) -> None:
+    shop.variables["LEASE"] = "30"
+
+    shop.run("shop.py", "stall")
+
+    assert shop.stock == (9, 10)
