@@ -23,7 +23,7 @@ _UNDECLARED = DescribedTool(
     options={"name": "", "effect": "read", "trusted_fields": []}, functions=(), undo=""
 ).as_tool()
 
-_FIELD = re.compile(r"""(\w+)['"]?(?:=|: )(\[[^][(){}]*\]|'[^']*'|"[^"]*"|[\w#-]+)""")
+_FIELD = re.compile(r"""\b(\w++)['"]?(?:=|: )(\[[^][(){}]*\]|'[^']*'|"[^"]*"|[\w#-]+)""")
 """A field in the text of a model, a dataclass or a dict, which is how LangChain shows what it can't write as JSON."""
 
 

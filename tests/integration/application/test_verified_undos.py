@@ -1,4 +1,5 @@
 # pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
+# ruff: noqa: PLW0108 - an undo asks for its values by the names of its parameters
 """An undo counts once its effect is gone, and a report says how that is known."""
 
 import os
@@ -48,7 +49,7 @@ def roll_back(sagas: Countermand, *calls: Callable[[], object]) -> SagaReport:
 
 @dataclass
 class Cloud:
-    """Its deletes give the ``answers`` in place of an effect, and its reads the ``stale`` ones in place of the truth."""
+    """Its first deletes give the ``answers`` and have no effect; its first reads give the ``stale`` ones."""
 
     answers: list[object]
     stale: list[bool]
