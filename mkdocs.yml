@@ -45,6 +45,7 @@ nav:
       - docs/guides/agent-server.md
       - docs/guides/write-a-tool.md
       - docs/guides/sql-tools.md
+      - docs/guides/file-tools.md
       - docs/guides/real-providers.md
       - docs/guides/long-transactions.md
       - docs/guides/agents.md

@@ -9,7 +9,7 @@ from countermand.cli.main import app
 
 PACKAGES = (
     "countermand",
-    *(f"countermand.{name}" for name in ("tools.sql", "testing", "operations", "telemetry")),
+    *(f"countermand.{name}" for name in ("tools.sql", "tools.files", "testing", "operations", "telemetry")),
     *(f"countermand.tools.providers.{name}" for name in ("stripe", "aws", "mail")),
 )
 

@@ -33,6 +33,7 @@ PUBLIC = {
         complete decide revoke settled
     """,
     "countermand.telemetry": "TracingPlugin",
+    "countermand.tools.files": "undoable",
     "countermand.tools.providers.aws": """
         TOOLS AwsAccount Instances Launch find_launch launch list_instances terminate use_account
         await_load_balancer balance_instances launch_instances read_host_name route_host_name
