@@ -80,13 +80,12 @@ from countermand.saga.policy.session import SessionState as SessionState
 from countermand.saga.transaction import Saga as Saga
 from countermand.saga.transaction import transaction as transaction
 from countermand.settings import Settings as Settings
-from countermand.tools.adapters.external_tools import ExternalResult as ExternalResult
 from countermand.tools.decorator import Decorator as Decorator
 from countermand.tools.decorator import compensable as compensable
 from countermand.tools.decorator import irreversible as irreversible
 from countermand.tools.decorator import read_only as read_only
+from countermand.tools.langchain.results import ExternalResult as ExternalResult
 from countermand.tools.langchain.saga_tool import SagaTool as SagaTool
-from countermand.tools.mcp import from_mcp as from_mcp
 from countermand.tools.options import Cost as Cost
 from countermand.tools.options import Execution as Execution
 from countermand.tools.options import Guarantees as Guarantees

@@ -1,1 +1,1 @@
-"""Tools: the decorators that declare them, built-in tools, and adapters for LangChain and MCP."""
+"""Tools: the decorators that declare them, built-in tools, and their integration with LangChain."""

@@ -29,6 +29,12 @@ _CUT_OFF = {
     "ClientPayloadError",
     "ContentDecodingError",
     "DecodingError",
+    # An MCP call without a result: a timeout, a closed session or a JSON-RPC error.
+    "MCPError",
+    "McpError",
+    "ClosedResourceError",
+    "BrokenResourceError",
+    "EndOfStream",
 }
 
 

@@ -25,7 +25,7 @@ PUBLIC = {
         Queued Residual ResidualStatus Saga SagaFailed SagaOptions SagaReport SagaRolledBack SagaState
         SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
         ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
-        TurnResult Undone Usage Used Verdict callback_url compensable from_mcp irreversible read_only
+        TurnResult Undone Usage Used Verdict callback_url compensable irreversible read_only
         served_tools transaction
     """,
     "countermand.operations": """

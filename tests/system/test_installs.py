@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.environments import ROOT, Environment, uv
+from tests.support.mcp.shop import open_shop
 
 DIRECT = [line for line in requires("countermand") or () if "extra ==" not in line]
 
@@ -68,12 +69,22 @@ def test_the_quickstart_runs_alongside(environment: Environment, wheel: Path, pa
     assert imported.returncode == 0, imported.stderr
 
 
+def test_an_error_through_langchain_mcp_adapters_is_unknown_by_default(environment: Environment, wheel: Path) -> None:
+    environment.install("langchain-mcp-adapters>=0.3.2", f"{wheel}[embedded]")
+
+    with open_shop() as shop:
+        shop.lost_responses = 3
+        ran = environment.python(ROOT / "tests" / "support" / "mcp" / "through_adapters.py", shop.url)
+
+    assert ran.stdout == "compensated unknown\ncompensated refused\n", ran.stderr
+    assert ([kind for _, kind in shop.ledger], shop.paid) == (["do", "undo"], {})
+
+
 NEEDS_EXTRA = {
     ("-m", "countermand", "web"): "starlette",
     ("-m", "countermand", "codec"): "starlette",
     ("-m", "countermand", "cache", "serve"): "fastmcp",
     ("-m", "countermand", "audit", "verify", "--log", "postgresql+psycopg://localhost/audit"): "psycopg",
-    ("-c", "from countermand import *; from_mcp('http://localhost', 'pay')"): "fastmcp",
     ("-c", "from countermand import *; CountermandPlugin(Toolset(), notify=['json://localhost'])"): "apprise",
     ("-c", "from countermand.telemetry import TracingPlugin"): "opentelemetry-sdk",
     ("-c", "from countermand.tools.providers.stripe import TOOLS"): "stripe",

@@ -16,13 +16,14 @@ from countermand.saga.model.idempotency_keys import is_key
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.wording import as_one_line
-from countermand.tools.adapters.external_tools import ExternalTool, args_model
 from countermand.tools.callbacks import Declaration, arguments_of, complete
 from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.application_loop import on_application_loop
 from countermand.tools.langchain.call_context import with_call_context
 from countermand.tools.langchain.invocation import code_of, content_of, error_in, is_async, parse, run_detached, text_of
+from countermand.tools.langchain.json_schema import args_model
+from countermand.tools.langchain.mcp import with_mcp_defaults
 from countermand.tools.langchain.results import results_for
 from countermand.tools.langchain.saga_tool import Definition, SagaTool, StepParameters
 from countermand.tools.options import Cost, Execution, Guarantees, Trust
@@ -44,6 +45,7 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
             f"tool {tool.name!r} is a method, and its object can't be recorded: declare it on an instance, as in "
             f"compensable(undo=client.cancel)(client.{tool.name})"
         )
+    declared = with_mcp_defaults(tool, declared)
     hints = hints_of(code_of(tool))
     schema = tool.args_schema
     names = schema.get("properties", {}) if isinstance(schema, dict) else tool.args
@@ -153,7 +155,7 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
     if isinstance(schema, type) and issubclass(schema, BaseModel):
         return schema
     described = JSON_OBJECT.validate_python(schema if isinstance(schema, dict) else schema.schema())
-    return args_model(ExternalTool(code_of(tool).__module__, tool.name, tool.description, described, tool.ainvoke))
+    return args_model(described, f"tool {tool.name!r}, arguments")
 
 
 def _check_asks_no_injected(tool: BaseTool, parameters: StepParameters, callbacks: list[Function]) -> None:

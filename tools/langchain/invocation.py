@@ -3,7 +3,8 @@
 """Calls the code of a LangChain tool, below its error handling, which would return an error like a result."""
 
 import inspect
-from collections.abc import Mapping
+import keyword
+from collections.abc import Collection, Mapping
 from typing import Any, cast
 
 from langchain_core.messages import ToolMessage
@@ -11,10 +12,14 @@ from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.tools import BaseTool, StructuredTool
 from langchain_core.tools import Tool as SimpleTool
 from langgraph.types import Command
+from pydantic import JsonValue
 from pydantic_core import to_json
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
+from countermand.saga.model.idempotency_keys import KEY, ORIGINAL_KEY, is_key, is_original_key
+from countermand.saga.model.types import Undone
 from countermand.tools.functions import Function, call_function, hints_of
+from countermand.tools.results import failure_in
 
 
 def is_async(tool: BaseTool) -> bool:
@@ -66,6 +71,9 @@ def message_in(result: object) -> ToolMessage | None:
     match result:
         case (ToolMessage() as message) | Command(update={"messages": [*_, ToolMessage() as message]}):
             return message
+        case tuple([ToolMessage() as message, None]):
+            # From an interceptor of ``langchain-mcp-adapters``.
+            return message
         case _:
             return None
 
@@ -100,22 +108,66 @@ def as_function(tool: BaseTool) -> Function:
     if isinstance(tool, StructuredTool) and not (tool.func or tool.coroutine):
         raise ToolDeclarationError(f"tool {tool.name!r} runs only as a step, so it can't be an undo: pass a function")
 
-    async def call(**arguments: object) -> object:
-        result = await run_detached(tool, parse(tool, arguments))
-        if (error := error_in(result)) is not None:
-            raise ToolUnavailable(error)
-        return result
-
-    signature = inspect.signature(code_of(tool))
+    signature, names = inspect.signature(code_of(tool)), dict[str, str]()
+    required: Collection[str] = ()
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in signature.parameters.values()):
         schema = tool.args_schema if isinstance(tool.args_schema, dict) else tool.get_input_jsonschema()
-        defaults = {name: signature.empty if name in schema.get("required", ()) else None for name in tool.args}
+        names = {_parameter_for(tool, name): name for name in (tool.args if "properties" in schema else ())}
+        required = schema.get("required", ())
+        defaults = {parameter: signature.empty if name in required else None for parameter, name in names.items()}
         signature = inspect.Signature(
             [
                 inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
                 for name, default in defaults.items()
             ]
         )
+    # None stands for an argument that the call has left out, unless the tool can take it.
+    not_nullable = {name for name in names.values() if name not in required and not _is_nullable(tool.args[name])}
+
+    async def call(**arguments: object) -> object:
+        named = {names.get(parameter, parameter): value for parameter, value in arguments.items()}
+        given = {name: value for name, value in named.items() if value is not None or name not in not_nullable}
+        result = await run_detached(tool, parse(tool, given))
+        if (error := error_in(result)) is not None:
+            raise ToolUnavailable(error)
+        return _answer_in(result) if tool.response_format == "content_and_artifact" else result
+
     call.__name__, call.__doc__ = tool.name, tool.description
     vars(call).update(__signature__=signature, __wrapped__=code_of(tool))
     return call
+
+
+def _parameter_for(tool: BaseTool, name: str) -> str:
+    """The parameter that asks for an argument of an undo's schema."""
+    if is_key(name) or is_original_key(name):
+        return KEY if is_key(name) else ORIGINAL_KEY
+    if not name.isidentifier():
+        raise ToolDeclarationError(f"tool {tool.name!r} can't be an undo, as it takes {name!r}: call it in a function")
+    return f"_{name}" if keyword.iskeyword(name) else name
+
+
+def _is_nullable(field: JsonValue) -> bool:
+    match field:
+        case {"type": "null"}:
+            return True
+        case {"type": [*types]}:
+            return "null" in types
+        case {"anyOf": [*branches]} | {"oneOf": [*branches]}:
+            return any(map(_is_nullable, branches))
+        case _:
+            return False
+
+
+def _answer_in(result: object) -> object:
+    """What an undo says in its content and artifact. MCP adapters put the structured result in the artifact."""
+    artifact = cast("tuple[object, JsonValue]", result)[-1] if type(result) is tuple else None
+    structured = artifact.get("structured_content") if isinstance(artifact, dict) else None
+    if failure_in(structured, {}):
+        return structured
+    match structured:
+        case {"result": False}:
+            return False
+        case {"effective": False}:
+            return Undone(effective=False)
+        case _:
+            return content_of(cast("object", result))

@@ -15,20 +15,30 @@ from langchain_core.load import Serializable
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage, ToolMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.types import Command, Send
-from pydantic import BaseModel, JsonValue, PydanticUserError, RootModel, TypeAdapter
+from pydantic import BaseModel, ConfigDict, JsonValue, PydanticUserError, RootModel, TypeAdapter
 from pydantic_core import to_json
 from typing_extensions import is_typeddict, override
 
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import EXACT_VALUE
-from countermand.tools.adapters.external_tools import ExternalResult
 from countermand.tools.results import Results
 
 _WRAPPED, _LITERAL, _PACKED = "result", "literal", "msgpack"
 
 _ALWAYS_RESTORED = (AIMessage, Command, Document, HumanMessage, RemoveMessage, Send, SystemMessage, ToolMessage)
 """In addition to the standard library's values that LangGraph considers safe, such as dates, decimals and sets."""
+
+
+class ExternalResult(BaseModel):
+    """The result of a tool without a result model: the fields of an object, or any other value as ``result``.
+
+    Example::
+
+        booking_id = result.model_dump()["booking_id"]
+    """
+
+    model_config = ConfigDict(frozen=True, extra="allow")
 
 
 def results_for(annotation: object) -> Results:

@@ -1,5 +1,5 @@
 # pyright: reportUnknownVariableType=false
-"""SQL tools, MCP tools and a pack's tools go into a graph as they are."""
+"""SQL tools and a pack's tools go into a graph as they are, and MCP tools once they are declared."""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
 from contextlib import asynccontextmanager
@@ -26,7 +26,6 @@ from countermand import (
     ToolDeclarationError,
     Toolset,
     compensable,
-    from_mcp,
 )
 from countermand.saga.model.scope import bound
 from countermand.tools.providers import stripe
@@ -34,7 +33,7 @@ from order_desk.client import providers_at
 from order_desk.simulated_accounts import stripe_account
 from order_desk.testing import WorldUnderTest
 from tests.integration.tools.sql.conftest import other, url
-from tests.support.mcp.shop import Shop, open_shop
+from tests.support.mcp.shop import Shop, load_tools, open_shop
 from tests.support.own_graphs import GO, Scripted, chain, settings_for
 from tests.support.sql.bank import SCHEMA, update_balance
 from tests.support.sql.calls import OtherProgram
@@ -106,7 +105,8 @@ async def test_a_sql_tool_is_rolled_back(sagas: Countermand, graph: Graph, other
 
 
 async def test_an_mcp_tool_is_rolled_back(sagas: Countermand, graph: Graph, shop: Shop) -> None:
-    charge = from_mcp(shop.url, "charge", undo="refund_charge", cost="free")
+    tools = await load_tools(shop.url)
+    charge = compensable(undo=tools["refund_charge"])(tools["charge"])
 
     async def amounts() -> object:
         return list(shop.paid.values())

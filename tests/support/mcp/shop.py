@@ -6,10 +6,13 @@ from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from importlib import import_module
+from typing import Any
 
 import uvicorn
-from fastmcp import FastMCP
+from fastmcp import Client, FastMCP
 from fastmcp.exceptions import ToolError
+from langchain_core._api import suppress_langchain_beta_warning
+from langchain_core.tools import BaseTool
 from pydantic import BaseModel
 
 from countermand.runtime.http_server import listen, url_of
@@ -18,10 +21,6 @@ from countermand.testing.contract import Happened
 
 class Payment(BaseModel):
     payment_id: str
-
-
-class Found(BaseModel):
-    payment_id: str | None
 
 
 class Undone(BaseModel):
@@ -65,8 +64,6 @@ class Shop:
             raise ToolError("the shop is closed")
         if key in self.refunded_keys:
             raise ToolError("that charge was refunded")
-        if amount == 0:
-            raise ToolError("")
         if amount > 1000:
             raise ToolError("too much for this card")
         made = Payment(payment_id=f"pay-{key}")
@@ -118,18 +115,21 @@ def server_of(shop: Shop) -> FastMCP:
         """Refund a payment."""
         return shop.refund(payment_id, None)
 
-    @mcp.tool
-    async def find_charge(idempotency_key: str) -> Found:
-        """Find the payment of a key."""
-        found = f"pay-{idempotency_key}"
-        return Found(payment_id=found if found in shop.paid else None)
-
     return mcp
+
+
+async def load_tools(server: str | FastMCP | Client[Any]) -> dict[str, BaseTool]:
+    """A server's tools by name, as ``langchain.mcp`` loads them."""
+    with suppress_langchain_beta_warning():
+        from langchain.mcp import MCPAdapter  # noqa: PLC0415 - the import warns
+
+    async with MCPAdapter(server) as adapter:
+        return {tool.name: tool for tool in await adapter.list_tools()}
 
 
 @contextmanager
 def open_shop() -> Generator[Shop]:
-    """Serve the shop in a thread, since ``from_mcp`` blocks the caller's event loop while it requests the tools."""
+    """Serve the shop in a thread, so that a test can block while another process calls it."""
     shop = Shop()
     # The server and its first client would import the same modules in two threads, which can deadlock.
     import_module("fastmcp.client")

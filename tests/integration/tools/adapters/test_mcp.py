@@ -1,24 +1,49 @@
-"""Tools of a real MCP server: checked at registration, then run and undone as saga steps."""
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
+"""Tools of real MCP servers, loaded by ``langchain.mcp``: run and undone in plans, teams and wrapped graphs."""
 
-from collections.abc import AsyncGenerator, Generator
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Generator
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
 
 import pytest
 from fastmcp import Client as McpClient
-from pydantic import ValidationError
+from fastmcp import FastMCP
+from fastmcp.exceptions import ToolError
+from langchain.agents import create_agent
+from langchain_core.tools import BaseTool, StructuredTool, ToolException
+from pydantic import BaseModel, ValidationError
 from temporalio.client import Client
 
-from countermand import ExternalResult, PlannedStep, SagaState, ToolDeclarationError, from_mcp
+from countermand import (
+    Countermand,
+    Execution,
+    Guarantees,
+    PlannedStep,
+    SagaReport,
+    SagaRolledBack,
+    SagaState,
+    SagaTool,
+    ToolDeclarationError,
+    compensable,
+    read_only,
+)
+from countermand.agents.team.definition import Agent, Team
 from countermand.saga.model.reports import Compensation, StepReport
-from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, Probed, StepContext
+from countermand.saga.model.types import JsonObject, Outcome
+from countermand.testing import ScriptedModel
 from countermand.testing.contract import check_tool
-from countermand.tools.adapters.external_tools import Args
-from countermand.tools.options import Guarantees
 from order_desk.testing import DemoEnv, WorldUnderTest
-from tests.support.mcp.shop import Shop, open_shop
+from tests.support.mcp.shop import Shop, load_tools, open_shop
+from tests.support.models.chat_orders import BYE, calls
+from tests.support.own_graphs import GO, settings_for
 from tests.support.served_tools import served
 
 REFUSED = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
 """A step that fails permanently."""
+
+FENCED = Guarantees(idempotent=True, rejects_late_calls=True)
 
 
 @pytest.fixture(scope="module")
@@ -34,35 +59,23 @@ def shop(opened: Shop) -> Shop:
     return opened
 
 
+@pytest.fixture(scope="module")
+async def tools(opened: Shop) -> dict[str, BaseTool]:
+    return await load_tools(opened.url)
+
+
+@pytest.fixture(scope="module")
+def charge(tools: dict[str, BaseTool]) -> SagaTool:
+    return compensable(undo=tools["refund_charge"], guarantees=FENCED, cost="free")(tools["charge"])
+
+
 @pytest.fixture
-async def adapted(shop: Shop, temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
+async def adapted(
+    tools: dict[str, BaseTool], charge: SagaTool, temporal_local: Client, world: WorldUnderTest
+) -> AsyncGenerator[DemoEnv]:
     """A worker that serves the shop's tools."""
-
-    async def find(call: StepContext, _args: JsonObject) -> Probed[ExternalResult]:
-        async with McpClient(shop.url) as mcp:
-            answer = await mcp.call_tool("find_charge", {"idempotency_key": call.step_key})
-        found: JsonObject = answer.structured_content or {}
-        if found["payment_id"] is None:
-            return Probed(ProbeAnswer.NOT_LANDED)
-        return Probed(ProbeAnswer.LANDED, ExternalResult.model_validate(found))
-
-    plain = from_mcp(
-        shop.url,
-        "charge",
-        undo="refund_charge",
-        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-        cost="free",
-    )
-    probed = from_mcp(
-        shop.url,
-        "charge_in_words",
-        undo="refund_charge",
-        probe=find,
-        errors="refused",
-        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-        cost="free",
-    )
-    async with served(temporal_local, world, plain, probed) as env:
+    refusing = compensable(undo=tools["refund_charge"], refusals=(ToolException,), cost="free")
+    async with served(temporal_local, world, charge, refusing(tools["charge_in_words"])) as env:
         yield env
 
 
@@ -80,11 +93,13 @@ async def test_two_tools_of_a_server_run_as_a_step_and_its_undo(adapted: DemoEnv
     assert shop.paid == {}
 
 
-async def test_a_committed_charge_remains(adapted: DemoEnv, shop: Shop) -> None:
-    report = await adapted.run_plan(PlannedStep(tool="charge", args={"amount": 149}))
+async def test_a_team_that_aborts_undoes_its_call(adapted: DemoEnv, shop: Shop, script: Callable[..., str]) -> None:
+    team = Team(agents=(Agent(name="clerk", instructions="Do it.", tools=("charge",)),))
+    model = script(calls(("charge", {"amount": 7})), calls(("abort", {"reason": "no"})), BYE)
 
-    assert report.state is SagaState.COMMITTED
-    assert shop.paid == {f"pay-{report.steps[0].key}": 149}
+    await (await adapted.start_turn("Do it", model=model, team=team)).result()
+
+    assert ([kind for _, kind in shop.ledger], shop.paid) == (["do", "undo"], {})
 
 
 async def test_a_charge_whose_response_was_lost_is_retried_with_the_same_key(adapted: DemoEnv, shop: Shop) -> None:
@@ -93,7 +108,7 @@ async def test_a_charge_whose_response_was_lost_is_retried_with_the_same_key(ada
     report = await adapted.run_plan(PlannedStep(tool="charge", args={"amount": 149}))
 
     assert report.state is SagaState.COMMITTED
-    assert len(shop.ledger) == 1
+    assert shop.paid == {f"pay-{report.steps[0].key}": 149}
 
 
 async def test_a_charge_whose_outcome_stays_unknown_is_undone_by_its_key(adapted: DemoEnv, shop: Shop) -> None:
@@ -108,78 +123,184 @@ async def test_a_charge_whose_outcome_stays_unknown_is_undone_by_its_key(adapted
 async def test_an_error_can_be_declared_a_refusal_with_the_servers_message(adapted: DemoEnv) -> None:
     report = await adapted.run_plan(PlannedStep(tool="charge_in_words", args={"amount": 5000}))
 
-    assert ended(report.steps[0]) == ("charge_in_words", Outcome.REFUSED, Compensation.NONE)
+    assert report.steps[0].outcome is Outcome.REFUSED
     assert report.cause is not None
     assert "too much for this card" in report.cause.message
 
 
-async def test_an_error_without_a_message_is_reported_as_such(adapted: DemoEnv) -> None:
-    report = await adapted.run_plan(PlannedStep(tool="charge_in_words", args={"amount": 0}))
+async def test_a_declared_tool_fulfils_the_contract_if_its_server_does(charge: SagaTool, shop: Shop) -> None:
+    async def sample() -> BaseModel:
+        return charge.declaration.args.model_validate({"amount": 149})
 
-    assert report.cause is not None
-    assert report.cause.message == "charge_in_words: an error without a message: no details"
-
-
-async def test_an_adapted_tool_fulfils_the_contract_if_its_server_does(shop: Shop) -> None:
-    tool = from_mcp(
-        shop.url,
-        "charge",
-        undo="refund_charge",
-        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-        cost="free",
-    )
-
-    async def sample() -> Args:
-        return tool.declaration.args.model_validate({"amount": 149})
-
-    assert await check_tool(tool, sample, shop) == []
+    assert await check_tool(charge, sample, shop) == []
 
 
-@pytest.mark.usefixtures("adapted")
-async def test_the_model_neither_sees_nor_sets_the_key(shop: Shop) -> None:
-    tool = from_mcp(
-        shop.url,
-        "charge",
-        undo="refund_charge",
-        guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-        cost="free",
-    )
-
-    assert list(tool.declaration.args.model_json_schema()["properties"]) == ["amount"]
+def test_the_model_neither_sees_nor_sets_the_key(charge: SagaTool) -> None:
+    assert list(charge.args) == ["amount"]
     with pytest.raises(ValidationError, match="'idempotency_key': Countermand sets the idempotency keys"):
-        tool.declaration.args.model_validate({"amount": 1, "idempotency_key": "mine"})
+        charge.declaration.args.model_validate({"amount": 1, "idempotency_key": "mine"})
 
 
-async def test_invalid_arguments_are_refused_with_the_field_before_any_call(shop: Shop) -> None:
-    tool = from_mcp(shop.url, "charge", undo="refund_charge", cost="free")
-
-    with pytest.raises(ValidationError, match=r'amount\n.*"much" is not of type "integer"'):
-        tool.declaration.args.model_validate({"amount": "much"})
-    assert shop.ledger == []
+def test_an_undo_that_needs_a_field_of_the_result_is_rejected(tools: dict[str, BaseTool]) -> None:
+    with pytest.raises(ToolDeclarationError, match="its undo asks for 'payment_id'"):
+        compensable(undo=tools["refund_payment"])(tools["charge"])
 
 
-@pytest.mark.parametrize(
-    ("name", "undo", "message"),
-    [
-        (
-            "charge_in_words",
-            "refund_payment",
-            "needs 'payment_id', which is neither a required argument of the call nor a field that its result",
-        ),
-        ("charge", None, "tool 'charge' is compensable but has no compensation"),
-        ("charge", "refund", "has no tool 'refund'; it has charge, charge_once"),
-        ("pay", "refund_charge", "has no tool 'pay'"),
-    ],
-)
-def test_a_tool_that_could_not_be_undone_is_rejected_at_registration(
-    shop: Shop, name: str, undo: str | None, message: str
+@pytest.fixture(scope="module")
+async def sagas(temporal_local: Client, tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[Countermand]:
+    folder: Path = tmp_path_factory.mktemp("mcp")
+    async with Countermand(name=folder.name, settings=settings_for(temporal_local, folder)) as sagas:
+        yield sagas
+
+
+async def roll_back(sagas: Countermand, tool: BaseTool, args: JsonObject) -> SagaReport:
+    """An agent calls the tool, and then its transaction fails."""
+
+    async def run() -> None:
+        async with sagas.transaction():
+            await sagas.wrap(create_agent(ScriptedModel.calling(tool.name, args), [tool])).ainvoke(GO)
+            raise LookupError
+
+    with pytest.raises(SagaRolledBack) as rolled_back:
+        await run()
+    return rolled_back.value.report
+
+
+def in_own_tool(loaded: BaseTool) -> BaseTool:
+    async def reserve(item: str) -> object:
+        """Reserve an item."""
+        assert isinstance(loaded, StructuredTool)
+        assert loaded.coroutine is not None
+        return await loaded.coroutine(item=item)
+
+    return StructuredTool.from_function(coroutine=reserve)
+
+
+def as_error_message(loaded: BaseTool) -> BaseTool:
+    async def reserve(item: str) -> object:
+        """Reserve an item."""
+        return await loaded.ainvoke({"type": "tool_call", "name": "reserve", "args": {"item": item}, "id": "1"})
+
+    return StructuredTool.from_function(coroutine=reserve)
+
+
+CHANGES: dict[str, Callable[[BaseTool], BaseTool]] = {
+    "as loaded": lambda loaded: loaded,
+    "without its handler": partial(BaseTool.model_copy, update={"handle_tool_error": False, "metadata": None}),
+    "in a custom tool": in_own_tool,
+    "as an error message": as_error_message,
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+async def test_an_error_after_the_effect_leaves_the_call_in_doubt(sagas: Countermand, change: str) -> None:
+    server, reserved = FastMCP("warehouse"), list[str]()
+
+    @server.tool
+    def reserve(item: str) -> str:
+        reserved.append(item)
+        raise TimeoutError
+
+    @server.tool
+    def release(item: str) -> None:
+        reserved.remove(item)
+
+    loaded = await load_tools(server)
+
+    report = await roll_back(
+        sagas, compensable(undo=loaded["release"])(CHANGES[change](loaded["reserve"])), {"item": "lamp"}
+    )
+
+    assert (report.state, report.steps[0].outcome, reserved) == (SagaState.NEEDS_ATTENTION, Outcome.UNKNOWN, ["lamp"])
+
+
+async def test_a_timeout_is_no_refusal_even_if_errors_are_declared_as_such(sagas: Countermand) -> None:
+    server, reserved = FastMCP("warehouse"), list[str]()
+
+    @server.tool
+    async def reserve(item: str) -> None:
+        reserved.append(item)
+        await asyncio.Event().wait()
+
+    def release(item: str) -> None:
+        reserved.remove(item)
+
+    loaded = await load_tools(McpClient(server, timeout=timedelta(seconds=1)))
+    tool = compensable(undo=release, refusals=(ToolException,))(loaded["reserve"])
+
+    report = await roll_back(sagas, tool, {"item": "lamp"})
+
+    assert (report.state, reserved) == (SagaState.NEEDS_ATTENTION, ["lamp"])
+
+
+async def test_the_error_of_a_read_is_a_refusal(sagas: Countermand) -> None:
+    server, asked = FastMCP("warehouse"), list[str]()
+
+    @server.tool
+    def look_up(item: str) -> str:
+        asked.append(item)
+        raise ToolError("no such item")
+
+    look = read_only(execution=Execution(max_attempts=3))((await load_tools(server))["look_up"])
+
+    state = await sagas.wrap(create_agent(ScriptedModel.calling("look_up", {"item": "lamp"}), [look])).ainvoke(GO)
+
+    assert (asked, state["messages"][2].text) == (["lamp"], "no such item")
+
+
+@pytest.mark.parametrize("failure", [ToolError("closed"), "Error: closed", {"success": False}], ids=repr)
+async def test_an_undo_that_answers_with_an_error_is_repeated(sagas: Countermand, failure: object) -> None:
+    server, reserved, failures = FastMCP("warehouse"), list[str](), [failure]
+
+    @server.tool
+    def reserve(item: str) -> None:
+        reserved.append(item)
+
+    @server.tool
+    def release(item: str) -> object:
+        answer = failures.pop() if failures else reserved.remove(item)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    loaded = await load_tools(server)
+
+    report = await roll_back(sagas, compensable(undo=loaded["release"])(loaded["reserve"]), {"item": "lamp"})
+
+    assert (report.state, reserved) == (SagaState.COMPENSATED, [])
+
+
+async def test_an_undo_gets_the_given_arguments_by_name_and_the_keys_in_any_spelling(sagas: Countermand) -> None:
+    received: list[dict[str, object]] = []
+
+    async def receive(**arguments: object) -> None:
+        received.append(arguments)
+
+    def described(name: str, *fields: str) -> BaseTool:
+        properties = {field: {"type": "string"} for field in fields} | {"note": {"type": ["string", "null"]}}
+        return StructuredTool(name=name, args_schema={"type": "object", "properties": properties}, coroutine=receive)
+
+    undo = described("move_back", "from", "shelf", "originalKey", "Idempotency-Key")
+    move = compensable(undo=undo)(described("move", "from", "shelf", "idempotencyKey"))
+
+    key = (await roll_back(sagas, move, {"from": "A", "note": None})).steps[0].key
+
+    assert received[:2] == [
+        {"from": "A", "note": None, "idempotencyKey": key},
+        {"from": "A", "note": None, "originalKey": key, "Idempotency-Key": f"{key}:undo"},
+    ]
+
+
+async def test_a_function_undoes_a_call_by_a_field_of_its_result(
+    sagas: Countermand, tools: dict[str, BaseTool], shop: Shop
 ) -> None:
-    with pytest.raises(ToolDeclarationError, match=message):
-        from_mcp(shop.url, name, undo=undo, cost="free")
+    refund = tools["refund_payment"]
+    assert isinstance(refund, StructuredTool)
 
+    async def undo(result: tuple[object, dict[str, JsonObject]]) -> None:
+        assert refund.coroutine is not None
+        await refund.coroutine(payment_id=result[1]["structured_content"]["payment_id"])
 
-def test_an_unreachable_server_is_reported_with_its_address() -> None:
-    with pytest.raises(
-        ToolDeclarationError, match=r"could not list the tools of the MCP server http://127\.0\.0\.1:9/mcp"
-    ):
-        from_mcp("http://127.0.0.1:9/mcp", "charge", undo="refund_charge", cost="free")
+    report = await roll_back(sagas, compensable(undo=undo)(tools["charge_once"]), {"amount": 5})
+
+    assert (report.state, [kind for _, kind in shop.ledger], shop.paid) == (SagaState.COMPENSATED, ["do", "undo"], {})

@@ -6,10 +6,11 @@ from typing import cast
 
 import pytest
 from langchain_core.messages import ToolMessage
-from pydantic import BaseModel, field_validator
+from langchain_core.tools import BaseTool, StructuredTool
+from pydantic import BaseModel, JsonValue, field_validator
 from temporalio.client import Client
 
-from countermand import CauseKind, ExternalResult, SagaState
+from countermand import CauseKind, SagaState, compensable
 from countermand.agents.conversation.client import TeamNotServed
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.turn.workflow import TurnResult
@@ -17,9 +18,8 @@ from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import JsonObject, StepContext
-from countermand.tools.adapters.external_tools import ExternalTool, adapt
 from countermand.tools.decorator import read_only
-from countermand.tools.options import Execution, Guarantees
+from countermand.tools.options import Execution
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.models.chat_orders import BYE, COMMIT, calls
@@ -36,7 +36,7 @@ SCHEMAS: dict[str, object] = {
     },
     "f_either": {
         "oneOf": [
-            {"properties": {"iban": TEXT, "idempotency_key": TEXT}, "required": ["iban"]},
+            {"properties": {"iban": TEXT}, "required": ["iban"]},
             {"properties": {"card": TEXT}, "required": ["card"], "additionalProperties": False},
         ]
     },
@@ -50,28 +50,20 @@ received: list[tuple[str, JsonObject]] = []
 """The calls that the external system received."""
 
 
-def existing(name: str) -> ExternalTool:
-    async def call(args: JsonObject) -> JsonObject:
+def existing(name: str) -> BaseTool:
+    async def call(**args: JsonValue) -> JsonObject:
         received.append((name, args))
         return {}
 
     schema = {"type": "object", **cast("JsonObject", SCHEMAS[name])}
-    return ExternalTool(origin="turns", name=name, description=name, schema=schema, call=call)
+    return StructuredTool(name=name, description=name, args_schema=schema, coroutine=call)
 
 
 @pytest.fixture
 async def desk(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
     tools = [
-        adapt(
-            existing(name),
-            existing("f_refund"),
-            ExternalResult,
-            result_fields=set(),
-            effect="compensable",
-            probe=None,
-            guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
-            cost="free",
-            execution=Execution(timeout=timedelta(seconds=10)),
+        compensable(undo=existing("f_refund"), cost="free", execution=Execution(timeout=timedelta(seconds=10)))(
+            existing(name)
         )
         for name in SCHEMAS
     ]
@@ -95,7 +87,7 @@ CHARGE = calls(("f_charge", {"amount": 5}))
     ("name", "args", "keyed"),
     [
         ("f_open", {"name": "a", "zip": [1, {"x": None}]}, None),
-        ("f_either", {"iban": "x", "note": "mine"}, "idempotency_key"),
+        ("f_either", {"iban": "x", "note": "mine"}, None),
         ("f_either", {"card": "x"}, None),
         ("f_camel", {"amount": 7}, "idempotencyKey"),
         ("f_name", {"name": "Zoë"}, None),

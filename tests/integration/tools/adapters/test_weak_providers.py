@@ -15,7 +15,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, ProbeAnswer, Probed, StepContext
 from countermand.saga.recovery.residuals import latest_report
 from countermand.testing.waiting import until
-from countermand.tools.adapters.external_tools import ExternalResult
+from countermand.tools.langchain.results import ExternalResult
 from countermand.tools.options import Execution, Guarantees
 from order_desk.testing import WorldUnderTest
 from tests.support.served_tools import served

@@ -4,12 +4,11 @@ from typing import cast
 
 import pytest
 from langchain_core.tools import StructuredTool
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, RootModel, ValidationError
 
 from countermand import ToolDeclarationError, read_only
 from countermand.saga.model.types import JsonObject
-from countermand.tools.adapters import json_schema as schemas
-from countermand.tools.adapters.external_tools import ExternalTool, args_model
+from countermand.tools.langchain import json_schema as schemas
 
 TEXT: JsonObject = {"type": "string"}
 DRAFT_7 = "http://json-schema.org/draft-07/schema#"
@@ -19,8 +18,8 @@ async def nothing(_args: JsonObject) -> JsonObject:
     return {}
 
 
-def existing(schema: JsonObject) -> ExternalTool:
-    return ExternalTool(origin="mcp.example.com", name="pay", description="Pays.", schema=schema, call=nothing)
+def args_of(schema: JsonObject) -> type[RootModel[JsonObject]]:
+    return schemas.args_model(schema, "tool 'pay', arguments")
 
 
 def of(properties: JsonObject, **others: object) -> JsonObject:
@@ -44,9 +43,9 @@ def of(properties: JsonObject, **others: object) -> JsonObject:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_an_invalid_schema_is_rejected_with_server_tool_and_place(schema: JsonObject, where: str) -> None:
-    with pytest.raises(ToolDeclarationError, match=rf"tool 'pay' of mcp\.example\.com, arguments: .* at .*{where}"):
-        args_model(existing(schema))
+def test_an_invalid_schema_is_rejected_with_tool_and_place(schema: JsonObject, where: str) -> None:
+    with pytest.raises(ToolDeclarationError, match=rf"tool 'pay', arguments: .* at .*{where}"):
+        args_of(schema)
 
 
 ADDRESS = of({"street": TEXT, "next": {"$ref": "#/$defs/Address"}}, required=["street"], additionalProperties=False)
@@ -120,7 +119,7 @@ USABLE: dict[str, tuple[JsonObject, JsonObject, JsonObject, tuple[str | int, ...
 @pytest.mark.parametrize("case", USABLE)
 def test_arguments_are_validated_and_passed_on_unchanged(case: str) -> None:
     schema, good, bad, where = USABLE[case]
-    args = args_model(existing(schema))
+    args = args_of(schema)
 
     assert args.model_validate(good).model_dump(mode="json") == good
     with pytest.raises(ValidationError) as refused:
@@ -131,7 +130,7 @@ def test_arguments_are_validated_and_passed_on_unchanged(case: str) -> None:
 @pytest.mark.parametrize("case", [case for case in USABLE if "properties alone" not in case])
 def test_the_model_sees_the_original_schema(case: str) -> None:
     schema = USABLE[case][0]
-    shown = args_model(existing(schema)).model_json_schema()
+    shown = args_of(schema).model_json_schema()
 
     closed = shown.pop("additionalProperties", None) is False and "additionalProperties" not in schema
     assert closed == (
@@ -143,10 +142,8 @@ def test_the_model_sees_the_original_schema(case: str) -> None:
 
 def test_idempotency_keys_are_hidden_in_every_alternative_and_naming_style() -> None:
     keyed = of({"iban": TEXT, "idempotencyKey": TEXT}, required=["iban", "idempotencyKey"])
-    tool = existing({"type": "object", "anyOf": [keyed, of({"card": TEXT, "Idempotency-Key": TEXT})]})
-    args = args_model(tool)
+    args = args_of({"type": "object", "anyOf": [keyed, of({"card": TEXT, "Idempotency-Key": TEXT})]})
 
-    assert tool.keys == {"idempotencyKey", "Idempotency-Key"}
     assert "dempotency" not in str(args.model_json_schema())
     assert args.model_validate({"iban": "x"})
     with pytest.raises(ValidationError, match="Countermand sets the idempotency keys"):
@@ -154,7 +151,7 @@ def test_idempotency_keys_are_hidden_in_every_alternative_and_naming_style() -> 
 
 
 def test_arguments_that_match_no_alternative_are_refused_with_the_reasons() -> None:
-    args = args_model(existing(USABLE["oneOf"][0]))
+    args = args_of(USABLE["oneOf"][0])
 
     with pytest.raises(ValidationError, match='iban 3 is not of type "string"; or "card" is a required property'):
         args.model_validate({"iban": 3})
@@ -169,7 +166,7 @@ def test_an_exception_in_the_validator_is_a_validation_error(value: object) -> N
 
 
 def test_catastrophic_backtracking_ends_as_a_validation_error() -> None:
-    args = args_model(existing(of({"a": {"pattern": r"^(?=(a+)+$)\1(a|aa)+\1$"}})))
+    args = args_of(of({"a": {"pattern": r"^(?=(a+)+$)\1(a|aa)+\1$"}}))
 
     with pytest.raises(ValidationError) as refused:
         args.model_validate({"a": "a" * 5_000 + "!"})
@@ -177,7 +174,7 @@ def test_catastrophic_backtracking_ends_as_a_validation_error() -> None:
 
 
 def test_a_long_value_is_shortened_in_the_error() -> None:
-    args = args_model(existing(of({"a": {"type": "integer"}})))
+    args = args_of(of({"a": {"type": "integer"}}))
 
     with pytest.raises(ValidationError) as refused:
         args.model_validate({"a": "x" * 1_000_000})
@@ -209,11 +206,3 @@ def test_a_langchain_tool_with_a_json_schema_keeps_it_unchanged() -> None:
     given = StructuredTool(name="send_parcel", description="Sends.", args_schema=schema, coroutine=nothing)
 
     assert read_only(given).declaration.args.model_json_schema()["$defs"] == schema["$defs"]
-
-
-def test_result_patterns_that_python_cannot_compile_are_rejected_at_registration() -> None:
-    results = of({"name": {"type": "string", "pattern": r"^\p{L}+$"}})
-
-    schemas.compile_validator(results, "tool 'pay', results")
-    with pytest.raises(ToolDeclarationError, match=r"tool 'pay', results: .* at /properties/name: pattern"):
-        schemas.check_python_patterns(results, "tool 'pay', results")

@@ -5,12 +5,12 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from pydantic import TypeAdapter, ValidationError
+from langchain_core.tools import StructuredTool
+from pydantic import BaseModel, TypeAdapter, ValidationError
 
+from countermand import read_only
 from countermand.saga.model.masking import secret_field
 from countermand.saga.model.types import JSON_OBJECT, JsonObject
-from countermand.tools.adapters import json_schema as schemas
-from countermand.tools.adapters.external_tools import Args, ExternalTool, args_model
 
 FOLDER = Path(__file__).with_name("schemas")
 LISTED = TypeAdapter(list[JsonObject])
@@ -100,12 +100,11 @@ def listed(server: str) -> dict[str, JsonObject]:
     return {str(tool["name"]): tool for tool in tools}
 
 
-def registered(server: str, name: str) -> type[Args]:
-    async def nothing(_args: JsonObject) -> JsonObject:
-        return {}
+def registered(server: str, name: str) -> type[BaseModel]:
+    async def nothing(**_arguments: object) -> None: ...
 
     schema = JSON_OBJECT.validate_python(listed(server)[name]["inputSchema"])
-    return args_model(ExternalTool(origin=server, name=name, description=name, schema=schema, call=nothing))
+    return read_only(StructuredTool(name=name, args_schema=schema, coroutine=nothing)).declaration.args
 
 
 @pytest.mark.parametrize("server", sorted(path.stem for path in FOLDER.glob("*.json")))
@@ -119,9 +118,6 @@ def test_every_tool_is_accepted_and_shown_to_models_with_its_original_schema(ser
         }
         json.dumps(shown)
         assert secret_field(args) is None  # pyright: ignore[reportArgumentType] - a class is hashable
-        results = JSON_OBJECT.validate_python(tool.get("outputSchema", {}))
-        schemas.compile_validator(results, name)
-        schemas.check_python_patterns(results, name)
 
 
 @pytest.mark.parametrize(("server", "name", "good", "bad", "where"), CASES, ids=[f"{one[0]} {one[1]}" for one in CASES])

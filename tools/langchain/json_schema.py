@@ -1,22 +1,23 @@
-"""JSON schemas of external tools: checked when a tool is registered, then used to validate the models' arguments.
+"""Arguments described by a JSON schema, as those of MCP tools are. LangChain does not validate them, so this does.
 
 The dialect is the one that ``$schema`` names, by default JSON Schema 2020-12. Nothing is fetched: a ``$ref`` must
 resolve within the schema, or to a meta-schema. Patterns are ECMA-262 with the ``u`` flag; matching time is bounded.
 """
 
 import json
-import re
 from collections.abc import Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Annotated, NoReturn
 from urllib.parse import quote
 
 from jsonschema_rs import ReferencingError, ValidationError, ValidationErrorKind, validator_for
-from pydantic import JsonValue
+from pydantic import AfterValidator, JsonValue, RootModel
 from pydantic_core import InitErrorDetails, PydanticCustomError
 from pydantic_core import ValidationError as PydanticValidationError
+from typing_extensions import override
 
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.idempotency_keys import KEY, ORIGINAL_KEY, is_key
 from countermand.saga.model.types import JsonObject
 
 if TYPE_CHECKING:  # older releases have it only in their type stubs
@@ -30,7 +31,7 @@ _BY_NAME = {"properties", "patternProperties", "$defs", "definitions", "dependen
 _DATA = {"enum", "const", "default", "examples"}
 """Keywords whose value is data, not a schema."""
 
-_ALTERNATIVES = ("anyOf", "oneOf", "then", "else")
+_BRANCHES = ("allOf", "anyOf", "oneOf", "then", "else")
 _OTHER_PROPERTIES = {"additionalProperties", "unevaluatedProperties", "patternProperties", "propertyNames"}
 _APPLICATORS = {"$ref", "$dynamicRef", "allOf", "anyOf", "oneOf", "if", "dependentSchemas", "dependencies", "not"}
 
@@ -38,6 +39,31 @@ _OWN_URI = "urn:countermand:schema"
 _MAX_ERRORS = 8
 _MAX_MESSAGE_LENGTH = 300
 """Maximum characters of one error message, which quotes the model's input."""
+
+
+def args_model(schema: JsonObject, of: str) -> type[RootModel[JsonObject]]:
+    """The arguments that a model may pass: the schema without the idempotency keys. See ``compile_validator``."""
+    # Errors must name places in the schema as its author wrote it.
+    compile_validator(schema, of)
+    named = [part.get("properties") for part in _applicable(schema)]
+    keys = [name for fields in named if isinstance(fields, dict) for name in fields if is_key(name)]
+    hidden = {KEY, ORIGINAL_KEY, *keys}
+    shown = _model_schema(schema, hidden)
+    validator = compile_validator(shown, of)
+
+    def check(value: JsonObject) -> JsonObject:
+        if given := value.keys() & hidden:
+            raise ValueError(f"{min(given)!r}: Countermand sets the idempotency keys: leave it out")
+        return check_args(validator, value)
+
+    class ModelArgs(RootModel[Annotated[JsonObject, AfterValidator(check)]]):
+        @classmethod
+        @override
+        def model_json_schema(cls, *_args: object, **_options: object) -> JsonObject:
+            """The schema unchanged: pydantic would resolve a ``$ref`` in it as one of its own."""
+            return shown
+
+    return ModelArgs
 
 
 def compile_validator(schema: JsonObject, of: str) -> "Validator":
@@ -58,25 +84,6 @@ def compile_validator(schema: JsonObject, of: str) -> "Validator":
         raise ToolDeclarationError(f"{of}: invalid schema at {where}: {_shortened(error.message)}") from error
 
 
-def check_python_patterns(schema: JsonObject, of: str) -> None:
-    """Reject patterns that Python can't compile: the MCP client validates results with them, after the effect.
-
-    Raises:
-        ToolDeclarationError: See ``compile_validator``.
-    """
-    for path, part in _subschemas(schema):
-        by_name = part.get("patternProperties")
-        patterns = [*(by_name if isinstance(by_name, dict) else ()), part.get("pattern")]
-        for pattern in patterns:
-            try:
-                re.compile(pattern if isinstance(pattern, str) else "")
-            except re.error as error:
-                raise ToolDeclarationError(
-                    f"{of}: invalid schema at {_pointer(path)}: pattern {pattern!r} is not a valid "
-                    f"Python regular expression ({error}), and the MCP client validates results with it"
-                ) from error
-
-
 def check_args(validator: "Validator", value: JsonObject) -> JsonObject:
     """Validate a call's arguments against their schema.
 
@@ -93,40 +100,29 @@ def check_args(validator: "Validator", value: JsonObject) -> JsonObject:
     return value
 
 
-def applicable(schema: JsonObject) -> Iterator[tuple[JsonObject, bool]]:
-    """The schemas that apply to the arguments object, each with whether it applies to every call.
-
-    These are the schema itself, the targets of its ``$ref`` and ``allOf``, and its alternatives.
-    """
+def _applicable(schema: JsonObject) -> Iterator[JsonObject]:
+    """The schemas that apply to the arguments object: itself, the targets of its ``$ref``, and its branches."""
     seen: set[int] = set()
-    todo: list[tuple[JsonValue, bool]] = [(schema, True)]
+    todo: list[JsonValue] = [schema]
     while todo:
-        part, certain = todo.pop(0)
+        part = todo.pop(0)
         if not isinstance(part, dict) or id(part) in seen:
             continue
         seen.add(id(part))
-        yield part, certain
-        target, together = _resolve_local(schema, part.get("$ref")), part.get("allOf")
-        todo += [(target, certain), *((branch, certain) for branch in (together if isinstance(together, list) else ()))]
-        for keyword in _ALTERNATIVES:
-            branches = part.get(keyword)
-            todo += [(branch, False) for branch in (branches if isinstance(branches, list) else [branches])]
+        yield part
+        todo.append(_resolve_local(schema, part.get("$ref")))
+        for branches in map(part.get, _BRANCHES):
+            todo += branches if isinstance(branches, list) else [branches]
 
 
-def always_required(schema: JsonObject) -> set[str]:
-    """The names of the arguments that a schema requires outside its alternatives."""
-    listed = [part.get("required") for part, certain in applicable(schema) if certain]
-    return {str(name) for names in listed if isinstance(names, list) for name in names}
-
-
-def model_schema(schema: JsonObject, hidden: set[str]) -> JsonObject:
+def _model_schema(schema: JsonObject, hidden: set[str]) -> JsonObject:
     """The schema shown to the model: unchanged except that the ``hidden`` arguments are removed.
 
     A schema that lists properties, and does not say whether others are allowed, is closed: most servers would silently
     drop a misspelt argument.
     """
     shown: JsonObject = json.loads(json.dumps(schema))
-    for part, _ in applicable(shown):
+    for part in _applicable(shown):
         for keyword in ("properties", "dependentRequired"):
             named = part.get(keyword)
             if isinstance(named, dict):

@@ -1,0 +1,34 @@
+# pyright: basic, reportMissingImports=false
+"""Charges the shop at a URL through ``langchain-mcp-adapters``, which needs an environment of its own.
+
+Prints the state of each saga and the outcome of its step.
+"""
+
+import asyncio
+import sys
+
+from langchain.agents import create_agent
+from langchain_core.tools import ToolException
+from langchain_mcp_adapters.client import MultiServerMCPClient
+
+from countermand import Countermand, Guarantees, SagaRolledBack, compensable
+from countermand.testing import ScriptedModel
+
+
+async def main(url: str) -> None:
+    client = MultiServerMCPClient({"shop": {"transport": "http", "url": url}})
+    tools = {tool.name: tool for tool in await client.get_tools()}
+    sagas, fenced = Countermand(), Guarantees(idempotent=True, rejects_late_calls=True)
+    for name, amount, refusals in (("charge", 5, None), ("charge_in_words", 5000, (ToolException,))):
+        charge = compensable(undo=tools["refund_charge"], guarantees=fenced, refusals=refusals)(tools[name])
+        agent = create_agent(ScriptedModel.calling(name, {"amount": amount}), [charge])
+        try:
+            async with sagas.transaction():
+                await sagas.wrap(agent).ainvoke({"messages": [{"role": "user", "content": "Go"}]})
+                raise LookupError
+        except SagaRolledBack as rolled_back:
+            print(rolled_back.report.state, *(step.outcome for step in rolled_back.report.steps))  # noqa: T201
+
+
+if __name__ == "__main__":
+    asyncio.run(main(sys.argv[1]))

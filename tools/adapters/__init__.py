@@ -1,1 +1,0 @@
-"""Adapters: existing tools, from LangChain or an MCP server, as saga steps."""
