@@ -56,8 +56,10 @@ class Declaration:
         if self.effect is not Effect.READ and not isinstance(error, ToolRefused) and is_busy(error):
             return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=retry_after(error))
         if is_refusal(error, self.refusals or ()):
-            is_certain = isinstance(error, ToolRefused) or not self.presumed
-            return ToolRefused(str(error)) if is_certain else PresumedRefusal(str(error))
+            if isinstance(error, ToolRefused) or not self.presumed or self.effect is Effect.READ:
+                return ToolRefused(str(error))
+            if "mcp" not in type(error).__module__:  # Otherwise the tool passes on the error of an MCP tool.
+                return PresumedRefusal(str(error))
         return ToolUnavailable(f"{type(error).__name__}: {error}", retry_after=retry_after(error))
 
 

@@ -63,6 +63,9 @@ def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
     match returned:
         case str() if returned.lstrip().lower().startswith("error") and returned not in arguments.values():
             return f"{returned!r:.200}"
+        case {"type": "text", "text": str(text)} | [{"type": "text", "text": str(text)}]:
+            # As ``invoke`` of an MCP tool returns its server's error.
+            return failure_in(text, arguments)
         case BaseException():
             return f"the error {type(returned).__name__}"
         case object(status_code=int(code)) | object(status=int(code), headers=object()) if (

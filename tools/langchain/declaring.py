@@ -18,13 +18,13 @@ from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.saga.model.wording import as_one_line
-from countermand.tools.adapters.external_tools import ExternalTool, args_model
 from countermand.tools.callbacks import Declaration, arguments_of, complete
 from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.application_loop import on_application_loop
 from countermand.tools.langchain.call_context import with_call_context
 from countermand.tools.langchain.invocation import code_of, content_of, error_in, is_async, parse, run_detached, text_of
+from countermand.tools.langchain.json_schema import args_model
 from countermand.tools.langchain.results import results_for
 from countermand.tools.langchain.saga_tool import DECLARED, Definition, SagaTool, StepParameters
 from countermand.tools.options import Cost, Execution, Guarantees, Trust
@@ -55,7 +55,9 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     )
     tool = _without(tool, parameters.keys | parameters.contexts)
     guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))
-    refusals = (ToolException,) if declared.refusals is None else declared.refusals
+    # An MCP server reports any exception in the same way, also one after the effect.
+    is_mcp = "mcp" in code_of(tool).__module__ and declared.effect is not Effect.READ
+    refusals = declared.refusals if declared.refusals is not None else () if is_mcp else (ToolException,)
     declared = replace(declared, guarantees=guarantees, refusals=refusals, presumed=declared.refusals is None)
     if declared.effect is not Effect.READ:
         execution = _PATIENT_UNDO if guarantees.idempotent or declared.probe else _PATIENT
@@ -154,7 +156,7 @@ def _args_model(tool: BaseTool) -> type[BaseModel]:
     if isinstance(schema, type) and issubclass(schema, BaseModel):
         return schema
     described = JSON_OBJECT.validate_python(schema if isinstance(schema, dict) else schema.schema())
-    return args_model(ExternalTool(code_of(tool).__module__, tool.name, tool.description, described, tool.ainvoke))
+    return args_model(described, f"tool {tool.name!r}, arguments")
 
 
 def _check_asks_no_injected(tool: BaseTool, parameters: StepParameters, callbacks: list[Function]) -> None:

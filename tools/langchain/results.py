@@ -15,7 +15,7 @@ from langchain_core.load import Serializable
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, SystemMessage, ToolMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from langgraph.types import Command, Send
-from pydantic import BaseModel, JsonValue, PydanticUserError, RootModel, TypeAdapter, ValidationError
+from pydantic import BaseModel, ConfigDict, JsonValue, PydanticUserError, RootModel, TypeAdapter, ValidationError
 from pydantic_core import to_json
 from typing_extensions import is_typeddict, override
 
@@ -23,7 +23,6 @@ from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import EXACT_VALUE, difference
 from countermand.saga.model.wording import as_one_line
-from countermand.tools.adapters.external_tools import ExternalResult
 from countermand.tools.functions import hints_of
 from countermand.tools.results import Results
 
@@ -34,6 +33,17 @@ _CONVERSIONS = ("model_dump", "to_dict", "_asdict", "tolist")
 
 _ALWAYS_RESTORED = (AIMessage, Command, Document, HumanMessage, RemoveMessage, Send, SystemMessage, ToolMessage)
 """In addition to the standard library's values that LangGraph considers safe, such as dates, decimals and sets."""
+
+
+class ExternalResult(BaseModel):
+    """The result of a tool without a result model: the fields of an object, or any other value as ``result``.
+
+    Example::
+
+        booking_id = result.model_dump()["booking_id"]
+    """
+
+    model_config = ConfigDict(frozen=True, extra="allow")
 
 
 def results_for(annotation: object, pick: Callable[[Any], object] | None = None) -> Results:
