@@ -89,6 +89,8 @@ def complete(bare: AnyTool, declared: Declaration, results: Results) -> AnyTool:
         by_key = names_step and not needs_result
         keyed = bool(declared.guarantees and declared.guarantees.idempotent) and (names_step or KEY in undo.needs)
         name = getattr(declared.undo, "__name__", "")
+        # Without another way to find the effect, an undo could only take None to mean that there is none.
+        needs_result |= bool(from_result) and not (keyed or by_reference or declared.probe)
         tool = replace(
             tool,
             undo=_undo(

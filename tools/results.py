@@ -61,11 +61,10 @@ def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
         arguments: Those of the call. A field that only repeats one is no error.
     """
     match returned:
-        case str() if returned.lstrip().lower().startswith("error") and returned not in arguments.values():
-            return f"{returned!r:.200}"
-        case {"type": "text", "text": str(text)} | [{"type": "text", "text": str(text)}]:
-            # As ``invoke`` of an MCP tool returns its server's error.
-            return failure_in(text, arguments)
+        case str(text) | {"type": "text", "text": str(text)} | [{"type": "text", "text": str(text)}] if (
+            text.lstrip().lower().startswith("error") and text not in arguments.values()
+        ):
+            return f"{text!r:.200}"
         case BaseException():
             return f"the error {type(returned).__name__}"
         case object(status_code=int(code)) | object(status=int(code), headers=object()) if (
@@ -83,7 +82,7 @@ def failure_in(returned: object, arguments: Mapping[str, object]) -> str | None:
 
 
 def is_partial(returned: object) -> bool:
-    """Whether a result has a list of ``errors`` beside other values, like that of a batch of which some items fail."""
+    """Whether a result has a list of ``errors`` next to other values, like a batch of which some items fail."""
     fields = {str(name).lower(): value for name, value in _fields_of(returned).items()}
     has_list = isinstance(fields.pop("errors", None), list)
     has_values = any(isinstance(value, Sized) and len(value) for value in fields.values())

@@ -189,7 +189,7 @@ def describe_rollback(report: SagaReport) -> str:
 
 
 def _outcome(report: SagaReport) -> tuple[str, str]:
-    """What became of the steps; and, if none is in effect, the sentence that says so."""
+    """The outcome of the steps; and, if none is in effect, the sentence that says so."""
     why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
     cause = as_one_line(why).rstrip(".")
     left = "; ".join(residual.for_customer().message for residual in report.residuals)

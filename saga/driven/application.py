@@ -15,7 +15,6 @@ from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, ToolRefused
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep
 from countermand.saga.model.types import (
-    CallingProcess,
     Frozen,
     JsonObject,
     Outcome,
@@ -37,7 +36,8 @@ class CallDetails(Frozen):
 
     Attributes:
         identity: A call with the identity of one that is done gets its result; after a refusal, it is made again.
-        process: The calling process.
+        queue: The task queue of the calling process.
+        environment: That of the calling process, if other processes have to share it.
         notes: Changes to what the client keeps here for the process that resumes it.
         seen: What the client has read since its last call.
         reason: Why its user has refused the call.
@@ -45,7 +45,8 @@ class CallDetails(Frozen):
 
     identity: str
     tool: DescribedTool
-    process: CallingProcess
+    queue: str
+    environment: tuple[tuple[str, str], ...] = ()
     notes: JsonObject = Field(default={})
     seen: SessionState = SessionState()
     reason: str = ""
@@ -225,8 +226,9 @@ class ApplicationSaga(DrivenSaga):
         admitted = self._guard.admit(call, ask=rule, consent=consent)
         step = self._steps[request.id] = self._identities[details.identity] = admitted.step
         # Another process may commit, so any can make a queued call.
-        process, step.lease = None if step.tool.outbox else details.process, self._start.lease
-        step.call = step.call.model_copy(update={"request": request.id, "context": details.context, "process": process})
+        caller = {} if step.tool.outbox else {"queue": details.queue, "environment": details.environment}
+        step.call = step.call.model_copy(update={"request": request.id, "context": details.context, **caller})
+        step.lease = self._start.lease
         return admitted
 
     def _consent(self, request: CallRequest, details: CallDetails, call: Call) -> Consent | None:

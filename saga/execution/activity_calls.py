@@ -55,17 +55,17 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
     policy = step.tool.policy
     # Temporal takes 0 for no limit.
     attempts = max(1, (policy.max_attempts or max_attempts) - step.stray_attempt) if step.tool.repeatable else 1
-    process = step.call.process
+    queue = step.call.queue
     # No other process could repeat the call, and a tool that holds the GIL also holds up its heartbeats.
-    silence = HEARTBEAT_TIMEOUT if attempts > 1 and not process else max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
+    silence = HEARTBEAT_TIMEOUT if attempts > 1 and not queue else max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
     return await workflow.execute_activity(
         step.tool.name,
         StepInput(call=step.call, args=step.args, repeated=step.stray_attempt),
         result_type=StepOutput,
         activity_id=f"{STEP}{step.no}",
         summary=step.summary,
-        task_queue=process and process.queue,
-        schedule_to_start_timeout=process and _PROCESS_GONE,
+        task_queue=queue,
+        schedule_to_start_timeout=_PROCESS_GONE if queue else None,
         start_to_close_timeout=policy.start_to_close,
         heartbeat_timeout=silence,
         retry_policy=_retries(policy, attempts),
@@ -167,9 +167,9 @@ async def call_undo(step: Step, *, attempt: int | None = None) -> UndoOutput:
 
 async def _preferring_caller(step: Step, execute: Callable[..., Awaitable[T]]) -> T:
     """Run an activity in the process that made the call while that lives: no other is sure to reach the same world."""
-    if step.call.process is not None and not step.caller_gone:
+    if step.call.queue is not None and not step.caller_gone:
         try:
-            return await execute(task_queue=step.call.process.queue, schedule_to_start_timeout=_CALLER_GONE)
+            return await execute(task_queue=step.call.queue, schedule_to_start_timeout=_CALLER_GONE)
         except ActivityError as error:
             if not (isinstance(error.cause, ActivityTimeout) and error.cause.type is TimeoutType.SCHEDULE_TO_START):
                 raise

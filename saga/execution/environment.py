@@ -33,11 +33,10 @@ def read_environment() -> dict[str, str]:
 
 async def check_environment(call: StepContext) -> None:
     """In an undo or a probe: raise ``ToolUnavailable`` if this process differs from the one that made the call."""
-    process = call.process
-    if process is None or not process.environment or process.queue == activity.info().task_queue:
+    if not call.environment or call.queue == activity.info().task_queue:
         return
     here = await asyncio.to_thread(read_environment)
-    if differing := [name for name, digest in process.environment if here.get(name, digest) != digest]:
+    if differing := [name for name, digest in call.environment if here.get(name, digest) != digest]:
         raise ToolUnavailable(
             f"the call was made with another {differing[0]}: run the application as it ran then. If that makes no "
             "difference, give it a name, as in Countermand(name=...)"

@@ -39,7 +39,7 @@ async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor:
         _complete(step, delivery.completion)
         _finish_attempt(ledger, step, f"operator:{delivery.completion.by}")
         return
-    step.caller_gone = any(other.caller_gone for other in ledger.steps if other.call.process == step.call.process)
+    step.caller_gone = any(other.caller_gone for other in ledger.steps if other.call.queue == step.call.queue)
     step.evidence = "returned"
     try:
         await _lock_again(ledger, step, heal_for if healing else timedelta())

@@ -100,13 +100,6 @@ RecordedContext = tuple[tuple[str, str], ...]
 """The names of the values that an application had set at a call, each with its value as JSON, or "" if unrecorded."""
 
 
-class CallingProcess(Frozen):
-    """The process that makes a call: its own task queue, and the digests of ``read_environment``, if they count."""
-
-    queue: str
-    environment: tuple[tuple[str, str], ...] = ()
-
-
 class StepContext(Frozen):
     """The context of one call to a tool, its undo or its probe.
 
@@ -129,7 +122,8 @@ class StepContext(Frozen):
         reference: The provider's id for the call, if it was ``Pending``.
         undo_reference: The provider's id for the undo, while that is ``Pending``.
         context: What another process knows of the call's context variables and ``configurable``; for internal use.
-        process: The process that makes the call, if that is not any worker; for internal use.
+        queue: The task queue of the process that makes the call, if that is not any worker; for internal use.
+        environment: Digests of what tells that process from those of another environment; for internal use.
 
     Example::
 
@@ -151,7 +145,8 @@ class StepContext(Frozen):
     reference: str | None = Field(default=None, exclude_if=lambda reference: reference is None)
     undo_reference: str | None = Field(default=None, exclude_if=lambda reference: reference is None)
     context: RecordedContext = Field(default=(), exclude_if=lambda context: not context)
-    process: CallingProcess | None = Field(default=None, exclude_if=lambda process: process is None)
+    queue: str | None = Field(default=None, exclude_if=lambda queue: queue is None)
+    environment: tuple[tuple[str, str], ...] = Field(default=(), exclude_if=lambda environment: not environment)
 
     @property
     def step_key(self) -> str:

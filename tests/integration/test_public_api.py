@@ -21,7 +21,8 @@ PUBLIC = {
         Decorator Effect EffectStatus Ending Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit
         Limits LineReport ListedEffect LockWait ModelBudgets ModelCost ModelPrice Money Monitoring NoTransaction Outcome
         KeepOpenMiddleware ModelUnavailable
-        Pack Pending PendingStep Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed
+        Pack PartlyDone
+        Pending PendingStep Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed
         Queued Residual ResidualStatus Saga SagaFailed SagaOptions SagaReport SagaRolledBack SagaState
         SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
         ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust

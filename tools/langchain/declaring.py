@@ -23,7 +23,16 @@ from countermand.tools.functions import Function, call_function, hints_of
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.application_loop import on_application_loop
 from countermand.tools.langchain.call_context import with_call_context
-from countermand.tools.langchain.invocation import code_of, content_of, error_in, is_async, parse, run_detached, text_of
+from countermand.tools.langchain.invocation import (
+    code_of,
+    content_of,
+    error_in,
+    is_async,
+    message_in,
+    parse,
+    run_detached,
+    text_of,
+)
 from countermand.tools.langchain.json_schema import args_model
 from countermand.tools.langchain.results import results_for
 from countermand.tools.langchain.saga_tool import DECLARED, Definition, SagaTool, StepParameters
@@ -217,6 +226,9 @@ def record_result(
 ) -> BaseModel:
     """What a tool's code returned, for its step. Raises ``ToolError`` unless that is a success."""
     if (error := error_in(result)) is not None:
+        if declared.presumed and isinstance(getattr(message_in(result), "content", ""), list):
+            # Content blocks: the tool passes on the message of an MCP tool.
+            declared = replace(declared, refusals=(ToolException,) if declared.effect is Effect.READ else ())
         raise declared.tool_error(ToolException(error), results)
     result = finished(result)
     if declared.refused_if is not None:

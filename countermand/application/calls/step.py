@@ -209,7 +209,8 @@ class StepCall:
         details = CallDetails(
             identity=entry.identity,
             tool=describe(checked),
-            process=transaction.engine.process,
+            queue=transaction.engine.own_queue,
+            environment=(*transaction.engine.environment.items(),),
             seen=transaction.reads.state_for(self._tool, args),
             reason=last.message if isinstance(last, Answer) else "",
             context=self._context.recorded(transaction.engine.activities.listed, transaction.remote.start.principal),

@@ -29,7 +29,7 @@ from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import CallingProcess, SagaOptions
+from countermand.saga.model.types import SagaOptions
 from countermand.settings import Settings
 from countermand.telemetry.runtimes import ForkedAfterConnect
 
@@ -47,7 +47,8 @@ class Engine:
 
     Attributes:
         task_queue: Of the application: its workflows, and the undos and probes of processes that have died.
-        process: This process; its own queue has its calls, and their undos and probes while it lives.
+        own_queue: Of this process: its calls, and their undos and probes while it lives.
+        environment: What a process must share to undo its calls; nothing if the application has a name.
         before_exit: By saga, what has to be finished before the workers stop.
         owners: The ``Countermand`` objects that use it.
         transactions: Those that are still referred to.
@@ -79,7 +80,8 @@ class Engine:
         )
         self._read_options = partial(options_of, settings)
         self._interceptors, self._is_named = interceptors, is_named
-        self.task_queue, self.process = task_queue, CallingProcess(queue=f"{task_queue}-calls-{uuid.uuid4().hex[:12]}")
+        self.task_queue, self.own_queue = task_queue, f"{task_queue}-calls-{uuid.uuid4().hex[:12]}"
+        self.environment: dict[str, str] = {}
         self.activities, self.options = activities, SagaOptions()
         self.before_exit: dict[object, Callable[[], Awaitable[object]]] = {}
         self._pid = os.getpid()
@@ -158,8 +160,7 @@ class Engine:
         try:
             async with self._serve_tools() as client:
                 self.options = await asyncio.to_thread(self._read_options)
-                environment = {} if self._is_named else await asyncio.to_thread(read_environment)
-                self.process = CallingProcess(queue=self.process.queue, environment=(*environment.items(),))
+                self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
                 await _check_namespace(client)
                 async with self._worker_for_calls(client):
                     self._client.set_result(client)
@@ -179,7 +180,7 @@ class Engine:
         )
         return Worker(
             plain,
-            task_queue=self.process.queue,
+            task_queue=self.own_queue,
             activities=[self.activities.own],
             interceptors=[KeepEvidence(self.activities), *self._interceptors],
             max_concurrent_activities=_CONCURRENT_CALLS,

@@ -50,6 +50,7 @@ class Bank:
 
     def recall(self, reference: str) -> None:
         self.log.append(f"recall {reference}")
+        self.answer = None
 
 
 async def test_a_pending_call_interrupts_until_it_is_done(sagas: Countermand, desk: Desk) -> None:

@@ -40,7 +40,6 @@ from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.described import describe
 from countermand.saga.driven.messages import CallRequest, OpenTransaction
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import CallingProcess
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.waiting import until
 from tests.support.models.chat_orders import BYE, COMMIT, calls
@@ -141,7 +140,7 @@ class EntryPoints:
 
     def request(self, tool: AnyTool, args: JsonObject) -> CallRequest:
         """A new call, as a graph's process sends it."""
-        details = CallDetails(identity=uuid.uuid4().hex, tool=describe(tool), process=CallingProcess(queue=self.queue))
+        details = CallDetails(identity=uuid.uuid4().hex, tool=describe(tool), queue=self.queue)
         return CallRequest(id=details.identity, tool=tool.name, args=args, details=details.model_dump(mode="json"))
 
     async def grant(self, approval_id: str, by: str = "ada") -> None:

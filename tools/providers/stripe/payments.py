@@ -82,14 +82,16 @@ async def authorize(call: StepContext, charge: Charge) -> CardPayment | Pending:
 
 
 async def find_authorization(call: StepContext) -> CardPayment | Pending | Failed | None:
-    """A step's hold, if it is still held or captured.
+    """A step's hold, unless it is released, refunded, or captured by a step of the same saga, which answers for it.
 
     Example::
 
         compensable(undo=release_invoice, probe=find_authorization)
     """
     intent = await _find(call)
-    return _outcome(intent, *_HELD) if intent else None
+    if intent is None or (metadata_of(intent, CAPTURE_KEY) or "").startswith(f"{call.saga_id}:{call.execution}:"):
+        return None
+    return None if intent.status == "succeeded" and _is_refunded(await _read(intent.id)) else _outcome(intent, *_HELD)
 
 
 async def release(call: StepContext, charge: Charge | None, result: CardPayment | None) -> Undone | Pending:

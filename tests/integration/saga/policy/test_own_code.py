@@ -133,5 +133,5 @@ async def test_the_undo_of_a_recovery_gets_the_principal(entry_points: EntryPoin
     await recover(entry_points.client, account, SagaOptions())
     await entry_points.client.get_workflow_handle(f"{RECOVER}{account}").result()
 
-    assert principals[account] == {(role, job.principal) for role in ("call", "undo")}
+    assert principals[account] == {(role, job.principal) for role in ("call", "probe", "undo")}
     assert booked[account] == {}
