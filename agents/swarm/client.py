@@ -135,7 +135,7 @@ async def resume(client: Client, batch_id: str, *, retry: bool, task_queue: str)
         if retry:
             failed = sum(lines for state, lines in known.states.items() if not state.placed)
             _check_attempts(batch_id, known.attempts + failed + await _report_late_rollbacks(client, known))
-        await handle_of(client, batch_id).signal(Swarm.retry if retry else Swarm.resume)
+        await handle_of(client, batch_id).signal(Swarm.retry if retry else Swarm.resume, "by an operator")
         return True
     state = (await up_to_date(client, known)).resumed(retry=retry)
     if not state.waiting:

@@ -96,16 +96,16 @@ class Swarm:
         self._paused = reason
 
     @workflow.signal(name="countermand.resume")
-    def resume(self) -> None:
+    def resume(self, _reason: str) -> None:
         """Start lines again."""
         self._paused, self._stopped, self._failed = "", False, 0
 
     @workflow.signal(name="countermand.retry")
-    def retry(self) -> None:
+    def retry(self, reason: str) -> None:
         """Try the failed lines again, which are those without effects."""
         due = {waiting.place for waiting in self._again} | self._running.keys()
         self._again.extend(self._next_attempts(place for place in self._state().failures() if place not in due))
-        self.resume()
+        self.resume(reason)
 
     @workflow.signal(name="countermand.rolled_back")
     def rolled_back(self, rollbacks: list[LateRollback]) -> None:

@@ -4,6 +4,7 @@ import dataclasses
 
 from google.protobuf.message import Message
 from temporalio.api.common.v1 import Header, Payload, SearchAttributes
+from temporalio.api.history.v1 import MarkerRecordedEventAttributes
 from temporalio.common import RawValue
 from temporalio.contrib.pydantic import PydanticJSONPlainPayloadConverter
 from temporalio.converter import CompositePayloadConverter, DataConverter, DefaultFailureConverter
@@ -45,6 +46,12 @@ async def decode_payloads(message: Message, converter: DataConverter) -> None:
     """Decrypt, in place, all payloads in a message of Temporal's API, and fetch those that are stored elsewhere."""
     if isinstance(message, SearchAttributes | Header):
         # No codec applies to them.
+        return
+    if isinstance(message, MarkerRecordedEventAttributes):
+        # The SDK's core writes the other details of a marker, without the codec.
+        for part in (message.failure, message.details.get("result")):
+            if part is not None:
+                await decode_payloads(part, converter)
         return
     for field, value in message.ListFields():
         if field.message_type is None:

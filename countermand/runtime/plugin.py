@@ -31,6 +31,7 @@ from countermand.cache.feed import Feed
 from countermand.payloads.converter import data_converter
 from countermand.runtime.blocked_loop import BlockedLoopWatch
 from countermand.runtime.deployment import upgrading_runner
+from countermand.runtime.empty_requests import EmptyRequests
 from countermand.runtime.initial_state import InitialState
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.driven.application import ApplicationSaga
@@ -146,6 +147,7 @@ class CountermandPlugin(SimplePlugin):
             interceptors=[
                 ToolsetInterceptor(served),
                 InitialState(),
+                EmptyRequests(),
                 self._watch,
                 *records,
                 *audit_writers,

@@ -350,6 +350,13 @@ class SagaReport(Frozen):
     lock_waits: tuple[LockWait, ...] = Field(default=(), exclude_if=lambda waits: not waits)
     pending: tuple[PendingStep, ...] = Field(default=(), exclude_if=lambda pending: not pending)
 
+    def for_customer(self) -> "SagaReport":
+        """The report without the text of any exception."""
+        residuals = tuple(residual.for_customer() for residual in self.residuals)
+        return self.model_copy(
+            update={"cause": self.cause and self.cause.for_customer(self.id), "residuals": residuals}
+        )
+
 
 def undid_nothing(report: SagaReport) -> bool:
     """Whether a graph's saga ended with a refusal and had no effect. The model's own answer is then still true."""

@@ -115,7 +115,7 @@ class LimitsWorkflow:
             self._used = self._used.plus(call.used)
 
     @workflow.signal(name="countermand.restart_model_use")
-    def restart_model_use(self) -> None:
+    def restart_model_use(self, _reason: str) -> None:
         """Count model calls from zero again: a person has allowed the budget once more."""
         self._used = Used()
 
@@ -175,7 +175,7 @@ async def count_model_use(client: Client, start: LimitsInput, call: ModelUse, *,
 
 async def restart_model_use(client: Client, start: LimitsInput, *, task_queue: str) -> None:
     """Count a tenant's model calls of a day from zero again."""
-    await _signal(client, start, "countermand.restart_model_use", task_queue=task_queue)
+    await _signal(client, start, "countermand.restart_model_use", "approved", task_queue=task_queue)
 
 
 async def _signal(

@@ -196,4 +196,4 @@ class Run:
 
 
 def _report_event(report: SagaReport) -> JsonObject:
-    return {"countermand": "report", "saga": report.id, "report": report.model_dump(mode="json")}
+    return {"countermand": "report", "saga": report.id, "report": report.for_customer().model_dump(mode="json")}

@@ -111,7 +111,7 @@ def _show(reply: SupervisorReply, *, as_json: bool, note: str) -> None:
 
 
 TEMPORAL_WARNING = (
-    "Temporal's development server has no authentication: every user of this machine can read, change and end your "
+    "Temporal's development server has no authentication: every user of this machine can list, cancel and reset your "
     "sagas. On a shared machine, use your own server with TLS (COUNTERMAND_TEMPORAL_HOST)."
 )
 

@@ -5,6 +5,7 @@ from starlette.responses import JSONResponse, Response
 from temporalio.exceptions import TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.saga.audit.errors import AuditError
 from countermand.saga.model.errors import CountermandError, unwrapped
 from countermand.saga.model.wording import as_one_line
 from countermand.servers.access.quotas import TooManyRequests
@@ -21,6 +22,9 @@ def describe(error: Exception) -> tuple[int, str]:
             return cause.status, as_one_line(cause)
         case ValidationError():
             return 422, as_one_line(cause)
+        case AuditError():
+            # Its text names the database, and quotes its driver.
+            return 503, "the records can't be used: an operator finds the reason with 'countermand audit verify'"
         case RPCError():
             return 409 if cause.status is RPCStatusCode.NOT_FOUND else 503, f"Temporal: {as_one_line(cause.message)}"
         case _:

@@ -14,7 +14,7 @@ from countermand.saga.audit.reader import read_log
 from countermand.saga.model.masking import SECRET
 from countermand.servers.web.sagas import read_view
 from countermand.testing import ScriptCall, ScriptedModel, ScriptStep
-from tests.support.own_graphs import chain
+from tests.support.own_graphs import GO, chain
 
 INTERNAL = "table customers is locked"
 KEY = "sk-live_" + "0" * 24
@@ -67,6 +67,16 @@ async def test_only_operators_read_an_exception(sagas: Countermand, node: Any) -
     assert INTERNAL in str(view.shown(with_errors=True))
     with read_log(log_location(sagas.settings)) as log:
         assert read_leaf(log.leaves_of(turn.saga.id)[0]).entries[0].actor == "customer:eve"
+
+
+@pytest.mark.parametrize("node", [in_a_tool, in_an_undo])
+def test_a_graphs_stream_has_no_exception(sagas: Countermand, node: Any) -> None:
+    chunks: list[object] = []
+
+    with pytest.raises(RuntimeError):
+        chunks.extend(sagas.wrap(chain(node)).stream(GO, stream_mode=["custom", "values"]))
+
+    assert ("(reference: " in str(chunks), INTERNAL in str(chunks)) == (True, False)
 
 
 async def test_a_teams_model_does_not_read_an_exception(sagas: Countermand) -> None:

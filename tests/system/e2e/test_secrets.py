@@ -6,24 +6,32 @@ import json
 import re
 import uuid
 from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
+import httpx2
 import pytest
 from fastmcp import Client as Mcp
 from fastmcp.client.auth import BearerAuth
 from fastmcp.client.transports import ClientTransport
+from langchain.agents import create_agent
 from redis.asyncio import Redis
 from temporalio.client import Client
 
-from countermand.agents.models.scripted import ScriptCall, ScriptStep
+from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, ToolRefused, compensable
+from countermand.agents.models.scripted import ScriptCall, ScriptedModel, ScriptStep
 from countermand.payloads.converter import decode_payloads
 from countermand.runtime.client import connect
 from countermand.runtime.embedded.programs import find_temporal
+from countermand.servers.access.tokens import token_hash
+from countermand.servers.web.sagas import read_view
 from countermand.settings import Settings
 from countermand.testing.waiting import until
 from order_desk.teams import ORDER_TEAM
 from tests.support.commands import CommandResult, Commands, Running
 from tests.support.model_server import Provider, serve_provider
+from tests.support.own_graphs import GO
 from tests.system.e2e.leaky import CARD_TOKEN, CUSTOMER
 
 ORDER = f"a small environment in eu-west for {CUSTOMER} at ada.example.dev, card tok_visa"
@@ -79,7 +87,8 @@ async def order_and_type_a_card_number_and_a_key(commands: Commands) -> None:
     assert "removed from your message" in ran.err
 
 
-async def tools_that_leak(commands: Commands, folder: Path, script: Callable[..., str]) -> None:
+def leaky_team(folder: Path, script: Callable[..., str]) -> tuple[str, ...]:
+    """The options for a team whose tools leak."""
     (agent,) = ORDER_TEAM.agents
     leaky = agent.model_copy(update={"tools": (*agent.tools, "look_up_card", "check_card")})
     team = folder / "leaky.yaml"
@@ -89,7 +98,11 @@ async def tools_that_leak(commands: Commands, folder: Path, script: Callable[...
         ScriptStep(calls=(ScriptCall(tool="check_card", args={"reference": "{{look_up_card.reference}}"}),)),
         ScriptStep(say="That card does not work."),
     )
-    ran = await converse(commands, "--team", str(team), "--model", model, "-m", f"is the card of {CUSTOMER} good?")
+    return "--team", str(team), "--model", model
+
+
+async def tools_that_leak(commands: Commands, team: tuple[str, ...]) -> None:
+    ran = await converse(commands, *team, "-m", f"is the card of {CUSTOMER} good?")
     assert "That card does not work." in ran.out, ran
 
 
@@ -150,7 +163,7 @@ async def test_no_history_cache_or_log_contains_a_secret_and_no_log_contains_the
     seeded: Commands, servers: Running, provider: Provider, tmp_path: Path, script: Callable[..., str]
 ) -> None:
     await order_and_type_a_card_number_and_a_key(seeded)
-    await tools_that_leak(seeded, tmp_path, script)
+    await tools_that_leak(seeded, leaky_team(tmp_path, script))
     await a_provider_that_repeats_the_key(seeded, provider)
     endpoints = servers.endpoints
     with_key = await connect(endpoints, settings=Settings(state_folder=seeded.folder))
@@ -181,6 +194,83 @@ async def test_no_history_cache_or_log_contains_a_secret_and_no_log_contains_the
     assert found_in(stored, *NEVER, *ENCRYPTED) == set()
     assert b"was refused to [secret left out]" in b"".join(logs.values())
     assert found_in(logs | audit, *NEVER, *ENCRYPTED, CUSTOMER) == set()
+
+
+@pytest.mark.usefixtures("servers")
+async def test_no_answer_to_a_customer_has_an_exception(
+    seeded: Commands, tmp_path: Path, script: Callable[..., str]
+) -> None:
+    token, users = "a customer's token", tmp_path / "users.yaml"
+    account = {"role": "customer", "sha256": token_hash(token)}
+    users.write_text(json.dumps({"eve": account}))
+    messages = [{"id": "1", "role": "user", "content": f"is the card of {CUSTOMER} good?"}]
+    server = await seeded.start("web", "--port", "0", "--json", "--users", str(users), *leaky_team(tmp_path, script))
+    assert server.stdout is not None
+    try:
+        url = json.loads(await server.stdout.readline())["url"]
+        async with httpx2.AsyncClient(base_url=url, headers={"authorization": f"Bearer {token}"}, timeout=60) as http:
+            run = await http.post("/agui", json={"threadId": "web", "runId": "1", "messages": messages})
+            orders = await http.get("/api/sagas")
+    finally:
+        server.terminate()
+        _, log = await server.communicate()
+
+    assert ("check_card" in run.text, "RUN_FINISHED" in run.text, orders.status_code) == (True, True, 200)
+    assert found_in({"answers": run.content + orders.content, "log": log}, API_KEY, "was refused to") == set()
+
+
+PLANTED = {"argument": "5555555555554444", "result": "sk-live_" + "0" * 24, "error": "not-a-real-password"}
+SETTING = "value-of-a-setting"
+
+
+@compensable(undo=lambda: None)
+def open_account(card: str) -> dict[str, str]:
+    """Open an account."""
+    return {"apiKey": PLANTED["result"], "card": card}
+
+
+@compensable(undo=lambda: None)
+def log_in(how: str) -> str:
+    """Log in."""
+    raise (ToolRefused if how == "refusal" else RuntimeError)(f"{SETTING} at db?password={PLANTED['error']}")
+
+
+async def through_every_entry_point(sagas: Countermand, how: str) -> list[object]:
+    """Open an account and fail to log in, each time in another way. Returns what the customers are told."""
+    calls: dict[str, Any] = {"open_account": {"card": PLANTED["argument"]}, "log_in": {"how": how}}
+    steps = [ScriptStep(calls=(ScriptCall(tool=tool, args=args),)) for tool, args in calls.items()]
+    model = ScriptedModel(steps=(*steps, ScriptStep(say="Sorry."), ScriptStep(say="Sorry.")))
+    team = Team(agents=(Agent(name=how, instructions="Help.", tools=tuple(calls), model=model),))
+    graph: Any = create_agent(model, [open_account, log_in])
+    with suppress(SagaRolledBack):
+        async with sagas.transaction():
+            await open_account.ainvoke(calls["open_account"])
+            await log_in.ainvoke(calls["log_in"])
+    told: list[object] = []
+    try:
+        await sagas.wrap(graph).ainvoke(GO)
+    except (SagaRolledBack, RuntimeError) as error:
+        told += error.__notes__
+    for responder in (team, await asyncio.to_thread(sagas.serve, graph, name=how)):
+        turn = await sagas.chat(responder).asay("an account")
+        told += [turn.text, (await read_view(await sagas.client(), turn.saga.id)).shown(with_errors=False)]
+    plan = Plan(steps=tuple(PlannedStep(tool=tool, args=args) for tool, args in calls.items()))
+    return [*told, await sagas.arun_plan(plan), await sagas.arun_batch(["an account"], batch_id=how, team=team)]
+
+
+async def test_no_entry_point_stores_or_shows_a_planted_secret(
+    seeded: Commands, servers: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setenv("SHOP_TOKEN", SETTING)
+    async with Countermand(open_account, log_in, name="shop", settings=Settings(state_folder=seeded.folder)) as sagas:
+        told = await asyncio.gather(*(through_every_entry_point(sagas, how) for how in ("refusal", "exception")))
+        decrypted = await histories(await sagas.client())
+
+    stored = files(seeded.folder, "*.db*", "*.jsonl", "logs/*") | await redis_keys(servers.endpoints.redis_url)
+    shown = {"answers": str(told).encode(), "log": caplog.text.encode()}
+    # Undos need these, so the histories have them, encrypted.
+    assert len({place for place, _ in found_in(decrypted, PLANTED["result"])}) >= 12
+    assert found_in(stored | shown, *PLANTED.values(), SETTING) == set()
 
 
 async def test_an_order_is_plain_only_for_commands_and_holders_of_the_codec_servers_token(
@@ -216,5 +306,6 @@ async def test_an_order_is_plain_only_for_commands_and_holders_of_the_codec_serv
 
     assert found_in(stored, address, "grace.example.dev") == set()
     assert address in ran.out + (await seeded.run("saga", "show", "coded/t1", "--json")).out
+    assert (await seeded.run("replay", "record", "coded/t1")).code == 0
     assert address in with_token
     assert address not in without

@@ -29,7 +29,7 @@ async def test_commands_share_servers_that_stop_after_the_last_command_even_if_i
     supervisor = supervisor_pid(folder)
     assert (await commands.run("saga", "list", "--json")).code == 0
     assert supervisor_pid(folder) == supervisor
-    assert (folder / "logs" / "supervisor.log").read_text().count("Temporal UI") == 1
+    assert (folder / "logs" / "supervisor.log").read_text().count("namespace ") == 1
 
     holder.kill()
     await holder.communicate()

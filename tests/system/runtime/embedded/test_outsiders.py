@@ -1,6 +1,5 @@
-"""With the defaults, a client without the state folder neither reads a saga nor makes it act, nor wedges it."""
+"""With the defaults, a client without the state folder neither makes a saga act nor wedges it."""
 
-import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from pathlib import Path
@@ -13,7 +12,7 @@ from temporalio.client import Client, WorkflowUpdateFailedError
 from temporalio.common import RawValue
 from temporalio.contrib.pydantic import pydantic_data_converter
 
-from countermand import Countermand, SagaRolledBack, SagaState, ToolRefused, compensable
+from countermand import Countermand, SagaRolledBack, SagaState, compensable
 from countermand.payloads.converter import decode_payloads
 from countermand.saga.driven.messages import EndRequest
 from countermand.saga.recovery.recover import recover
@@ -21,7 +20,7 @@ from countermand.settings import Settings
 from countermand.testing import until
 from tests.support.commands import Commands, Running
 
-CARD, KEY, PASSWORD = "4242424242424242", "sk-live_" + "0" * 24, "not-a-real-password"
+CARD = "4242424242424242"
 ACCOUNTS: list[str] = []
 
 
@@ -30,16 +29,9 @@ def close_account(card: str) -> None:
 
 
 @compensable(undo=close_account)
-async def open_account(card: str) -> dict[str, str]:
+async def open_account(card: str) -> None:
     """Open an account."""
     ACCOUNTS.append(card)
-    return {"apiKey": KEY}
-
-
-@compensable(undo=lambda: None)
-async def fail_login(how: str) -> str:
-    """Log in."""
-    raise (ToolRefused if how == "refusal" else RuntimeError)(f"{KEY} at db?password={PASSWORD}")
 
 
 @pytest.fixture(scope="module")
@@ -70,15 +62,15 @@ async def outsider(servers: Running) -> Client:
 FORGED = RawValue(Payload(metadata={"encoding": b"binary/encrypted", "encryption-key-id": b"\xff"}, data=b"x" * 40))
 
 
-@pytest.mark.parametrize("message", [EndRequest(commit=False), FORGED], ids=["plain", "forged"])
-async def test_their_signals_and_updates_are_dropped(shop: Countermand, outsider: Client, message: object) -> None:
+@pytest.mark.parametrize("args", [[EndRequest(commit=False)], [FORGED], []], ids=["plain", "forged", "empty"])
+async def test_their_signals_and_updates_are_dropped(shop: Countermand, outsider: Client, args: list[object]) -> None:
     async with shop.transaction() as saga:
         await open_account(CARD)
         handle = outsider.get_workflow_handle(saga.id)
-        await handle.signal("countermand.cancel_call", message)
-        await handle.signal("unknown", message)
+        await handle.signal("countermand.cancel_call", args=args)
+        await handle.signal("unknown", args=args)
         with pytest.raises(WorkflowUpdateFailedError):
-            await handle.execute_update("countermand.end", message)
+            await handle.execute_update("countermand.end", args=args)
 
     assert (ACCOUNTS, (await shop.alookup(saga.id)).state) == ([CARD], SagaState.COMMITTED)
 
@@ -125,22 +117,3 @@ async def test_no_web_page_reaches_temporal(servers: Running) -> None:
     assert servers.endpoints.temporal_ui is None
     assert 403 in answers
     assert 200 not in answers
-
-
-@pytest.mark.parametrize("how", ["refusal", "exception"])
-async def test_no_file_has_a_planted_secret(shop: Countermand, owner: Commands, outsider: Client, how: str) -> None:
-    async def order() -> None:
-        async with shop.transaction():
-            await open_account(CARD)
-            await fail_login(how)
-
-    with pytest.raises((ToolRefused, RuntimeError, SagaRolledBack)):
-        await order()
-
-    def stored() -> bytes:
-        return b"".join(path.read_bytes() for path in owner.folder.rglob("*") if path.is_file())
-
-    histories = [history.to_json().encode() async for history in outsider.list_workflows().map_histories()]
-    everything = b"".join([await asyncio.to_thread(stored), *histories])
-    assert b"fail_login" in everything
-    assert [secret for secret in (CARD, KEY, PASSWORD) if secret.encode() in everything] == []
