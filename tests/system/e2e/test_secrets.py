@@ -1,3 +1,4 @@
+# pyright: reportUnknownVariableType=false
 """Secrets that are seeded into runs on real servers are not found anywhere afterwards (I11)."""
 
 import asyncio
@@ -143,7 +144,7 @@ async def histories(client: Client) -> dict[str, bytes]:
 async def redis_keys(url: str) -> dict[str, bytes]:
     found: dict[str, bytes] = {}
     async with Redis.from_url(url) as redis:
-        keys: list[bytes] = [key async for key in redis.scan_iter()]  # pyright: ignore[reportUnknownVariableType] - redis types it loosely
+        keys: list[bytes] = [key async for key in redis.scan_iter()]
         for key in keys:
             stream = await redis.type(key) == b"stream"
             value = await redis.xrange(key) if stream else await redis.get(key)
@@ -236,7 +237,7 @@ def log_in(how: str) -> str:
 
 
 async def through_every_entry_point(sagas: Countermand, how: str) -> list[object]:
-    """Open an account and fail to log in, each time in another way. Returns what the customers are told."""
+    """Open an account and fail to log in, each time in another way. Returns what the customers read."""
     calls: dict[str, Any] = {"open_account": {"card": PLANTED["argument"]}, "log_in": {"how": how}}
     steps = [ScriptStep(calls=(ScriptCall(tool=tool, args=args),)) for tool, args in calls.items()]
     model = ScriptedModel(steps=(*steps, ScriptStep(say="Sorry."), ScriptStep(say="Sorry.")))
