@@ -131,8 +131,11 @@ def _failed(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -
         failure = failure.model_copy(update={"outcome": Outcome.REFUSED})
     if isinstance(error, Unrecordable):
         return UNRECORDED, failure.model_copy(update={"kind": CauseKind.LIMIT})
+    if not isinstance(error.result, BaseModel):
+        # With a result, the undo knows that the call had an effect, and doubts a "nothing to undo".
+        return UNRECORDED if tool.undoes_by_key else None, failure
     try:
-        return result_payload(tool, error.result) if isinstance(error.result, BaseModel) else None, failure
+        return result_payload(tool, error.result), failure
     except Unrecordable:
         return UNRECORDED, failure
 

@@ -44,17 +44,18 @@ async def verified_undo(
     Raises:
         ToolUnavailable: The probe still finds the effect.
     """
-    may_be_hidden = answered and not (tool.fenced or second_check or call.undo_reference)
+    may_be_hidden = (answered or tool.undoes_by_key) and not (tool.fenced or second_check or call.undo_reference)
     # A probe that lags finds nothing afterwards either. Its failure must not hold up the undo.
-    was_visible, patience = False, tool.undo_policy.start_to_close.total_seconds() / 2
+    was_visible, patience = None, tool.undo_policy.start_to_close.total_seconds() / 2
     with suppress(Exception):
         async with asyncio.timeout(patience / 2):
-            was_visible = may_be_hidden and await _finds(tool, call, args) is not False
+            was_visible = may_be_hidden and await _finds(tool, call, args)
     undone = await undo()
     output = UndoOutput(effective=undone.effective, detail=undone.detail)
+    doubtful = output.model_copy(update={"evidence": "doubtful"})
     if not (answered or undone.effective or tool.fenced or second_check):
-        # The second check follows, and has a new key for an effect that arrives meanwhile.
-        return output
+        # Not repeated now: the second check has a new key for an effect that has arrived meanwhile.
+        return doubtful if was_visible else output
     found, pause = await _finds(tool, call, args), _FIRST_PAUSE
     # Not repeated at once: the provider may only be slow to show that the undo has worked.
     left = min(tool.late_window.total_seconds(), patience)
@@ -63,8 +64,9 @@ async def verified_undo(
         found, left, pause = await _finds(tool, call, args), left - pause, 2 * pause
     if found:
         raise ToolUnavailable("the undo has returned, but the probe still finds the effect")
-    if may_be_hidden and not (was_visible and undone.effective):
-        return output.model_copy(update={"evidence": "doubtful"})
+    cannot_tell = was_visible is None and found is None
+    if may_be_hidden and not (undone.effective and (was_visible or cannot_tell)):
+        return doubtful
     return output if found is None else output.model_copy(update={"evidence": "verified"})
 
 

@@ -1,9 +1,9 @@
 """A second model: one step that is rolled back, request by request, with every kind of provider.
 
-The model of the saga assumes keys. Here the provider may lack keys, a probe or a fence; its probe may be stale; a
-request may arrive after its error, and after any later one; the worker may pause for any time; and another party may
-hold the same resource. The only assumption is the tool's window: within it, a request that was sent arrives or is lost,
-and a probe catches up.
+The model of the saga assumes keys. Here the provider may lack keys, a probe or a fence; its probe may lag behind a call
+or an undo; with a probe, an undo may return without effect; a request may arrive after its error, and after any later
+one; the worker may pause for any time; and another party may hold the same resource. The only assumption is the tool's
+window: within it, a request that was sent arrives or is lost, and a probe catches up.
 """
 
 from collections.abc import Iterator
@@ -12,6 +12,7 @@ from itertools import product
 from typing import Literal, NamedTuple
 
 _ATTEMPTS = 3
+_EMPTY_UNDOS = 2
 
 
 class Provider(NamedTuple):
@@ -34,6 +35,8 @@ class Mistake(Enum):
     RETRY_WITHOUT_KEY = auto()
     NO_SECOND_CHECK = auto()
     LATE_RESULT_DROPPED = auto()
+    UNDO_NOT_VERIFIED = auto()
+    LAGGING_PROBE_VERIFIES = auto()
 
 
 class StepState(NamedTuple):
@@ -49,7 +52,8 @@ class StepState(NamedTuple):
         paused: Attempts that were given up before they sent their request.
         late_result: Whether such an attempt has reported its result.
         effects: How many of this step's effects exist.
-        visible: Whether a probe finds them.
+        visible: Whether a probe finds an effect.
+        empty_undos: How many undos have returned without effect.
         tombstone: Whether the provider rejects the step's key.
         harmed: Whether the other party's effect was undone.
     """
@@ -64,6 +68,7 @@ class StepState(NamedTuple):
     late_result: bool = False
     effects: int = 0
     visible: bool = False
+    empty_undos: int = 0
     tombstone: bool = False
     harmed: bool = False
 
@@ -101,8 +106,8 @@ def _world(state: StepState, provider: Provider, mistake: Mistake | None) -> Ite
         yield state._replace(paused=state.paused - 1)
         if landed:
             yield landed._replace(paused=state.paused - 1, late_result=mistake is not Mistake.LATE_RESULT_DROPPED)
-    if state.effects and not state.visible:
-        yield state._replace(visible=True)
+    if state.visible != bool(state.effects):
+        yield state._replace(visible=not state.visible)
 
 
 def _executor(state: StepState, provider: Provider, mistake: Mistake | None) -> Iterator[StepState]:
@@ -110,8 +115,8 @@ def _executor(state: StepState, provider: Provider, mistake: Mistake | None) -> 
         case "call":
             yield from _call(state, provider, mistake)
         case "undo" | "second check":
-            yield _undo(state, provider, mistake)
-        case "window" if not state.sent and (state.visible or not state.effects):
+            yield from _undo(state, provider, mistake)
+        case "window" if not state.sent and state.visible == bool(state.effects):
             yield state._replace(phase="second check", result=False)
         case "compensated" | "in doubt" if state.late_result:
             yield state._replace(phase="undo", result=True, late_result=False)
@@ -136,16 +141,33 @@ def _call(state: StepState, provider: Provider, mistake: Mistake | None) -> Iter
         yield state._replace(phase="compensated")
 
 
-def _undo(state: StepState, provider: Provider, mistake: Mistake | None) -> StepState:
+def _undo(state: StepState, provider: Provider, mistake: Mistake | None) -> Iterator[StepState]:
     """``undo_step`` and ``Step.awaits_second_check``."""
-    evidence = state.result or (provider.probe and state.visible)
-    if provider.key or evidence or mistake is Mistake.UNDO_WITHOUT_EVIDENCE:
-        harmed = state.foreign and not provider.key
-        state = state._replace(
-            effects=max(0, state.effects - 1), visible=False, tombstone=provider.fence, harmed=harmed
-        )
-    elif not provider.probe:
-        return state._replace(phase="in doubt")
+    was_visible = provider.probe and state.visible
+    evidence = state.result or was_visible
     may_land = state.stray and not provider.fence and (provider.key or not evidence)
-    again = may_land and state.phase == "undo" and mistake is not Mistake.NO_SECOND_CHECK
-    return state._replace(phase="window" if again else "compensated")
+    first = state.phase == "undo" and mistake is not Mistake.NO_SECOND_CHECK
+    if not (provider.key or evidence or mistake is Mistake.UNDO_WITHOUT_EVIDENCE):
+        yield state._replace(
+            phase=("window" if may_land and first else "compensated") if provider.probe else "in doubt"
+        )
+        return
+    for after, effective in _undo_answers(state, provider):
+        # ``verified_undo``
+        asked = provider.probe and (state.result or effective or provider.fence or state.phase != "undo")
+        hidden = provider.probe and not was_visible and mistake is not Mistake.LAGGING_PROBE_VERIFIES
+        doubtful = not provider.fence and (hidden or not effective) and (state.result or effective or was_visible)
+        if asked and after.visible and mistake is not Mistake.UNDO_NOT_VERIFIED:
+            yield after
+        else:
+            yield after._replace(phase="window" if (may_land or doubtful) and first else "compensated")
+
+
+def _undo_answers(state: StepState, provider: Provider) -> Iterator[tuple[StepState, bool]]:
+    """The states after an undo has returned, and whether it says that it had an effect."""
+    state = state._replace(tombstone=provider.fence, harmed=state.foreign and not provider.key)
+    undone = state._replace(effects=max(0, state.effects - 1))
+    yield from ((after, state.effects > 0) for after in (undone, undone._replace(visible=undone.effects > 0)))
+    # A fence declares that the provider knows a call at once.
+    if provider.probe and state.effects and state.empty_undos < _EMPTY_UNDOS and (state.visible or not provider.fence):
+        yield from ((state._replace(empty_undos=state.empty_undos + 1), claimed) for claimed in (True, False))

@@ -47,6 +47,9 @@ def lost_answers(state: State, role: Role, run: Run, rules: Rules) -> Successors
             yield f"the answer to the undo of {no + 1} is lost", record(undone, role, again)
             late = state._replace(late=state.late | {(no, "undo")})
             yield f"the undo of {no + 1} times out", record(late, role, again)
+            if state.effects[no].in_effect:
+                after = again if Rule.VERIFIED in rules else executor.undone(run, no, success=True, rules=rules)
+                yield f"the undo of {no + 1} returns without effect", record(state, role, after)
 
 
 def _last_attempt(state: State, role: Role, run: Run, no: int, rules: Rules, *, late: bool) -> Successors:

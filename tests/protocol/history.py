@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Self
 
 from pydantic import Field
-from temporalio.api.enums.v1 import EventType
+from temporalio.api.enums.v1 import EventType, TimeoutType
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.converter import DataConverter
 
@@ -18,13 +18,14 @@ from countermand.saga.locks.table import Answer
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,
+    CallFailure,
     ProbeOutput,
     StepInput,
     StepOutput,
     UndoOutput,
 )
 from countermand.saga.model.pending import step_of
-from countermand.saga.model.reports import Compensation, SagaState
+from countermand.saga.model.reports import CauseKind, Compensation, SagaState
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, Outcome, ProbeAnswer
@@ -109,6 +110,7 @@ class _Reader:
         self._converter = converter
         self._activities: dict[int, tuple[str, int]] = {}
         self._pending_undos: set[int] = set()
+        self._not_taken: set[tuple[str, int]] = set()
         self._independent: set[int] = set()
         self._blind: set[int] = set()
         self._check_failed = False
@@ -125,9 +127,11 @@ class _Reader:
             taken_over = (await decode(converter, started.input, RevokeInput)).steps
         earlier = await _steps_of_earlier_runs(events, converter)
         recorded = [*taken_over, *earlier, *await recorded_steps(events, converter)]
-        optional = started.workflow_type.name in _DRIVEN
+        optional, failed = started.workflow_type.name in _DRIVEN, await _answered_with_failure(events, converter)
         effects: dict[int, Tool] = {
-            step.no - 1: "optional" if (optional or step.call.reference) and tool.undo else _kind(tool)
+            step.no - 1: "optional"
+            if (optional or step.call.reference or step.no in failed) and tool.undo
+            else _kind(tool)
             for step in recorded
             if (tool := tools.named(step.tool)).effect is not Effect.READ
             # An unused reservation is released outside the order of undos.
@@ -181,8 +185,12 @@ class _Reader:
                 # A second check has no place in the order of undos.
                 self._activities[event.event_id] = ("check", no)
             elif no in self.effects:
-                self._activities[event.event_id] = ("undo" if step["undo"] else "call", no)
-                (self._trace.undoes if step["undo"] else self._trace.called)(no)
+                self._activities[event.event_id] = request = ("undo" if step["undo"] else "call", no)
+                if request not in self._not_taken:
+                    (self._trace.undoes if step["undo"] else self._trace.called)(no)
+                elif not step["undo"]:
+                    self._trace.called_again(no)
+                self._not_taken.discard(request)
         elif task.activity_type.name == _EARLIER:
             self._trace.read_earlier(self._earlier)
         elif task.activity_type.name.endswith(_PROBE):
@@ -194,12 +202,15 @@ class _Reader:
         done = event.activity_task_completed_event_attributes
         failure = event.activity_task_failed_event_attributes.failure
         success = event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED
+        timeout = event.activity_task_timed_out_event_attributes.failure.timeout_failure_info.timeout_type
         match what:
-            case "call" if success and (await decode(self._converter, done.result, StepOutput)).pending:
-                self._trace.answered(no, "unknown")
+            case "call" if success:
+                self._answered(no, await decode(self._converter, done.result, StepOutput))
             case "call":
-                refused = failure.application_failure_info.type == REFUSED
-                self._trace.answered(no, "done" if success else "refused" if refused else "unknown")
+                self._trace.answered(no, "refused" if failure.application_failure_info.type == REFUSED else "unknown")
+            case "undo" | "check" if timeout == TimeoutType.TIMEOUT_TYPE_SCHEDULE_TO_START:
+                # The calling process is gone, and another one gets the undo.
+                self._not_taken.add((what, no))
             case "check":
                 self._check_failed |= not success
             case "undo":
@@ -210,6 +221,15 @@ class _Reader:
                     self._trace.probed(no, landed=answer is ProbeAnswer.LANDED)
             case _:
                 pass
+
+    def _answered(self, no: int, output: StepOutput) -> None:
+        if output.failure is None:
+            self._trace.answered(no, "unknown" if output.pending else "done")
+        elif output.failure.busy:
+            self._not_taken.add(("call", no))
+            self._trace.turned_away(no, _CALLS[output.failure.outcome])
+        else:
+            self._trace.answered(no, _CALLS[output.failure.outcome])
 
     async def _close_undo(self, no: int, event: HistoryEvent, *, success: bool) -> None:
         result = event.activity_task_completed_event_attributes.result
@@ -240,6 +260,19 @@ class _Reader:
             no = int(activity_id.removeprefix(LOCK)) - 1
             self._trace.undoes(no)
             self._trace.undone(no, success=False, independent=self._independent, blind=self._blind)
+
+
+async def _answered_with_failure(events: Iterable[HistoryEvent], converter: DataConverter) -> set[int]:
+    """The numbers of the steps whose last answer is a refusal that may have left an effect, which is undone at once."""
+    calls: dict[int, int] = {}
+    failures: dict[int, CallFailure | None] = {}
+    for event in events:
+        done = event.activity_task_completed_event_attributes
+        if (step := STEP_ID.match(event.activity_task_scheduled_event_attributes.activity_id)) and not step["undo"]:
+            calls[event.event_id], failures[int(step["no"])] = int(step["no"]), None
+        elif done.scheduled_event_id in calls:
+            failures[calls[done.scheduled_event_id]] = (await decode(converter, done.result, StepOutput)).failure
+    return {no for no, failure in failures.items() if failure and failure.kind is CauseKind.REFUSED}
 
 
 def _undone_and_not_called(events: Iterable[HistoryEvent]) -> set[int]:

@@ -7,7 +7,9 @@ from tests.support.changed_tree import Change
 _EXECUTION = "tests/integration/saga/execution"
 _SIMULATION = "tests/integration/simulation/test_simulation.py::test_every_simulated_saga_ends_whole"
 _LATE = "tests/integration/simulation/test_simulation.py::test_no_request_that_lands_after_its_error_remains"
+_RETURNED = "tests/integration/simulation/test_simulation.py::test_no_effect_remains_after_an_undo_that_only_returned"
 _MATRIX = "tests/system/crash/test_matrix.py::test_a_disrupted_order_is_complete_or_undone"
+_UNCHECKED = "    return UndoOutput(effective=(await undo()).effective)\n"
 
 IMPATIENT = Change("countermand/testing/waiting.py", "DEADLINE = 90.0", "DEADLINE = 30.0")
 """Made in every copy, also in the control: a mutant may fail by waiting in vain."""
@@ -32,8 +34,8 @@ EXECUTOR = {
             Change("saga/execution/executor.py", "        self.steps.append(step)\n", ""),
             Change(
                 "saga/execution/step_runner.py",
-                "output.attempt > 1\n",
-                "output.attempt > 1\n            self._ledger.steps.append(step)\n",
+                "self._call_until_not_busy(step))\n",
+                "self._call_until_not_busy(step))\n            self._ledger.steps.append(step)\n",
             ),
         ),
     ),
@@ -104,13 +106,21 @@ ALL = {
     ),
     "simulation that forgets an attempt which a retry overtook": Mutation(
         "tests/integration/simulation/test_simulation.py::test_no_attempt_that_a_retry_overtook_remains",
-        (Change("saga/execution/step_runner.py", "output.attempt > 1", "False"),),
+        (Change("saga/execution/outcomes.py", "output.attempt > 1", "False"),),
     ),
     "simulation that undoes past a failing undo": _simulated(
         Change("saga/execution/rollback.py", "failing.append(step)", "pass")
     ),
     "simulation that undoes without evidence": _simulated(
-        Change("saga/execution/activities.py", "if given[1] is None:", "if False:")
+        Change("saga/execution/activities.py", "if result is None:", "if False:")
+    ),
+    "simulation without the check after an undo": Mutation(
+        _RETURNED,
+        (Change("saga/execution/evidence.py", "    undone = await undo()\n", _UNCHECKED),),
+        "compensated, but still in effect",
+    ),
+    "simulation that trusts a probe which lags": Mutation(
+        _RETURNED, (Change("saga/execution/evidence.py", "if may_be_hidden and not (", "if False and not ("),)
     ),
     "crash matrix without the janitor": Mutation(
         f"{_MATRIX}[terminate]",

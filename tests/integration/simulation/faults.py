@@ -13,6 +13,9 @@ RequestFault = Literal[
 error at once, and delivers the request later. ``paused``: its sender stands still, and notices no cancel or timeout.
 """
 
+ToolFault = Literal["none", "429", "partly done", "empty success", "nothing to undo"]
+"""A wrong or partial answer. After ``empty success`` and ``nothing to undo``, an undo's effect remains."""
+
 _REQUEST_FAULTS: tuple[RequestFault, ...] = (
     "slow", "no answer", "never arrives", "refused", "busy", "answer lost", "breaks", "late", "paused",
 )  # fmt: skip
@@ -28,6 +31,7 @@ class Faults:
         outage: From when to when no request gets through, in seconds.
         first: What happens to the first requests, in order.
         kinds: What may happen to a request.
+        answers: The share of answers that have a ``ToolFault``.
     """
 
     def __init__(
@@ -39,6 +43,7 @@ class Faults:
         outage: tuple[float, float] = (0, 0),
         first: tuple[RequestFault, ...] = (),
         kinds: tuple[RequestFault, ...] = _REQUEST_FAULTS,
+        answers: float = 0,
     ) -> None:
         self._draw = draw
         self._requests = requests
@@ -46,6 +51,7 @@ class Faults:
         self._outage = outage
         self._first: list[RequestFault] = [*first]
         self._kinds = kinds
+        self._answers = answers
 
     def of_a_request(self) -> RequestFault:
         """What happens to the next request."""
@@ -54,6 +60,10 @@ class Faults:
         if self._outage[0] <= asyncio.get_running_loop().time() < self._outage[1]:
             return "busy"
         return self._draw.choice(self._kinds) if self._draw.random() < self._requests else "none"
+
+    def of_an_answer(self, *kinds: ToolFault) -> ToolFault:
+        """Which of these faults the next answer has."""
+        return self._draw.choice(kinds) if self._answers and self._draw.random() < self._answers else "none"
 
     def worker_lost(self) -> bool:
         """Whether the server loses contact with a worker while it runs the next task."""

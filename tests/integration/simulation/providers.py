@@ -10,18 +10,18 @@ from typing import Literal, TypeVar
 from countermand import ToolRefused, ToolUnavailable
 from order_desk.world.control import State
 from order_desk.world.ledger import ActiveEffect, Direction, LedgerEntry
-from tests.integration.simulation.faults import Faults
+from tests.integration.simulation.faults import Faults, ToolFault
 
 T = TypeVar("T")
 
 STALE_FOR = 4.0
-"""Seconds for which a probe may not find a new effect."""
+"""Seconds for which a probe may not find a new effect, or still find one that is undone."""
 
 Job = Literal["pending", "finished", "failed", "stopped"]
 
 
 class Providers:
-    """What the providers have done, by step."""
+    """What the providers have done, by step; no saga can keep the undos of the ``unordered`` keys in order."""
 
     def __init__(self, faults: Faults) -> None:
         self._faults = faults
@@ -29,7 +29,9 @@ class Providers:
         self._undone: set[str] = set()
         self._tombstones: set[str] = set()
         self._visible_at: dict[str, float] = {}
+        self._gone_at: dict[str, float] = {}
         self._undo_answers: dict[str, bool] = {}
+        self.unordered: set[str] = set()
         self.jobs: dict[str, Job] = {}
         self.harmed: list[str] = []
         self._ledger: list[LedgerEntry] = []
@@ -56,10 +58,30 @@ class Providers:
             return self._made[key]
         self._made[key] = f"effect-{len(self._ledger)}"
         self._undone.discard(key)
-        self._visible_at[key] = asyncio.get_running_loop().time() + max(
-            0, self._faults.within(2 * STALE_FOR) - STALE_FOR
-        )
+        self._visible_at[key] = self._indexed_at()
         return self._made[key]
+
+    def _indexed_at(self) -> float:
+        return asyncio.get_running_loop().time() + max(0, self._faults.within(2 * STALE_FOR) - STALE_FOR)
+
+    def fault(self, *kinds: ToolFault) -> ToolFault:
+        """Which of these faults the next answer has."""
+        return self._faults.of_an_answer(*kinds)
+
+    def empty_undo(self, key: str, *, fenced: bool) -> bool | None:
+        """Whether an undo that leaves its effect claims to have had one; None if the next undo works.
+
+        A fence declares that the provider knows a call at once, so it has no such undo while it hides the call.
+        """
+        hidden = self.search(key) is None
+        if self.find(key) is None or (fenced and hidden):
+            return None
+        if (fault := self.fault("empty success", "nothing to undo")) == "none":
+            return None
+        if hidden:
+            # Only the second check can notice it, and no undo waits for that.
+            self.unordered.add(key)
+        return fault == "empty success"
 
     def accept(self, key: str, work: Callable[[], object], *, within: float, fails: float = 0) -> Job:
         """Accept a request, once for its key, and do its work later; the share ``fails`` of them fails instead."""
@@ -83,7 +105,9 @@ class Providers:
 
     def search(self, key: str) -> str | None:
         """As ``find``, from an index that lags behind."""
-        return self.find(key) if asyncio.get_running_loop().time() >= self._visible_at.get(key, 0) else None
+        now = asyncio.get_running_loop().time()
+        gone = key in self._undone and now >= self._gone_at[key]
+        return self._made.get(key) if now >= self._visible_at.get(key, 0) and not gone else None
 
     def undo(self, key: str, *, keyed: bool, tombstone: bool) -> bool:
         """Undo an effect, and return whether there was one. A ``tombstone`` rejects a call that arrives later."""
@@ -95,6 +119,7 @@ class Providers:
         if self.find(key) is None:
             return False
         self._undone.add(key)
+        self._gone_at[key] = self._indexed_at()
         if not any((entry.direction, entry.key) == ("undo", key) for entry in self._ledger):
             self._record("undo", key)
         return True

@@ -71,10 +71,9 @@ def simulate(seed: int) -> SagaReport:
     requests, workers = (draw.choice((0.0, 0.1, 0.4)) for _ in range(2))
     cancelled_after = draw.uniform(0, draw.choice((0.1, 1, 10, 60))) if draw.random() < 0.3 else None
     outage = (draw.uniform(0, 1), draw.choice((10, 60, 600))) if draw.random() < 0.15 else (0, 0)
+    faults = Faults(draw, requests=requests, workers=workers, outage=outage, answers=draw.choice((0.0, 0.2, 0.5)))
     try:
-        return run(
-            plan, Faults(draw, requests=requests, workers=workers, outage=outage), cancelled_after=cancelled_after
-        )
+        return run(plan, faults, cancelled_after=cancelled_after)
     except Exception as error:
         error.add_note(f"repeat it: pytest -x tests/integration/simulation/test_simulation.py --hypothesis-seed={seed}")
         raise
@@ -90,6 +89,8 @@ async def _run_and_check(plan: Plan, faults: Faults, cancelled_after: float | No
     judge, history = await _run(plan, faults, cancelled_after)
     script = Script(actions=tuple(Do(steps=tuple((step.tool, {}) for step in group)) for group in plan.groups()))
     try:
+        remaining = {step.no for step in judge.report.steps if step.verified} & judge.active_steps
+        assert not remaining, f"verified, but still in effect: {remaining}"
         judge.check(script)
         assert judge.report.state is not SagaState.COMPENSATING, "the rollback never ends"
         for tool in map(TOOLS.named, left_to_a_person(judge.report)):
@@ -129,7 +130,7 @@ async def _run(plan: Plan, faults: Faults, cancelled_after: float | None) -> tup
         report = await _settled(child.workflow_id, *start(child.workflow_id, child.workflow_type, child.input))
     await asyncio.sleep(ENDS_WITHIN)
     assert not far_side.harmed, f"undos hit other parties' effects: {far_side.harmed}"
-    return Judge(report, far_side.state(), TOOLS), server.history.events
+    return Judge(report, far_side.state(), TOOLS, unordered=frozenset(far_side.unordered)), server.history.events
 
 
 async def _settled(workflow_id: str, server: Server, workers: Workers) -> SagaReport:

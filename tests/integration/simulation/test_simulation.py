@@ -40,6 +40,20 @@ def test_no_request_that_lands_after_its_error_remains() -> None:
             run(plan, Faults(Random(seed), requests=0.6, kinds=("late",)), cancelled_after=None if seed % 2 else 5)  # noqa: S311 - not a secret
 
 
+def test_no_effect_remains_after_an_undo_that_only_returned() -> None:
+    """The saga is cancelled right after its call, which its probe may not find yet."""
+    for tool in (tool for tool in REVERSIBLE if tool.undo and tool.probe):
+        plan = Plan(steps=(PlannedStep(tool=tool.name), *[PlannedStep(tool="sim_look_up")] * 6))
+        for seed in range(8):
+            run(plan, Faults(Random(seed), answers=0.6), cancelled_after=0.4)  # noqa: S311 - not a secret
+
+
+def test_no_effect_of_a_call_that_is_partly_done_remains() -> None:
+    plan = Plan(steps=(PlannedStep(tool="sim_book"),))
+    for seed in range(60):
+        run(plan, Faults(Random(seed), answers=0.8), cancelled_after=None)  # noqa: S311 - not a secret
+
+
 def test_no_attempt_that_a_retry_overtook_remains() -> None:
     plan = Plan(steps=(PlannedStep(tool="sim_rent"), PlannedStep(tool="sim_look_up")))
     for seed in range(12):

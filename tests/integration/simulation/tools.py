@@ -6,6 +6,7 @@ from datetime import timedelta
 from functools import partial
 
 from countermand import ProbeAnswer, Probed, StepContext, ToolRefused, ToolUnavailable, Undone
+from countermand.saga.model.errors import PartlyDone, PresumedRefusal
 from countermand.saga.model.pending import Pending, StillPending
 from countermand.saga.model.retries import FORWARD_POLICY
 from countermand.saga.model.tool import Tool
@@ -31,7 +32,7 @@ class Made(Frozen):
     id: str
 
 
-def _tool(
+def _tool(  # noqa: C901 - four functions
     name: str,
     effect: Effect = Effect.COMPENSABLE,
     *,
@@ -48,20 +49,26 @@ def _tool(
 
     async def forward(call: StepContext, _args: Given) -> Made:
         provider = providers.get()
+        if (fault := provider.fault("none", "429", "429", "partly done")) == "429":
+            raise PresumedRefusal("too many requests", busy=True)
+        work = partial(provider.do, call.step_key, keyed=keyed, remembered=remembered)
         try:
             async with asyncio.timeout(CLIENT_TIMEOUT):
-                return Made(
-                    id=await provider.request(
-                        call.key, lambda: provider.do(call.step_key, keyed=keyed, remembered=remembered), latest=latest
-                    )
-                )
+                made = Made(id=await provider.request(call.key, work, latest=latest))
         except TimeoutError:
             raise ToolUnavailable("no answer") from None
+        if fault == "partly done" and undoable:
+            # It is undone at once, while parallel steps continue.
+            provider.unordered.add(call.step_key)
+            raise PartlyDone("the rest is out of stock", result=None if keyed else made)
+        return made
 
     async def undo(call: StepContext, _args: Given, _result: Made | None) -> Undone:
         provider = providers.get()
 
         def work() -> bool:
+            if probed and (claimed := provider.empty_undo(call.step_key, fenced=fenced)) is not None:
+                return claimed
             return provider.undo(call.step_key, keyed=keyed, tombstone=fenced)
 
         sent = partial(provider.once, call.key, work) if remembered else work
@@ -127,6 +134,8 @@ def _finishing_later(tool: Tool[Given, Made]) -> Tool[Given, Made]:  # noqa: C90
         provider, key = providers.get(), call.step_key
 
         def work() -> str:
+            if f"{key}:undo" not in provider.jobs and (claimed := provider.empty_undo(key, fenced=False)) is not None:
+                return "finished" if claimed else "nothing"
             if provider.jobs.get(key) == "finished" or not tool.idempotent:
                 refund = partial(provider.undo, key, keyed=tool.idempotent, tombstone=False)
                 return provider.accept(f"{key}:undo", refund, within=40)

@@ -1,6 +1,6 @@
 """Check a saga's invariants by the providers' ledger: I1 to I5 of the design, and I10 through ``ENDS_WITHIN``."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from countermand import SagaReport, SagaState
 from countermand.saga.model.idempotency_keys import parse_key
@@ -19,11 +19,12 @@ ENDS_WITHIN = DEADLINE
 
 @dataclass(frozen=True)
 class Judge:
-    """A saga's report, and the providers' state to check it against."""
+    """A saga's report, and the providers' state to check it against; I3 does not cover the ``unordered`` keys."""
 
     report: SagaReport
     world: State
     tools: Toolset
+    unordered: frozenset[str] = field(default=frozenset(), kw_only=True)
 
     def _no(self, key: str) -> int | None:
         """The step number of an idempotency key, or None for another saga's key."""
@@ -59,13 +60,15 @@ class Judge:
 
     def _undone_in_reverse(self) -> None:
         done, undone = self.rows("do"), self.rows("undo")
+        unordered = {self._no(key) for key in self.unordered}
         for no, undo in undone.items():
-            if self.tool(no).on_failure == "continue" or self.tool(no).independent_undo:
+            if self.tool(no).on_failure == "continue" or self.tool(no).independent_undo or no in unordered:
                 continue
             later = {
                 other
                 for other, do in done.items()
                 if other > no
+                and other not in unordered
                 and do.seq < undo.seq
                 and not (other in undone and undone[other].seq < undo.seq)
                 and self.tool(other).effect is Effect.COMPENSABLE
@@ -91,7 +94,7 @@ class Judge:
                 assert script.careless or report.cancelled or _expected(script, self.tools) <= self.active_steps
             case SagaState.COMPENSATED:
                 assert not residuals
-                assert not self.active_steps
+                assert not self.active_steps, "compensated, but still in effect"
             case SagaState.NEEDS_ATTENTION | SagaState.COMPENSATING:
                 assert residuals
                 # A failed undo may have taken effect and lost only its response.
