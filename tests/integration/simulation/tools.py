@@ -32,7 +32,7 @@ class Made(Frozen):
     id: str
 
 
-def _tool(  # noqa: C901 - four functions
+def _tool(
     name: str,
     effect: Effect = Effect.COMPENSABLE,
     *,
