@@ -1,8 +1,10 @@
 """What an error of a tool says about the effect of its call."""
 
 import traceback
+from collections.abc import Iterator, Mapping
 from datetime import timedelta
 from http import HTTPStatus
+from typing import cast
 
 from countermand.saga.model.errors import PartlyDone, ToolRefused, ToolUnavailable
 from countermand.saga.model.retries import parse_retry_after
@@ -62,9 +64,11 @@ def retry_after(error: BaseException) -> timedelta | None:
     if isinstance(error, ToolUnavailable):
         return error.retry_after
     holders = (holder for cause in _chain(error) for holder in (cause, getattr(cause, "response", None)))
-    headers = (getattr(holder, "headers", None) for holder in holders)
-    asked = (found.get("Retry-After") or found.get("retry-after") for found in headers if found)
-    return parse_retry_after(str(next(filter(None, asked), "")))
+    headers: Iterator[object] = (getattr(holder, "headers", None) for holder in holders)
+    fields = (
+        field for found in headers if isinstance(found, Mapping) for field in cast("Mapping[str, str]", found).items()
+    )
+    return parse_retry_after(next((str(value) for name, value in fields if str(name).lower() == "retry-after"), ""))
 
 
 def _chain(error: BaseException) -> list[BaseException]:

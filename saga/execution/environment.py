@@ -15,8 +15,10 @@ from temporalio import activity
 from countermand.saga.model.errors import ToolUnavailable
 from countermand.saga.model.types import StepContext
 
-_PLACES = {"ACCOUNT", "BUCKET", "DATABASE", "DB", "DSN", "ENDPOINT", "ENV", "ENVIRONMENT", "HOST", "PROFILE", "PROJECT"}
-_PLACES |= {"REGION", "STAGE", "URI", "URL"}
+_PLACES = {
+    *("ACCOUNT", "BUCKET", "DATABASE", "DB", "DSN", "ENDPOINT", "ENV", "ENVIRONMENT"),
+    *("HOST", "PROFILE", "PROJECT", "REGION", "STAGE", "URI", "URL"),
+}
 _SECRETS = {"KEY", "PASS", "PASSWORD", "SECRET", "TOKEN"}
 _OF_TOOLS = ("CONDA_", "COUNTERMAND_", "PIP_", "UV_", "VIRTUAL_ENV")
 

@@ -1,7 +1,6 @@
 """A tool's arguments and results as histories keep them: JSON by field name, whatever aliases their models have."""
 
 import json
-from itertools import starmap
 from typing import TypeVar
 
 from pydantic import BaseModel, JsonValue
@@ -47,13 +46,13 @@ def difference(stored: JsonValue, read: JsonValue, path: str = "") -> str:
         case dict(), dict():
             if lost := [name for name in stored if name not in read]:
                 return f"the recorded {path}{lost[0]} is no longer read"
-            parts = ((stored[name], read[name], f"{path}{name}.") for name in stored)
+            changes = (difference(stored[name], read[name], f"{path}{name}.") for name in stored)
+            return next((change for change in changes if change), "")
         case list(), list():
             # A set is written in another order by each process.
             return "" if len(stored) == len(read) and _are_among(stored, read) else _changed(path)
         case _:
             return "" if stored == read else _changed(path)
-    return next(filter(None, starmap(difference, parts)), "")
 
 
 def _are_among(stored: list[JsonValue], read: list[JsonValue]) -> bool:
