@@ -146,6 +146,10 @@ class _Reader:
         called = {step.no - 1: tools.named(step.tool) for step in recorded}
         reader._independent = {no for no, tool in called.items() if tool.independent_undo}
         reader._blind = {no for no, tool in called.items() if not tool.undoes_by_key and tool.probe is None}
+        # The result of a call that is partly done identifies its effect.
+        reader._blind -= {
+            step.no - 1 for step in recorded if step.outcome is Outcome.UNKNOWN and step.result is not None
+        }
         return reader
 
     async def read(self, event: HistoryEvent) -> None:
