@@ -1,10 +1,10 @@
 """What an error of a tool says about the effect of its call."""
 
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from datetime import timedelta
 from http import HTTPStatus
-from typing import cast
+from typing import Any
 
 from countermand.saga.model.errors import PartlyDone, ToolRefused, ToolUnavailable
 from countermand.saga.model.retries import parse_retry_after
@@ -64,10 +64,8 @@ def retry_after(error: BaseException) -> timedelta | None:
     if isinstance(error, ToolUnavailable):
         return error.retry_after
     holders = (holder for cause in _chain(error) for holder in (cause, getattr(cause, "response", None)))
-    headers: Iterator[object] = (getattr(holder, "headers", None) for holder in holders)
-    fields = (
-        field for found in headers if isinstance(found, Mapping) for field in cast("Mapping[str, str]", found).items()
-    )
+    headers: Iterator[Any] = (getattr(holder, "headers", None) for holder in holders)
+    fields = (field for found in headers if hasattr(found, "items") for field in found.items())
     return parse_retry_after(next((str(value) for name, value in fields if str(name).lower() == "retry-after"), ""))
 
 
