@@ -1,7 +1,7 @@
 """Attaches undo, probe and price to a tool. Each asks for what it needs by the names of its parameters."""
 
 import inspect
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sized
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from types import NoneType
@@ -10,6 +10,7 @@ from typing import Any, Literal, cast, get_args
 from pydantic import BaseModel, RootModel
 
 from countermand.saga.model.errors import (
+    AtLeastPartlyDone,
     PartlyDone,
     PresumedRefusal,
     ToolDeclarationError,
@@ -25,7 +26,7 @@ from countermand.saga.model.types import HEAL_FOR, Effect, JsonObject, ProbeAnsw
 from countermand.tools.declaration import with_options
 from countermand.tools.functions import Callback, Function
 from countermand.tools.options import Cost, Guarantees, ToolOptions
-from countermand.tools.refusals import Refusals, is_busy, is_refusal, retry_after
+from countermand.tools.refusals import Refusals, is_busy, is_refusal, is_settled, retry_after
 from countermand.tools.results import Results, failure_in, finished, held_result
 
 _STEP_KEYS = {"call", "key", ORIGINAL_KEY}
@@ -52,8 +53,13 @@ class Declaration:
     def tool_error(self, error: BaseException, results: Results) -> ToolError:
         """What an error of the tool's code means for its step."""
         if isinstance(error, PartlyDone):
-            return PartlyDone(str(error), result=None if error.result is None else results.record(error.result))
-        if self.effect is not Effect.READ and not isinstance(error, ToolRefused) and is_busy(error):
+            kind = PartlyDone if is_settled(error) else AtLeastPartlyDone
+            return kind(str(error), result=None if error.result is None else results.record(error.result))
+        if (
+            self.effect is not Effect.READ
+            and not isinstance(error, ToolRefused)
+            and is_busy(error, self.refusals or ())
+        ):
             return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=retry_after(error))
         if is_refusal(error, self.refusals or ()):
             if isinstance(error, ToolRefused) or not self.presumed or self.effect is Effect.READ:
@@ -161,7 +167,7 @@ def _undo(
             # Another call could be another refund, so only a completion ends this wait.
             raise StillPending(Pending(reference=call.undo_reference, deadline=HEAL_FOR))
         result = None
-        if needs_result and (held := held_result.get()) and not (recorded is not None and results.is_exact(recorded)):
+        if (held := held_result.get()) and (needs_result or (from_result and recorded is not None)):
             (result,) = held
         elif recorded is None and needs_result:
             raise ToolRefused("the undo needs the call's result, which is not known: undo the call at its provider")
@@ -209,7 +215,8 @@ def _probe(callback: Callback, results: Results) -> Callable[[StepContext, BaseM
         if not isinstance(answer, results.model) and (failure := failure_in(answer, arguments_of(args))):
             # An error is truthy, and would pass for the call's result.
             raise ToolUnavailable(f"the probe returned {failure}")
-        if not finished(answer):
+        # A table has no truth value.
+        if not (len(answer) if isinstance(answer, Sized) else finished(answer)):
             return Probed(ProbeAnswer.NOT_LANDED)
         return Probed(ProbeAnswer.LANDED, None if answer is True else results.record(answer))
 

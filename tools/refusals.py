@@ -11,6 +11,8 @@ from countermand.saga.model.retries import parse_retry_after
 
 Refusals = tuple[type[Exception], ...]
 
+_HTTP_CLIENTS = {"aiohttp", "httpx", "httpx2", "requests"}
+
 # By name, because HTTP clients and database drivers don't derive these from Python's own classes.
 _LOST_ANSWER = (
     "Timeout",
@@ -44,19 +46,27 @@ _CUT_OFF = {
 
 def is_refusal(error: BaseException, refusals: Refusals) -> bool:
     """Whether an error is of a refusal's type, and not caused by a timeout, a broken connection or a server error."""
-    return isinstance(error, (ToolRefused, *refusals)) and not any(map(_leaves_outcome_open, _chain(error)))
+    return isinstance(error, (ToolRefused, *refusals)) and is_settled(error)
 
 
-def is_busy(error: BaseException) -> bool:
-    """Whether the provider has turned the call away with HTTP 429 (RFC 6585), and nothing else went wrong.
+def is_busy(error: BaseException, refusals: Refusals) -> bool:
+    """Whether the provider has turned the call itself away with HTTP 429 (RFC 6585), and nothing else went wrong.
 
-    A read that is turned away is not the call's effect, which may have come before it.
+    A read that is turned away may follow the effect. So may the error of an SDK, which repeats requests by itself,
+    unless the tool declares that error as a refusal.
     """
     turned_away = (cause for cause in _chain(error) if _status_of(cause) == HTTPStatus.TOO_MANY_REQUESTS)
-    if (cause := next(turned_away, None)) is None or any(map(_leaves_outcome_open, _chain(error))):
+    if (cause := next(turned_away, None)) is None or not is_settled(error):
         return False
     request = getattr(getattr(cause, "response", None), "request", None) or getattr(cause, "request_info", None)
-    return getattr(request, "method", None) not in {"GET", "HEAD"}
+    is_write = getattr(request, "method", None) in {"POST", "PUT", "PATCH", "DELETE"}
+    return isinstance(cause, refusals) or (is_write and type(cause).__module__.partition(".")[0] in _HTTP_CLIENTS)
+
+
+def is_settled(error: BaseException) -> bool:
+    """Whether no timeout, broken connection or server error has caused an error."""
+    _, *causes = chain = _chain(error)
+    return not any(map(_leaves_outcome_open, causes if isinstance(error, PartlyDone) else chain))
 
 
 def retry_after(error: BaseException) -> timedelta | None:

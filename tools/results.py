@@ -39,10 +39,6 @@ class Results:
         """The value as the function returned it."""
         return recorded
 
-    def is_exact(self, _recorded: BaseModel, /) -> bool:
-        """Whether ``restore`` gives an equal value of the same type."""
-        return True
-
 
 def finished(returned: object) -> object:
     """What a function has returned, unless that is ``Pending`` or ``Failed``, which are raised as errors."""
@@ -89,12 +85,20 @@ def is_partial(returned: object) -> bool:
     return has_list and has_values and not any(starmap(_is_error, fields.items()))
 
 
+def has_fields_as_dict(value: object) -> bool:
+    """Whether ``to_dict`` gives an object's fields, as with most SDKs. That of a table gives something else."""
+    return hasattr(type(value), "to_dict") and not hasattr(type(value), "shape")
+
+
 def _fields_of(returned: object) -> Mapping[str, object]:
     if isinstance(returned, str) and returned.startswith("{"):
         with suppress(ValueError):
             return json.loads(returned)
     if isinstance(returned, BaseModel) or is_dataclass(returned):
         return getattr(returned, "__dict__", {})
+    if not isinstance(returned, Mapping) and has_fields_as_dict(returned):
+        with suppress(Exception):
+            return dict(cast("Any", returned).to_dict())
     return cast("Mapping[str, object]", returned) if isinstance(returned, Mapping) else {}
 
 

@@ -30,7 +30,7 @@ from countermand.saga.model.activity_inputs import (
     price_name,
     probe_name,
 )
-from countermand.saga.model.errors import PartlyDone, PresumedRefusal, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, PresumedRefusal, ToolRefused, ToolUnavailable
 from countermand.saga.model.ijson import well_formed, well_formed_texts
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.money import Money
@@ -131,6 +131,8 @@ def _failed(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -
         failure = failure.model_copy(update={"outcome": Outcome.REFUSED})
     if isinstance(error, Unrecordable):
         return UNRECORDED, failure.model_copy(update={"kind": CauseKind.LIMIT})
+    if isinstance(error, AtLeastPartlyDone):
+        failure = failure.model_copy(update={"kind": CauseKind.UNKNOWN})
     if not isinstance(error.result, BaseModel):
         # With a result, the undo knows that the call had an effect, and doubts a "nothing to undo".
         return UNRECORDED if tool.undoes_by_key else None, failure
@@ -143,6 +145,9 @@ def _failed(tool: AnyTool, error: PartlyDone | PresumedRefusal | Unrecordable) -
 def result_payload(tool: AnyTool, result: BaseModel) -> JsonObject:
     """A result as JSON for a payload: its texts are well-formed, and it is not too large. Raises ``Unrecordable``."""
     try:
+        if type(result) is not tool.result:
+            # The further fields of a subclass would look like ones that a later release has lost.
+            result = load(tool.result, result.model_dump(mode="json", by_alias=False))
         payload = JSON_OBJECT.validate_python(well_formed_texts(result.model_dump(mode="json", by_alias=False)))
         check_result(result, payload)
     except ValueError as error:

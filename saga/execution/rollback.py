@@ -26,8 +26,7 @@ async def roll_back(ledger: Ledger) -> None:
     ledger.steps = sorted([*ledger.steps, *orphans], key=lambda step: step.no)
     for step in ledger.steps:
         # A probe would take a call that is partly done for a complete one.
-        partly_done = step.failure is not None and step.failure.kind is CauseKind.REFUSED
-        if step.irreversible and step.outcome is Outcome.UNKNOWN and not partly_done:
+        if step.irreversible and step.outcome is Outcome.UNKNOWN and not step.partly_done:
             await ask_probe(step)
             step.wait = None
     in_effect = [step for step in ledger.steps if step.may_be_in_effect]

@@ -36,6 +36,7 @@ class Step:
         stray_attempt: An attempt ended without an answer, so it may still take effect, whatever later ones return.
         probe_unavailable: Its latest probe failed, but a later one may get an answer.
         evidence: What its latest undo has shown.
+        partly_done: Its tool has said so.
         caller_gone: The process that made the call takes no more work.
         lease: How long that process may be silent before it counts as dead.
         wait: Set while the call or its undo is pending.
@@ -63,6 +64,7 @@ class Step:
     stray_attempt: bool = False
     probe_unavailable: bool = False
     evidence: Evidence = "returned"
+    partly_done: bool = False
     caller_gone: bool = False
     lease: timedelta = timedelta()
     wait: Wait | None = None

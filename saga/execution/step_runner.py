@@ -17,7 +17,7 @@ from countermand.saga.execution.undo import await_undo, check_again, undo_step
 from countermand.saga.model.activity_inputs import StepOutput
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.lock_names import MAX_LOCKS
-from countermand.saga.model.reports import Cause, CauseKind
+from countermand.saga.model.reports import Cause, CauseKind, Compensation
 from countermand.saga.model.retries import BUSY_ATTEMPTS
 from countermand.saga.model.types import Outcome
 
@@ -127,6 +127,9 @@ class StepRunner:
             record_answer(step, await self._call_until_not_busy(step))
         except ActivityError as error:
             await find_outcome(step, error)
+        else:
+            if step.failure and step.failure.kind is CauseKind.UNKNOWN:
+                await self._undo_known_part(step)
         if step.wait is not None:
             self._in_flight.release(step)
             await await_outcome(step)
@@ -145,6 +148,15 @@ class StepRunner:
             if step.stopped or step.withdrawn or (step.irreversible and self._cancelled_while_waiting()):
                 return output
             pause *= 2
+
+    async def _undo_known_part(self, step: Step) -> None:
+        """Undo what the result of a failed call names. The rest is like any call that got no answer."""
+        try:
+            if step.result is not None and step.tool.undo and not (step.tool.undoes_by_key or step.stopped):
+                await undo_step(self._ledger, step)
+        finally:
+            step.result, step.compensation, step.wait = None, Compensation.NONE, None
+            step.stray_attempt, step.evidence = True, "returned"
 
     async def _apply_failure_policy(self, step: Step, failure: Cause) -> None:
         """Fail the saga, unless its tool is allowed to fail and leaves no effect."""

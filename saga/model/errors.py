@@ -87,6 +87,8 @@ class PresumedRefusal(ToolRefused):
 class PartlyDone(ToolError):
     """The call failed after a part of its effect. That part is undone at once; then the call counts as refused.
 
+    If a timeout, a broken connection or a server error has caused it, the outcome of the rest is unknown.
+
     Args:
         message: Why it failed; the model reads it.
         result: What the undo gets as the call's result. An undo by ``key`` needs none.
@@ -99,6 +101,10 @@ class PartlyDone(ToolError):
     def __init__(self, message: str, *, result: object = None) -> None:
         super().__init__(message)
         self.result = result
+
+
+class AtLeastPartlyDone(PartlyDone):
+    """The call may have had more of its effect than its result says."""
 
 
 class PolicyRefused(ToolRefused):

@@ -1,6 +1,7 @@
 """A tool's arguments and results as histories keep them: JSON by field name, whatever aliases their models have."""
 
 import json
+from functools import partial
 from typing import TypeVar
 
 from pydantic import BaseModel, JsonValue
@@ -32,32 +33,29 @@ def load(model: type[ModelT], stored: JsonValue) -> ModelT:
 def load_recorded(model: type[ModelT], stored: JsonValue) -> ModelT:
     """Read what an earlier release may have stored. Raises ``ValueError`` if a value would be lost or changed."""
     loaded = load(model, stored)
-    # Arguments are stored for a round trip, and results with their computed fields.
-    dumps = (loaded.model_dump(mode="json", by_alias=False, round_trip=exact) for exact in (True, False))
-    differences = [difference(stored, dump) for dump in dumps]
-    if all(differences):
-        raise ValueError(differences[0])
+    # Only a round trip leaves out the computed fields, whose values may depend on the time.
+    shown, given = (loaded.model_dump(mode="json", by_alias=False, round_trip=exact) for exact in (False, True))
+    if changed := difference(stored, shown, values=False) or difference(stored, given, values=True):
+        raise ValueError(changed)
     return loaded
 
 
-def difference(stored: JsonValue, read: JsonValue, path: str = "") -> str:
-    """The first stored field that was read as something else, in words; empty if there is none."""
+def difference(stored: JsonValue, read: JsonValue, path: str = "", *, values: bool) -> str:
+    """The first stored field that was not read, or with ``values``, read as something else; empty if there is none."""
+    compare = partial(difference, values=values)
     match stored, read:
         case dict(), dict():
-            if lost := [name for name in stored if name not in read]:
+            if not values and (lost := [name for name in stored if name not in read]):
                 return f"the recorded {path}{lost[0]} is no longer read"
-            changes = (difference(stored[name], read[name], f"{path}{name}.") for name in stored)
+            changes = (compare(stored[name], read[name], f"{path}{name}.") for name in stored if name in read)
             return next((change for change in changes if change), "")
-        case list(), list():
+        case list(), list() if len(stored) == len(read):
             # A set is written in another order by each process.
-            return "" if len(stored) == len(read) and _are_among(stored, read) else _changed(path)
+            pairs = zip(stored, read, strict=True)
+            moved = (item for item, same in pairs if compare(item, same))
+            return _changed(path) if any(all(compare(item, other) for other in read) for item in moved) else ""
         case _:
-            return "" if stored == read else _changed(path)
-
-
-def _are_among(stored: list[JsonValue], read: list[JsonValue]) -> bool:
-    pairs = zip(stored, read, strict=True)
-    return all(not difference(item, same) or any(not difference(item, other) for other in read) for item, same in pairs)
+            return _changed(path) if values and stored != read else ""
 
 
 def _changed(path: str) -> str:

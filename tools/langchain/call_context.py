@@ -16,11 +16,14 @@ from functools import wraps
 from typing import Any, NoReturn, Self, TypeVar
 
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
+from pydantic import JsonValue
+from temporalio import activity
 
 from countermand.saga.model.errors import ToolDeclarationError, ToolUnavailable
 from countermand.saga.model.scope import bound
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Principal, RecordedContext, StepContext
+from countermand.tools.langchain.results import as_json
 from countermand.tools.langchain.saga_tool import block_scope
 from countermand.tools.results import held_result
 
@@ -38,7 +41,16 @@ class CallContext:
 
     variables: Mapping[ContextVar[Any], object]
     settings: dict[str, Any]
-    held: list[object] = field(default_factory=list[object])
+    _held: list[tuple[object, JsonValue]] = field(default_factory=list[tuple[object, JsonValue]])
+
+    def hold(self, result: object) -> None:
+        """Keep the call's result for its undo: no record is as exact as the object itself."""
+        self._held[:] = [(result, as_json(result))]
+
+    def held(self) -> list[object]:
+        """That result, unless the application has changed it. A second check may find another effect than it names."""
+        unchanged = [result for result, shown in self._held if as_json(result) == shown]
+        return unchanged if unchanged and not activity.info().activity_id.endswith(":check") else []
 
     @classmethod
     def capture(cls, config: RunnableConfig) -> Self:
@@ -89,7 +101,7 @@ def with_call_context(tool: AnyTool) -> AnyTool:
                 for variable, value in context.variables.items():
                     if not (captured and variable in of_activity):
                         stack.enter_context(bound(variable, value))
-                stack.enter_context(bound(held_result, context.held))
+                stack.enter_context(bound(held_result, context.held()))
                 if context.settings:
                     stack.enter_context(bound(var_child_runnable_config, RunnableConfig(configurable=context.settings)))
                 return await function(call, *arguments)

@@ -12,7 +12,7 @@ from langchain_core.tools import BaseTool, InjectedToolArg, StructuredTool, Tool
 from langchain_core.tools import Tool as SimpleTool
 from pydantic import BaseModel, create_model
 
-from countermand.saga.model.errors import PartlyDone, ToolDeclarationError, ToolRefused, ToolUnavailable
+from countermand.saga.model.errors import AtLeastPartlyDone, ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.idempotency_keys import is_key
 from countermand.saga.model.tool import ArgsT, ResultT, Tool
 from countermand.saga.model.types import JSON_OBJECT, Effect, StepContext
@@ -236,7 +236,7 @@ def record_result(
             raise ToolRefused(text_of(result))
     elif declared.effect is not Effect.READ and (failure := failure_in(content_of(result), arguments)):
         if is_partial(result) and _takes_result(declared):
-            raise PartlyDone(f"it returned {failure}", result=results.record(result))
+            raise AtLeastPartlyDone(f"it returned {failure}", result=results.record(result))
         # An error may as well hide a timeout.
         raise ToolUnavailable(f"it returned {failure}: declare refused_if, to say which results mean no effect")
     recorded = results.record(result)

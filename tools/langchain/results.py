@@ -24,12 +24,9 @@ from countermand.saga.model.types import JsonObject
 from countermand.saga.model.values import EXACT_VALUE, difference
 from countermand.saga.model.wording import as_one_line
 from countermand.tools.functions import hints_of
-from countermand.tools.results import Results
+from countermand.tools.results import Results, has_fields_as_dict
 
 _WRAPPED, _LITERAL, _PACKED, _CONVERTED = "result", "literal", "msgpack", "converted"
-
-_CONVERSIONS = ("model_dump", "to_dict", "_asdict", "tolist")
-"""The methods by which the objects of SDKs, pandas and NumPy give their data."""
 
 _ALWAYS_RESTORED = (AIMessage, Command, Document, HumanMessage, RemoveMessage, Send, SystemMessage, ToolMessage)
 """In addition to the standard library's values that LangGraph considers safe, such as dates, decimals and sets."""
@@ -125,10 +122,6 @@ class AnyResults(Results):
         (value,) = serializer.loads_typed((_PACKED, base64.b64decode(packed)))
         return _unchanged(fields, value) if needed else value
 
-    @override
-    def is_exact(self, recorded: BaseModel, /) -> bool:
-        return recorded.model_dump().get(EXACT_VALUE, ()) not in (None, [_CONVERTED, ""])
-
     def _from_json(self, fields: JsonObject) -> object:
         return self._adapter.validate_json(json.dumps(_unwrapped(fields)))
 
@@ -143,8 +136,9 @@ class _Converted(dict[str, object]):
 
 
 def _converted(value: object) -> object:
-    """Raises ``StopIteration`` for an object without a conversion."""
-    return next(getattr(value, name)() for name in _CONVERSIONS if hasattr(type(value), name))
+    """The data of an SDK's object or of a NumPy value. Raises ``StopIteration`` for any other object."""
+    names = ("model_dump", "to_dict" if has_fields_as_dict(value) else "tolist")
+    return next(getattr(value, name)() for name in names if hasattr(type(value), name))
 
 
 def _as_fields(plain: JsonValue) -> JsonObject:
@@ -158,7 +152,8 @@ def _unwrapped(fields: JsonObject) -> JsonValue:
 
 def _unchanged(fields: JsonObject, restored: object) -> object:
     """Raises ``ToolRefused`` if a class has changed since the call, so that a default could replace a value."""
-    if changed := difference(_unwrapped(fields), as_json(restored)):
+    stored, read = _unwrapped(fields), as_json(restored)
+    if changed := difference(stored, read, values=False) or difference(stored, read, values=True):
         raise ToolRefused(f"the call's result can't be read: {changed}")
     return restored
 

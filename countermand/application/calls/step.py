@@ -49,6 +49,7 @@ from countermand.saga.policy.arguments import parse_arguments, stored_arguments
 from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.declaring import record_result
 from countermand.tools.langchain.invocation import is_async, message_in, parse, text_of
+from countermand.tools.langchain.results import ExternalResult
 from countermand.tools.langchain.saga_tool import Invocation
 from countermand.tools.refusals import is_refusal
 
@@ -288,7 +289,8 @@ class StepCall:
         except ToolRefused:
             self._refused = [] if isinstance(result, Failed) else [result]
             raise
-        self._context.held[:] = [] if definition.declared.record else [result]
+        if definition.declared.record is None:
+            self._context.hold(result if isinstance(recorded, ExternalResult) else recorded)
         return recorded
 
     async def _await_approval(self, approval: ApprovalRequest, caller: Caller) -> None:

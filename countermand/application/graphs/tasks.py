@@ -7,7 +7,7 @@ from itertools import takewhile
 from typing import Any, cast
 from uuid import UUID
 
-from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from langchain_core.outputs import LLMResult
 from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
@@ -19,6 +19,7 @@ from countermand.application.calls.ledger import CALLED, DETACHED, HANDLER, Leve
 from countermand.application.calls.scope import TASK, CallScope
 from countermand.application.calls.step import Task
 from countermand.application.calls.transaction import Terms
+from countermand.application.graphs.keep_open import KeepOpenMiddleware
 from countermand.application.langgraph_internals import interrupts, is_called, is_error_handler, subgraph_number
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import Effect
@@ -246,6 +247,8 @@ class TaskWatcher(GraphCallbackHandler):
         scope = current_scope()
         graph.may_continue = MAY_CONTINUE in metadata or (isinstance(scope, CallScope) and scope.may_continue)
         self._read_messages(graph, inputs, step)
+        if self.continues and not self._transaction.remote.started:
+            self._recall_undeclared(graph)
         questions = Questions(self._ledger, task_id) if graph.resumable else None
         self._tasks[task_id] = task = Task(position, questions, _only_call(inputs), graph.messages)
         first = max([earlier.first_subgraph - 1, *earlier.subgraphs]) + 1 if earlier else 0
@@ -303,6 +306,13 @@ class TaskWatcher(GraphCallbackHandler):
                     excused=graph.may_continue,
                 )
             self._unanswered[call["id"]] = answer is None
+
+    def _recall_undeclared(self, graph: GraphRun) -> None:
+        """A run that was interrupted before its first step has left no notes, but its messages name its tools."""
+        known = catalog.names() | {tool.name for tool in KeepOpenMiddleware.tools}
+        for message in takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages)):
+            if isinstance(message, ToolMessage) and message.name and message.name not in known:
+                self.countermand_scope.note_undeclared(message.name, has_run=True)
 
     def _note_failure(self, run_id: UUID) -> None:
         """Release the calls of a node, runnable or tool. A handler, a fallback or a retry may hide that it failed."""

@@ -12,12 +12,15 @@ from typing import Any
 import httpx2
 import pytest
 from langchain_core.tools import ToolException, tool
+from langgraph.checkpoint.memory import InMemorySaver
+from pydantic import BaseModel
 
 from countermand import (
     Countermand,
     Execution,
     Guarantees,
     PartlyDone,
+    ResidualStatus,
     SagaReport,
     SagaRolledBack,
     SagaState,
@@ -30,7 +33,7 @@ from countermand.runtime.audit_log import log_location
 from countermand.saga.audit.entries import UndoEntry
 from countermand.saga.audit.leaf_checks import read_leaf
 from countermand.saga.audit.reader import read_log
-from tests.support.own_graphs import GO, Desk
+from tests.support.own_graphs import GO, THREAD, Desk
 
 PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=300))
 
@@ -139,6 +142,11 @@ class Trips:
             except ToolException as error:
                 raise PartlyDone(str(error), result={"id": "t1"}) from error
 
+        def times_out(what: str) -> None:
+            with suppress(ToolException):
+                self.book("t1", what)
+            raise PartlyDone("no answer", result={"id": "t1"}) from TimeoutError()
+
         def returns_errors(what: str) -> dict[str, object]:
             with suppress(ToolException):
                 self.book("t1", what)
@@ -146,11 +154,11 @@ class Trips:
 
         if style == "by_key":
             return compensable(undo=lambda key: self.booked.pop(key, None))(by_key)
-        function = says_so if style == "says_so" else returns_errors
+        function = {"says_so": says_so, "times_out": times_out, "returns_errors": returns_errors}[style]
         return compensable(undo=lambda result: self.booked.pop(result["id"], None))(function)
 
 
-@pytest.mark.parametrize("style", ["by_key", "says_so", "returns_errors"])
+@pytest.mark.parametrize("style", ["by_key", "says_so"])
 def test_a_call_that_is_partly_done_is_undone_and_refused(sagas: Countermand, desk: Desk, style: str) -> None:
     trips = Trips()
     agent = desk.agent(f"{style}:flight+car", "book:seat", tools=[trips.tool(style)])
@@ -161,16 +169,41 @@ def test_a_call_that_is_partly_done_is_undone_and_refused(sagas: Countermand, de
     assert (result["messages"][2].status, "no cars left" in result["messages"][2].text) == ("error", True)
 
 
-@pytest.mark.parametrize(("method", "orders", "state"), [("POST", 1, None), ("GET", 0, SagaState.NEEDS_ATTENTION)])
-def test_a_call_that_is_turned_away_is_made_again(
-    sagas: Countermand, method: str, orders: int, state: SagaState | None
-) -> None:
-    statuses, placed, ended = [429, 201], list[str](), None
+@pytest.mark.parametrize("style", ["times_out", "returns_errors"])
+def test_the_rest_of_such_a_call_may_stay_in_doubt(sagas: Countermand, desk: Desk, style: str) -> None:
+    trips = Trips()
 
-    @compensable(undo=lambda result: placed.remove(result))
+    report = roll_back(sagas, lambda: desk.book("seat"), lambda: trips.tool(style)("flight+car"))
+
+    assert (trips.booked, desk.booked) == ({}, [])
+    assert [residual.status for residual in report.residuals] == [ResidualStatus.IN_DOUBT]
+
+
+class RateLimitError(httpx2.HTTPStatusError):
+    """Of an SDK, which may have sent the request before."""
+
+
+@pytest.mark.parametrize(
+    ("method", "kind", "refusals", "orders"),
+    [
+        ("POST", httpx2.HTTPStatusError, None, 1),
+        ("GET", httpx2.HTTPStatusError, None, 0),
+        ("POST", RateLimitError, None, 0),
+        ("POST", RateLimitError, (RateLimitError,), 1),
+    ],
+)
+def test_only_a_call_that_is_turned_away_is_made_again(
+    sagas: Countermand, method: str, kind: type[httpx2.HTTPStatusError], refusals: Any, orders: int
+) -> None:
+    request, placed, ended = httpx2.Request(method, "https://shop.example/orders"), list[str](), None
+    errors = [
+        kind("busy", request=request, response=httpx2.Response(429, headers={"Retry-After": "1"}, request=request))
+    ]
+
+    @compensable(undo=lambda result: placed.remove(result), refusals=refusals)
     def order() -> str:
-        request = httpx2.Request(method, "https://shop.example/orders")
-        httpx2.Response(statuses.pop(0), headers={"Retry-After": "1"}, request=request).raise_for_status()
+        if errors:
+            raise errors.pop()
         placed.append("lamp")
         return "lamp"
 
@@ -180,7 +213,25 @@ def test_a_call_that_is_turned_away_is_made_again(
     except SagaRolledBack as error:
         ended = error.report.state
 
-    assert (len(placed), ended) == (orders, state)
+    assert (len(placed), ended) == (orders, None if orders else SagaState.NEEDS_ATTENTION)
+
+
+class Charge(BaseModel):
+    id: str
+
+
+class CardCharge(Charge):
+    last4: str = "4242"
+
+
+def test_the_calling_process_undoes_with_the_very_result(sagas: Countermand) -> None:
+    returned, undone = CardCharge(id="c1"), list[object]()
+
+    @compensable(undo=lambda result: undone.append(type(result)))
+    def charge() -> Charge:
+        return returned
+
+    assert (roll_back(sagas, charge).state, undone) == (SagaState.COMPENSATED, [CardCharge])
 
 
 class Handle:
@@ -252,6 +303,15 @@ def test_a_rollback_names_the_undeclared_tools_that_ran(sagas: Countermand, desk
     assert (notice.endswith("remains: write_note."), "Nothing of it" in notice) == (True, False)
     assert report is not None
     assert [each.cause and each.cause.undeclared for each in (report, sagas.lookup(report.id))] == 2 * [("write_note",)]
+
+
+def test_so_does_a_run_that_was_interrupted_before_its_first_step(sagas: Countermand, desk: Desk) -> None:
+    script = ("write_note:a", "book:seat", "book:car")
+    agent = desk.agent(*script, tools=scribbler([]), checkpointer=InMemorySaver())
+    agent = sagas.wrap(agent, on_rollback="return")
+    agent.invoke(GO, THREAD, interrupt_after=["tools"])
+
+    assert agent.invoke(None, THREAD)["messages"][-1].text.endswith("remains: write_note.")
 
 
 def test_undeclared_tools_can_be_refused(sagas: Countermand, desk: Desk) -> None:
