@@ -21,6 +21,9 @@ class ModelUnavailable(CountermandError):
     """
 
 
+OVERFLOW = "ContextOverflowError"
+"""The type of the failure of a request that is too long, whatever its provider calls that."""
+
 _TEMPORARY = {408, 409, 425, 429}
 """Client errors of RFC 9110 that a retry may avoid; the others mean that the request itself is invalid."""
 
@@ -31,7 +34,7 @@ def as_failure(error: Exception) -> ApplicationError:
     refused = 400 <= status < 500 and status not in _TEMPORARY  # noqa: PLR2004 - the range of client errors
     return ApplicationError(
         as_one_line(error) or type(error).__name__,
-        type=type(error).__name__,
+        type=OVERFLOW if is_overflow(error) else type(error).__name__,
         non_retryable=refused or is_overflow(error) or isinstance(error, ModelUnavailable),
         next_retry_delay=_retry_after(error),
     )

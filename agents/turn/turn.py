@@ -10,6 +10,7 @@ from temporalio.exceptions import ActivityError, ApplicationError
 from countermand.agents.context.history import Compaction
 from countermand.agents.context.messages import Messages, Notice, as_notice
 from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish
+from countermand.agents.models.failures import OVERFLOW
 from countermand.agents.models.normalize import InvalidCall
 from countermand.agents.models.usage import Usage
 from countermand.agents.team.definition import REMINDER, Agent
@@ -100,6 +101,8 @@ class Turn:
                 raise SagaFailed(cancelled) from error
             if isinstance(error.cause, ApplicationError) and error.cause.type == TOOL_MISSING:
                 raise _failure(CauseKind.INVALID, error.cause.message) from error
+            if isinstance(error.cause, ApplicationError) and error.cause.type == OVERFLOW:
+                raise _failure(CauseKind.LIMIT, "the message is too long for the model") from error
             raise _failure(CauseKind.MODEL, f"the model call failed: {error.cause or error}") from error
         self.malformed, self.invalid, self.finish = thought.malformed, thought.invalid, thought.finish
         self.compaction = thought.compaction

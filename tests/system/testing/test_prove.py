@@ -35,6 +35,7 @@ LEAKY = dataclasses.replace(
     name="leaky_reserve",
     forward=_reserve,
     undo=_forget,
+    probe=None,
     undo_name="leaky_release",
     list_effects=None,
 )

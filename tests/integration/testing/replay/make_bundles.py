@@ -87,7 +87,7 @@ async def unavailable(recorder: Recorder, saga_id: str) -> None:
 
 async def lost_answer(recorder: Recorder, saga_id: str) -> None:
     await recorder.world.fault("payments.authorize", "http_500", effect="after")
-    await recorder.world.fault("payments.probe", "http_503")
+    await recorder.world.fault("payments.probe", "http_503", times=5)  # until the undo is verified
     await recorder.hold_stock(saga_id)
     await recorder.wait_ended(saga_id)
 
