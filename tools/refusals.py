@@ -75,7 +75,7 @@ def retry_after(error: BaseException) -> timedelta | None:
         return error.retry_after
     holders = (holder for cause in _chain(error) for holder in (cause, getattr(cause, "response", None)))
     headers: Iterator[Any] = (getattr(holder, "headers", None) for holder in holders)
-    fields = (field for found in headers if hasattr(found, "items") for field in found.items())
+    fields = (field for found in headers if found and hasattr(found, "items") for field in found.items())
     return parse_retry_after(next((str(value) for name, value in fields if str(name).lower() == "retry-after"), ""))
 
 

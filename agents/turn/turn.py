@@ -9,8 +9,8 @@ from temporalio.exceptions import ActivityError, ApplicationError
 
 from countermand.agents.context.history import Compaction
 from countermand.agents.context.messages import Messages, Notice, as_notice
-from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish
 from countermand.agents.models.failures import OVERFLOW
+from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish
 from countermand.agents.models.normalize import InvalidCall
 from countermand.agents.models.usage import Usage
 from countermand.agents.team.definition import REMINDER, Agent
