@@ -21,7 +21,9 @@ from tests.protocol.history import check_history
 async def check_files(paths: Iterable[Path]) -> int:
     """Print a line for each history in the files; returns 1 if one of them is not a path of the model."""
     settings, code = Settings(), 0
-    converter, tools = configured_converter(settings), load_tools(settings.tools)
+    # A bundle is not encrypted, and nothing acts on what is read here.
+    converter = configured_converter(settings.model_copy(update={"accept_plain_payloads": True}))
+    tools = load_tools(settings.tools)
     for history in (history for path in paths for history in _histories(path)):
         checked = await check_history(history.events, converter, tools)
         if checked.event is None:
