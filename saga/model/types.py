@@ -8,8 +8,8 @@ from typing import Annotated, Generic, TypeVar
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
 from countermand.saga.model.idempotency_keys import StepKey
-from countermand.saga.model.masking import Masked
-from countermand.saga.model.sizes import truncated
+from countermand.saga.model.masking import masked
+from countermand.saga.model.sizes import TEXT_BYTES, truncated
 
 ResultT = TypeVar("ResultT", bound=BaseModel)
 
@@ -22,7 +22,14 @@ JsonObject = dict[str, JsonValue]
 JSON_OBJECT: TypeAdapter[JsonObject] = TypeAdapter(JsonObject)
 """Checks that a value is a JSON object."""
 
-Text = Annotated[Masked, AfterValidator(truncated)]
+
+def _as_text(text: str) -> str:
+    # Masking megabytes would stall a workflow. Blanks stand for the rest, so that the cut still names its size.
+    head, rest = text[: 2 * TEXT_BYTES], text[2 * TEXT_BYTES :]
+    return truncated(masked(head) + " " * len(rest.encode("utf-8", "surrogatepass")))
+
+
+Text = Annotated[str, AfterValidator(_as_text)]
 """An explanation for people: masked, and truncated where it is too long for a payload."""
 
 
