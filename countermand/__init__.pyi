@@ -26,6 +26,7 @@ from countermand.runtime.callback_urls import callback_url as callback_url
 from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin
 from countermand.saga.audit.log import AuditLog as AuditLog
 from countermand.saga.model.errors import CountermandError as CountermandError
+from countermand.saga.model.errors import IdempotencyError as IdempotencyError
 from countermand.saga.model.errors import NoTransaction as NoTransaction
 from countermand.saga.model.errors import PartlyDone as PartlyDone
 from countermand.saga.model.errors import PolicyRefused as PolicyRefused

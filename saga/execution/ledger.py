@@ -23,7 +23,8 @@ from countermand.saga.model.reports import (
     SagaReport,
     SagaState,
 )
-from countermand.saga.model.types import Effect, Outcome, Principal, SagaOptions
+from countermand.saga.model.types import Effect, JsonObject, Outcome, Principal, SagaOptions
+from countermand.saga.model.workflow_ids import REQUEST
 
 _RECORD_BYTES = 128_000
 """Of arguments and results in the append's input, which also has the entries; it reads the others from history."""
@@ -50,6 +51,7 @@ class Ledger:
         self.planned_irreversible: int | None = None
         self.failure: Cause | None = None
         self.undeclared: tuple[str, ...] = ()
+        self.answer: JsonObject = {}
         self._entered: datetime | None = None
         self._rollback_began: datetime | None = None
         CompletionHandler(lambda: self.steps, options.approver).register()
@@ -104,6 +106,8 @@ class Ledger:
             # Not now: the workflow that took over its residuals may have ended meanwhile.
             decided=self._entered or workflow.now(),
             options=self.options,
+            request=workflow.memo_value(REQUEST, ""),
+            answer=self.answer,
         )
 
     def _failed_tool(self, cause: Cause) -> str | None:

@@ -2,13 +2,14 @@
 
 from abc import ABC, abstractmethod
 from datetime import datetime
+from operator import not_
 
 from pydantic import Field
 from temporalio.client import Client, Interceptor
 
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.reports import Cause, Residual, SagaState
-from countermand.saga.model.types import Frozen, Principal, SagaOptions
+from countermand.saga.model.types import Frozen, JsonObject, Principal, SagaOptions
 
 
 class ClosedSaga(Frozen):
@@ -24,6 +25,8 @@ class ClosedSaga(Frozen):
     decided: datetime = Field(description="When it entered its state; of two closings, the later one is true.")
     task_queue: str = Field(default="", description="Set when it is written: a replay does not know its queue.")
     options: SagaOptions = SagaOptions()
+    request: str = Field(default="", exclude_if=not_, description="With an idempotency key, the digest of its input.")
+    answer: JsonObject = Field(default={}, exclude_if=not_, description="What a repeat of that request gets.")
 
     @property
     def principal(self) -> Principal:

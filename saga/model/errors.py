@@ -10,6 +10,7 @@
     │   └── ToolUnavailable          retried; after the last attempt the outcome is unknown
     ├── ToolDeclarationError         fix the tool's declaration; raised before anything runs
     ├── NoTransaction                put the call into a transaction; it was not made
+    ├── IdempotencyError             use a new key for a new request; nothing was done
     ├── ToolMissing                  load the pack of a tool that a team or a history names
     ├── TemporalUnreachable          check the server's address, or try again later
     ├── SagaFailed                   final: the saga can only be rolled back now
@@ -168,6 +169,21 @@ class NoTransaction(CountermandError):
             f"tool {tool!r} was called outside a saga: run its outermost graph through sagas.wrap(graph), or plain "
             "code in 'with sagas.transaction():'; start threads and pool jobs with contextvars.copy_context().run"
         )
+
+
+class IdempotencyError(CountermandError, ValueError):
+    """An idempotency key was used before, for a request with other input. Nothing was done.
+
+    Example::
+
+        try:
+            agent.invoke(request, {"configurable": {"idempotency_key": event.id}})
+        except IdempotencyError as error:
+            raise HTTPException(422, str(error)) from error
+    """
+
+    def __init__(self, key: str) -> None:
+        super().__init__(f"the idempotency key {key!r} was used for a request with other input: use a new key")
 
 
 class ToolMissing(CountermandError):

@@ -27,8 +27,13 @@ SWARM = "swarm/"
 LIMITS = "limits/"
 """``limits/<tenant>/<UTC day>`` counts a tenant's purchases and model calls of a day."""
 
+REQUEST = "request/"
+"""``request/<digest>-<attempt>`` is the saga of a request with an idempotency key; also the name of its memo."""
 
-RESERVED = frozenset({"countermand", "page", *(prefix[:-1] for prefix in (RECOVER, REVOKE, RESIDUALS, AUDIT, SWARM))})
+
+RESERVED = frozenset(
+    {"countermand", "page", *(prefix[:-1] for prefix in (RECOVER, REVOKE, RESIDUALS, AUDIT, SWARM, REQUEST))}
+)
 """No batch or conversation has one of these names: its sagas would be taken for other workflows, or take their ids."""
 
 

@@ -64,7 +64,7 @@ class Records(ClosedSagas):
             return None
         # A later workflow may have taken over only some of the steps.
         steps = {(step.no, step.tool): step for closing in closings for step in closing.steps}
-        own = {name: getattr(closings[0], name) for name in ("started", "task_queue", "options")}
+        own = {name: getattr(closings[0], name) for name in ("started", "task_queue", "options", "request", "answer")}
         return closings[-1].model_copy(update={**own, "steps": tuple(steps[name] for name in sorted(steps))})
 
     @override

@@ -19,6 +19,7 @@ PUBLIC = {
         Agent ApprovalRequest AuditLog BatchRecord Budget CallPolicy Cause CauseKind ChatModel Cipher Compaction
         Compensation Connection ContextCache Conversation Cost Countermand CountermandError CountermandPlugin Declared
         Decorator Effect EffectStatus Ending Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit
+        IdempotencyError
         Limits LineReport ListedEffect LockWait ModelBudgets ModelCost ModelPrice Money Monitoring NoTransaction Outcome
         KeepOpenMiddleware ModelUnavailable
         Pack PartlyDone
