@@ -18,6 +18,7 @@ from countermand.application.block import TransactionBlock as TransactionBlock
 from countermand.application.conversation import Conversation as Conversation
 from countermand.application.front_door import Countermand as Countermand
 from countermand.application.graphs.keep_open import KeepOpenMiddleware as KeepOpenMiddleware
+from countermand.application.graphs.keep_open import abort_transaction as abort_transaction
 from countermand.cache.connection import Connection as Connection
 from countermand.cache.context import ContextCache as ContextCache
 from countermand.cache.encoding import Cipher as Cipher

@@ -7,10 +7,12 @@ from typing import Self
 
 from countermand.application.calls.scope import CallScope
 from countermand.application.calls.transaction import Finished, Terms, Transaction
-from countermand.application.engine.caller import AsyncCaller, SyncCaller
+from countermand.application.engine.caller import AsyncCaller, Caller, SyncCaller
 from countermand.application.graphs.tasks import is_failure
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.types import ANONYMOUS, Principal
+from countermand.saga.requests import check_key
 from countermand.tools.langchain.saga_tool import block_scope, current_scope
 
 
@@ -24,9 +26,13 @@ class TransactionBlock:
         print(saga.id, saga.report)
     """
 
-    def __init__(self, begin: Callable[[Terms], Transaction], terms: Terms) -> None:
-        outer = current_scope()
+    def __init__(self, begin: Callable[[Terms], Transaction], terms: Terms, key: str | None = None) -> None:
+        outer, self._key = current_scope(), key if key is None else check_key(key)
+        if key is not None and callable(terms.principal):
+            raise TypeError("a block with an idempotency_key needs its principal at once: pass Principal(user=...)")
         if isinstance(outer, CallScope) and not outer.transaction.is_finished:
+            if key is not None:
+                raise ValueError("a saga has one idempotency_key: pass it to the outermost run or transaction()")
             self._scope = outer.nested(terms)
         else:
             self._scope = CallScope(begin(terms), terms)
@@ -42,6 +48,11 @@ class TransactionBlock:
         """How the saga ended; None while it is open or paused, and if it had no step."""
         report = self._finished.report
         return None if report is None or report.state is SagaState.OPEN else report
+
+    @property
+    def is_repeat(self) -> bool:
+        """Whether a block with the same ``idempotency_key`` has committed. Calls then return their recorded results."""
+        return self._transaction.first is not None
 
     @property
     def refusals(self) -> list[str]:
@@ -64,6 +75,19 @@ class TransactionBlock:
         return state if isinstance(state, Finished) else Finished(None)
 
     def __enter__(self) -> Self:
+        if self._key is not None and not self._entered:
+            SyncCaller(self._transaction.engine.submit, partial(self._claim, self._key)).wait()
+        return self._enter()
+
+    async def _claim(self, key: str, caller: Caller) -> None:
+        transaction, principal = self._transaction, self._transaction.terms.principal
+        await transaction.claim(key, principal if isinstance(principal, Principal) else ANONYMOUS, "block", caller)
+        if transaction.first is not None and transaction.first.is_paused:
+            raise CountermandError(
+                f"saga {self.id} of this key is interrupted: resume its run in a block without a key"
+            )
+
+    def _enter(self) -> Self:
         if self._entered:
             raise CountermandError("a transaction can be entered once: call sagas.transaction() for each block")
         self._entered, self._around = True, block_scope.get()
@@ -78,7 +102,9 @@ class TransactionBlock:
             _conclude(SyncCaller(self._transaction.engine.submit, finish).wait(), error)
 
     async def __aenter__(self) -> Self:
-        return self.__enter__()
+        if self._key is not None and not self._entered:
+            await AsyncCaller(self._transaction.engine.submit, partial(self._claim, self._key)).wait()
+        return self._enter()
 
     async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
         if self._leave(error):

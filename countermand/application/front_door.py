@@ -23,7 +23,15 @@ from countermand._env_file import load_env_file
 from countermand.agents.team.definition import ServedGraph, Team
 from countermand.agents.team.packs import Pack
 from countermand.application.block import TransactionBlock
-from countermand.application.calls.transaction import OnRefusal, OnUndeclared, PrincipalSource, Terms, Transaction
+from countermand.application.calls.transaction import (
+    Check,
+    OnFork,
+    OnRefusal,
+    OnUndeclared,
+    PrincipalSource,
+    Terms,
+    Transaction,
+)
 from countermand.application.engine.activities import ToolActivities
 from countermand.application.engine.caller import AsyncCaller, Caller, SyncCaller, blocking
 from countermand.application.engine.engine import Engine, Engines
@@ -114,11 +122,14 @@ class Countermand:
         keep_open: timedelta | None = None,
         reads: Collection[str] = (),
         undeclared: OnUndeclared = "report",
+        on_fork: OnFork = "tell",
+        check: Check | None = None,
     ) -> GraphT:
         """Make each run of a graph a saga, with its subgraphs and subagents. Wrap the outermost graph.
 
         A run that ends normally commits, or raises ``SagaRolledBack``. A run that raises is rolled back, and keeps its
-        own exception. Inside a ``transaction`` or another wrapped graph, a run is part of that saga.
+        own exception if nothing of it remains. Inside a ``transaction`` or another wrapped graph, a run is part of that
+        saga. A run whose ``configurable`` has an ``idempotency_key`` takes effect once, and a repeat gets its result.
 
         Args:
             graph: A compiled graph, such as one from ``create_agent``, or an ``@entrypoint``. It is not changed.
@@ -130,6 +141,10 @@ class Countermand:
             keep_open: Keep the saga open this long for the thread's next message; see ``KeepOpenMiddleware``.
             reads: The names of undeclared tools that have no effect, or patterns such as ``get_*``.
             undeclared: A rollback names any other undeclared tool that has run; with ``refuse``, none can run.
+            on_fork: What happens to the committed sagas that an edited message or a regenerated answer leaves behind:
+                the new branch is told of them (``tell``), or they are revoked first (``undo``).
+            check: Gets the final state and the report of a run with steps, before its commit and its queued calls. If
+                it returns False, raises, or takes longer than the ``lease``, the saga is rolled back. It may be async.
 
         Returns:
             A graph of the same class.
@@ -143,7 +158,7 @@ class Countermand:
 
             agent = sagas.wrap(create_agent(model, tools), principal=lambda run: Principal(user=run.context.user_id))
         """
-        terms = Terms(principal, policy, on_refusal, keep_open, reads, undeclared)
+        terms = Terms(principal, policy, on_refusal, keep_open, reads, undeclared, on_fork, check)
         return wrap(graph, Wrapping(self, self._begin, terms, on_rollback))
 
     def report(self, result: object) -> SagaReport | None:
@@ -203,6 +218,7 @@ class Countermand:
         policy: Policy | None = None,
         on_refusal: OnRefusal | None = None,
         keep_open: timedelta | None = None,
+        idempotency_key: str | None = None,
     ) -> TransactionBlock:
         """Make a ``with`` or ``async with`` block a saga: plain calls of declared tools, and runs of wrapped graphs.
 
@@ -214,8 +230,11 @@ class Countermand:
             on_refusal: If a refused effect was not tried again with success: ``rollback`` (default) or ``continue``.
             keep_open: Instead of committing, wait this long for the next message of the graph's thread, then roll back.
                 A block without it commits; so does the tool ``commit_transaction`` of ``KeepOpenMiddleware``.
+            idempotency_key: Names the request. In a repeat, the block's calls are not made, and return the results of
+                the first; after a complete rollback, they are made again.
 
         Raises:
+            IdempotencyError: The block makes other calls than the one that has committed with its key.
             SagaRolledBack: It did not commit; ``report`` says what was undone, ``__cause__`` what the block raised. A
                 cancel, a ``KeyboardInterrupt`` and any error before the first step pass unchanged.
             TemporalUnreachable: Raised before an effect, or if the saga's end is not known.
@@ -226,7 +245,7 @@ class Countermand:
                 book_flight("Oslo")
                 agent.invoke({"messages": ["A hotel in Oslo"]})
         """
-        return TransactionBlock(self._begin, Terms(principal, policy, on_refusal, keep_open))
+        return TransactionBlock(self._begin, Terms(principal, policy, on_refusal, keep_open), idempotency_key)
 
     def serve(self, graph: Graph, *, name: str, policy: Policy | None = None) -> Team:
         """Let this process answer conversations and batches with a graph until it closes, as ``--graph`` does.

@@ -1,14 +1,15 @@
 # pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Everything that Countermand uses of LangGraph beyond the public API of all its releases, and a check of it."""
 
-from collections.abc import Generator, Mapping
+import re
+from collections.abc import Callable, Generator, Iterable, Mapping
 from contextlib import contextmanager, suppress
 from contextvars import Context
 from dataclasses import replace
 from functools import cache
 from importlib.metadata import version
 from itertools import count
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias, TypeGuard, TypeVar, cast
 
 from langchain_core.runnables.config import RunnableConfig, var_child_runnable_config
 from langgraph import errors
@@ -17,7 +18,8 @@ from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.pregel import Pregel
-from langgraph.types import CachePolicy, Command, interrupt
+from langgraph.runtime import Runtime
+from langgraph.types import CachePolicy, Command, Interrupt, interrupt
 from langsmith import tracing_context
 from pydantic import BaseModel, ValidationError
 
@@ -25,12 +27,15 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.scope import bound
 
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
+T = TypeVar("T")
 AnswerT = TypeVar("AnswerT", bound=BaseModel)
 
 CACHE, CHECKPOINTER = "__pregel_cache", "__pregel_checkpointer"
 """The entries of a ``configurable`` by which a server or a parent graph replaces a graph's cache and checkpointer."""
 
-_SCRATCHPAD = "__pregel_scratchpad"
+_SCRATCHPAD, _RUNTIME = "__pregel_scratchpad", "__pregel_runtime"
+_INTERRUPT_ID = re.compile("[0-9a-f]{32}")
+_OF_THE_RUN = ("__pregel", "checkpoint_")
 _MERGES_CONFIGS = "a" in ensure_config({"metadata": {"a": 1}}, {"metadata": {"b": 1}}).get("metadata", {})
 
 VALIDATES_ANSWERS = hasattr(errors, "is_invalid_resume")
@@ -51,6 +56,21 @@ def interrupts(error: BaseException | None) -> bool:
     return isinstance(error, errors.GraphInterrupt) or bool(
         error and VALIDATES_ANSWERS and errors.is_invalid_resume(error)
     )
+
+
+def names_interrupts(given: object) -> "TypeGuard[Command[Any]]":
+    """Whether a run's input answers interrupts by their ids."""
+    answers = given.resume if isinstance(given, Command) else None
+    return isinstance(answers, dict) and bool(answers) and all(_INTERRUPT_ID.fullmatch(str(id_)) for id_ in answers)
+
+
+def without_stale_answers(command: "Command[Any]", pending: Iterable[Interrupt]) -> "Command[Any]":
+    """A command whose answers to earlier questions have ids that match nothing.
+
+    LangGraph takes the id of a task's first question for any of its later ones, so a repeated answer would count twice.
+    """
+    ids, answers = {question.id for question in pending}, cast("dict[str, object]", command.resume)
+    return replace(command, resume={id_ if id_ in ids else id_[::-1]: answer for id_, answer in answers.items()})
 
 
 class Answers:
@@ -104,6 +124,28 @@ def with_inherited(graph: Graph, config: RunnableConfig) -> RunnableConfig:
         "metadata": effective.get("metadata", {}),
         "callbacks": effective.get("callbacks"),
     }
+
+
+def configured(graph: Graph, config: RunnableConfig, name: str) -> object:
+    """An entry of a run's ``configurable``, which may also come from its graph or from the runnable around it."""
+    return ensure_config(graph.config, config).get("configurable", {}).get(name)
+
+
+def with_runtime(graph: Graph, config: RunnableConfig, context: object, read: Callable[[Runtime[Any]], T]) -> T:
+    """Call a function with the ``Runtime`` that the tasks of a run will have, before that run begins."""
+    results: list[T] = []
+
+    def node(_state: object, runtime: Runtime[Any]) -> None:
+        results.append(read(runtime))
+
+    effective = ensure_config(graph.config, config)
+    given = effective.get("configurable", {}).items()
+    settings = {name: value for name, value in given if name == _RUNTIME or not name.startswith(_OF_THE_RUN)}
+    builder: Any = StateGraph(MessagesState, context_schema=graph.context_schema)
+    trial = builder.add_node(node).add_edge(START, "node").compile(checkpointer=False, store=graph.store)
+    with tracing_context(enabled=False):
+        trial.invoke({}, {"configurable": settings, "metadata": effective.get("metadata", {})}, context=context)
+    return results[0]
 
 
 def subgraph_number(task_id: str) -> int | None:

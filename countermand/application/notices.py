@@ -11,7 +11,7 @@ from countermand.application.engine.engine import Engine
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
-from countermand.saga.model.reports import CauseKind, Compensation, SagaReport, SagaState
+from countermand.saga.model.reports import Compensation, SagaReport, SagaState, was_revoked
 from countermand.saga.model.types import JsonObject
 
 _LONGEST_CALL = 160
@@ -39,7 +39,7 @@ async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False
         SagaState.PARTLY_COMPENSATED: f"Not undone: {left}.",
         SagaState.COMPENSATING: f"Still being undone: {left}.",
     }
-    which = "An earlier" if earlier or (report.cause and report.cause.kind is CauseKind.REVOKED) else "This"
+    which = "An earlier" if earlier or was_revoked(report) else "This"
     ended = "stopped" if report.state is SagaState.NEEDS_ATTENTION and not undone else "rolled back"
     why = report.cause.for_customer(report.id).message if report.cause else report.state
     sentences = (

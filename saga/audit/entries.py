@@ -164,13 +164,13 @@ class ResidualEntry(EntryBase):
     step_no: int = Field(ge=1)
     key: str
     tool: str
-    decision: Literal["left", "retry", "done_by_hand", "give_up"]
+    decision: Literal["left", "retry", "done_by_hand", "give_up", "accept"]
     reason: Salted | None = None
 
     @model_validator(mode="after")
     def _giving_up_is_explained(self) -> "ResidualEntry":
-        if self.decision == "give_up" and self.reason is None:
-            raise ValueError("reason: required to give up a residual")
+        if self.decision in {"give_up", "accept"} and self.reason is None:
+            raise ValueError("reason: required to give up a residual, or to accept it")
         return self
 
 

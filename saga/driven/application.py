@@ -41,6 +41,7 @@ class CallDetails(Frozen):
         notes: Changes to what the client keeps here for the process that resumes it.
         seen: What the client has read since its last call.
         reason: Why its user has refused the call.
+        ask: A rule of the client's own by which the call needs an approval.
     """
 
     identity: str
@@ -50,6 +51,7 @@ class CallDetails(Frozen):
     notes: JsonObject = Field(default={})
     seen: SessionState = SessionState()
     reason: str = ""
+    ask: str | None = None
     context: RecordedContext = ()
 
 
@@ -72,6 +74,7 @@ class Progress(Frozen):
     done: tuple[str, ...] = ()
     principal: Principal = Principal()
     ended: Ended | None = None
+    paused: bool = False
     awaits_message: bool = False
 
 
@@ -100,7 +103,7 @@ class ApplicationSaga(DrivenSaga):
         self._in_flight: set[str] = set()
         self._questions: dict[str, tuple[str, Call, asyncio.Task[ClosedApproval]]] = {}
         self._asked = 0
-        self._awaits_message = False
+        self._paused = self._awaits_message = False
         self._unanswered: dict[str, _Unanswered] = {}
 
     @workflow.run
@@ -122,13 +125,13 @@ class ApplicationSaga(DrivenSaga):
         """Keep the client's notes, and wait for it longer than its lease."""
         self._learn(pause.notes, pause.seen)
         self._lease = pause.deadline or self._lease
-        self._awaits_message = pause.for_message
+        self._paused, self._awaits_message = pause.deadline is not None, pause.for_message
         self.renew()
 
     @workflow.update(name="countermand.resume")
     async def resume(self) -> Progress:
         """Hand the transaction to a client, once the calls of the previous one have their outcomes."""
-        self._lease = self._start.lease
+        self._lease, self._paused = self._start.lease, False
         self.renew()
         await workflow.wait_condition(lambda: not self._requests_running or bool(self._saga.pending))
         if self._is_over():
@@ -146,6 +149,7 @@ class ApplicationSaga(DrivenSaga):
             done=done,
             principal=self._start.principal,
             ended=ended,
+            paused=self._paused and not self._is_over(),
             awaits_message=self._awaits_message and not self._is_over(),
         )
 
@@ -163,6 +167,7 @@ class ApplicationSaga(DrivenSaga):
     def _learn(self, notes: JsonObject, seen: SessionState) -> None:
         self._notes |= notes
         self._guard.seen = self._guard.seen.merged(seen)
+        self._guard.spending.earlier = self._guard.seen.spent
         if isinstance(undeclared := notes.get(UNDECLARED), list):
             self._saga.note_undeclared(tuple(map(str, undeclared)))
 
@@ -215,7 +220,8 @@ class ApplicationSaga(DrivenSaga):
     async def _admit(self, request: CallRequest) -> Admitted:
         details = CallDetails.model_validate(request.details)
         call = await self._guard.prepare(details.tool.as_tool(), AnyObject(request.args), self._caller)
-        rule = self._guard.judge(call) or ("user" if request.approved is False else None)
+        rule = self._guard.judge(call)
+        rule = details.ask or rule or ("user" if request.approved is False else None)
         consent = self._consent(request, details, call)
         # Without a known user, the guard refuses a call that needs four eyes.
         if rule and consent is None and (self._start.principal.user or not self._start.policy.four_eyes):

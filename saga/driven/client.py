@@ -1,6 +1,7 @@
 """The client's side of an ``ApplicationSaga``."""
 
 import asyncio
+from collections.abc import Mapping
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -19,7 +20,7 @@ from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, Ope
 from countermand.saga.driven.workflow import HAS_ENDED
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import initial_state
-from countermand.saga.model.reports import CauseKind, SagaReport
+from countermand.saga.model.reports import SagaReport
 from countermand.saga.transaction import STATUS
 
 _IN_FLIGHT = 8
@@ -45,16 +46,16 @@ class DrivenTransaction:
         self._started = False
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
 
-    async def begin(self) -> None:
-        """Start the transaction, and with it its lease."""
+    async def begin(self, memo: Mapping[str, str] | None = None) -> None:
+        """Start the transaction, and with it its lease. Raises ``WorkflowAlreadyStartedError``."""
         await self._client.start_workflow(
             ApplicationSaga.run,
             self._start,
             id=self.id,
             task_queue=self._task_queue,
-            id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
             id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
             search_attributes=initial_state(self._start.options, self._start.principal),
+            memo=memo,
         )
         self._started = True
 
@@ -68,11 +69,9 @@ class DrivenTransaction:
                 # Temporal's client wraps the cancellation, which has to reach its sender unchanged.
                 raise error.__cause__ or error from None
 
-    async def end(self, *, commit: bool, reason: str = "", kind: CauseKind = CauseKind.ABORTED) -> Ended:
+    async def end(self, request: EndRequest) -> Ended:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""
-        ending = self.handle.execute_update(
-            "countermand.end", EndRequest(commit=commit, reason=reason, kind=kind), result_type=Ended
-        )
+        ending = self.handle.execute_update("countermand.end", request, result_type=Ended)
         return await if_found(ending) or await self.handle.result()
 
     async def status(self) -> SagaReport:

@@ -1,6 +1,7 @@
 """What a client and its transaction send to each other."""
 
 from datetime import timedelta
+from operator import not_
 
 from pydantic import Field
 
@@ -45,11 +46,12 @@ class CallRequest(Frozen):
 
 
 class EndRequest(Frozen):
-    """How the client ends its transaction."""
+    """How the client ends its transaction. With an idempotency key, a repeated request gets the ``answer``."""
 
     commit: bool
     reason: str = ""
     kind: CauseKind = CauseKind.ABORTED
+    answer: JsonObject = Field(default={}, exclude_if=not_)
 
 
 class Ended(Frozen):
@@ -57,6 +59,7 @@ class Ended(Frozen):
 
     report: SagaReport
     session: SessionState
+    answer: JsonObject = Field(default={}, exclude_if=not_)
 
 
 class Reply(Frozen):

@@ -52,6 +52,7 @@ class DrivenSaga(ABC):
                 if not self._end.commit:
                     reason = self._end.reason or "the client rolled it back"
                     raise SagaFailed(Cause(kind=self._end.kind, message=reason))
+                self._saga.note_answer(self._end.answer)
         await uninterrupted(asyncio.create_task(self._answer_requests()))
         return self._ended.result()
 
@@ -126,7 +127,8 @@ class DrivenSaga(ABC):
 
     async def _answer_requests(self) -> None:
         await workflow.wait_condition(lambda: not self._requests_running)
-        self._ended.set_result(Ended(report=self._saga.report(), session=self._guard.session_state()))
+        answer = self._end.answer if self._end else {}
+        self._ended.set_result(Ended(report=self._saga.report(), session=self._guard.session_state(), answer=answer))
         await workflow.wait_condition(workflow.all_handlers_finished)
 
 

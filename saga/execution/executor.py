@@ -97,6 +97,10 @@ class Executor:
         """Set the tools that have run outside the saga, which the cause of a rollback names."""
         self._ledger.undeclared = tools
 
+    def note_answer(self, answer: JsonObject) -> None:
+        """Set what the saga's record keeps for a repeat of its request."""
+        self._ledger.answer = answer
+
     def register(
         self, tool: AnyTool, args: JsonObject, *, agent: str | None = None, rule: str, needs_approval: bool = False
     ) -> Step:

@@ -26,12 +26,15 @@ from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import publish_state
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.ijson import canonical
-from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState
+from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState, can_go_forward
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Text
 
 SETTLED = "countermand.settled"
 """The signal that tells a saga's conversation how its rollback has ended."""
+
+FINISHED = "countermand.finished"
+"""The update by which an application says that the run of a saga that had stopped has now reached its end."""
 
 _OPERATOR_WAITS = timedelta(seconds=10)
 
@@ -43,6 +46,8 @@ class Choice(StrEnum):
         RETRY: Run the undo again.
         DONE_BY_HAND: Record that the effect is gone.
         GIVE_UP: Leave the effect in place; this requires a reason.
+        ACCEPT: Count a saga that has stopped after an irreversible step as committed, with all its steps; this
+            requires a reason.
 
     Example::
 
@@ -52,6 +57,7 @@ class Choice(StrEnum):
     RETRY = "retry"
     DONE_BY_HAND = "done_by_hand"
     GIVE_UP = "give_up"
+    ACCEPT = "accept"
 
 
 class Decision(Frozen):
@@ -59,9 +65,9 @@ class Decision(Frozen):
 
     Attributes:
         step_no: The residual's step.
-        choice: Retry the undo, record that it was done by hand, or give up.
+        choice: Retry the undo, record that it was done by hand, give up, or accept the whole saga.
         by: The operator's account.
-        reason: Required to give up.
+        reason: Required to give up or to accept.
         signature: Set by ``decide`` if it is given a signer.
 
     Example::
@@ -124,7 +130,7 @@ class ResidualsReport(Frozen):
 
 @workflow.defn(name="ResidualsWorkflow")
 class ResidualsWorkflow:
-    """Holds a saga's residuals. Ends as ``mended`` if all were resolved, as ``needs_attention`` if not."""
+    """Holds a saga's residuals. Ends as ``mended`` if all were resolved, ``committed`` if they were accepted."""
 
     @workflow.init
     def __init__(self, start: ResidualsInput) -> None:
@@ -134,6 +140,7 @@ class ResidualsWorkflow:
         self._revoked = start.cause is not None and start.cause.kind is CauseKind.REVOKED
         self._held = [step for step in self._steps if not step.settled and not (self._revoked and step.irreversible)]
         self._given_up: set[Step] = set()
+        self._accepted = False
         self._recorded_as_left: set[Step] = set()
         self._decisions: list[Decided] = []
         self._deciding = asyncio.Lock()
@@ -235,7 +242,7 @@ class ResidualsWorkflow:
             self._record_left()
             self._ledger.journal.record_residual(step, decision=decision.choice, by=actor, reason=decision.reason)
             detail = await self._carry_out(decision.choice, step, actor)
-            settled = step in self._given_up or not step.may_be_in_effect
+            settled = step not in self._open() or not step.may_be_in_effect
             if step not in self._open():
                 step.wait = None
                 self._ledger.locks.release([step])
@@ -272,10 +279,35 @@ class ResidualsWorkflow:
                 waiting = ", ".join(str(other.no) for other in waiting_undos(self._steps) if other.no < step.no)
                 advice = f"; these steps are not undone until you decide them too: {waiting}" if waiting else ""
                 return f"given up: it remains in effect{advice}"
+            case Choice.ACCEPT:
+                return self._accept() if self._is_whole() else "not accepted: one of its steps is being undone"
+
+    @workflow.update(name=FINISHED)
+    async def finished(self, by_saga: str) -> SagaReport:
+        """Commit after all, since the run was resumed, in the saga ``by_saga``. Its application decides commits."""
+        async with self._deciding:
+            if self._is_whole() and can_go_forward(self.report().saga) and all(s.call.request for s in self._held):
+                self._record_left()
+                for step in self._held:
+                    self._ledger.journal.record_residual(step, decision=Choice.ACCEPT, by="executor", reason=by_saga)
+                self._accept()
+        await workflow.wait_condition(lambda: self._published is self._state())
+        return self.report().saga
+
+    def _is_whole(self) -> bool:
+        """Whether the saga has stopped after its pivot, and nothing of it was undone since."""
+        untouched = all(step.compensation is Compensation.NONE and step not in self._given_up for step in self._held)
+        return self._ledger.pivoted and untouched and not self._revoked
+
+    def _accept(self) -> str:
+        self._accepted = True
+        self._ledger.locks.release(self._held)
+        return "accepted: the saga is committed"
 
     @workflow.signal(name="countermand.reopen")
     def reopen(self, steps: tuple[RecordedStep, ...]) -> None:
         """Take over steps from a later run, a reconciliation or a late attempt; they replace what was known of them."""
+        self._accepted = False
         for step in (Step.of(recorded, served_tools()) for recorded in steps):
             same = (step.call.step_key, step.tool.name)
             known = next((other for other in self._steps if (other.call.step_key, other.tool.name) == same), None)
@@ -298,32 +330,36 @@ class ResidualsWorkflow:
         if step is None:
             held = ", ".join(str(step.no) for step in self._held)
             raise ApplicationError(f"step {decision.step_no} has no residual: choose one of these steps: {held}")
-        if decision.choice is Choice.GIVE_UP and not decision.reason.strip():
-            raise ApplicationError("--give-up requires a --reason: it is recorded in the audit log")
+        if decision.choice in {Choice.GIVE_UP, Choice.ACCEPT} and not decision.reason.strip():
+            option = decision.choice.replace("_", "-")
+            raise ApplicationError(f"--{option} requires a --reason: it is recorded in the audit log")
+        if decision.choice is Choice.ACCEPT and not self._is_whole():
+            raise ApplicationError("only a saga that has stopped after an irreversible step, whole, can be accepted")
         if decision.choice is Choice.RETRY and step.tool.undo is None:
             raise ApplicationError(f"{step.tool.name} can't be undone: decide --done-by-hand or --give-up")
 
     @workflow.query(name="countermand.report")
     def report(self) -> ResidualsReport:
         """The remaining residuals, and the decisions so far."""
+        cause = None if self._accepted else self._start.cause
         saga = SagaReport(
             id=self._start.saga_id,
             state=self._state(),
-            cause=self._start.cause,
-            cancelled=self._start.cause is not None and self._start.cause.kind is CauseKind.CANCELLED,
+            cause=cause,
+            cancelled=cause is not None and cause.kind is CauseKind.CANCELLED,
             steps=tuple(step.report() for step in self._steps),
-            residuals=residuals_of(self._steps),
+            residuals=() if self._accepted else residuals_of(self._steps),
             pending=self._ledger.pending,
             lock_waits=self._ledger.locks.waits,
         )
         return ResidualsReport(saga=saga, decisions=tuple(self._decisions))
 
     def _state(self) -> SagaState:
-        state = rollback_state(self._steps, revoked=self._revoked)
+        state = SagaState.COMMITTED if self._accepted else rollback_state(self._steps, revoked=self._revoked)
         return self._start.mended if state is SagaState.COMPENSATED else state
 
     def _open(self) -> list[Step]:
-        return [step for step in self._held if not step.settled and step not in self._given_up]
+        return [step for step in self._held if not (step.settled or step in self._given_up or self._accepted)]
 
     def _ended(self) -> bool:
         return not self._open() and not self._undos and workflow.all_handlers_finished()

@@ -72,6 +72,7 @@ class CauseKind(StrEnum):
         TERMINATED: Its workflow was terminated or timed out.
         REVOKED: It was revoked after it had committed.
         ABORTED: The agent or the calling code gave up.
+        CHECK: The run's result did not pass the ``check`` that its graph was wrapped with.
         NOT_COMMITTED: The run ended without a commit.
         EXPIRED: A deadline passed, such as the lease of a process that died.
         LIMIT: It reached a limit.
@@ -94,6 +95,7 @@ class CauseKind(StrEnum):
     TERMINATED = "terminated"
     REVOKED = "revoked"
     ABORTED = "aborted"
+    CHECK = "check"
     NOT_COMMITTED = "not_committed"
     EXPIRED = "expired"
     LIMIT = "limit"
@@ -107,6 +109,7 @@ class CauseKind(StrEnum):
 _PLAIN_CAUSES = {
     CauseKind.UNAVAILABLE: "a service was not available",
     CauseKind.UNKNOWN: "a step gave no clear answer",
+    CauseKind.CHECK: "its result did not pass a check",
     CauseKind.MODEL: "the model call failed",
     CauseKind.ERROR: "an error occurred",
     CauseKind.BUG: "an internal error occurred",
@@ -371,3 +374,19 @@ class SagaReport(Frozen):
 def undid_nothing(report: SagaReport) -> bool:
     """Whether a graph's saga ended with a refusal and had no effect. The model's own answer is then still true."""
     return report.state is SagaState.COMPENSATED and bool(report.cause and report.cause.kind is CauseKind.NO_EFFECT)
+
+
+def was_revoked(report: SagaReport) -> bool:
+    """Whether a saga had committed before it was undone."""
+    return report.cause is not None and report.cause.kind is CauseKind.REVOKED
+
+
+def can_go_forward(report: SagaReport) -> bool:
+    """Whether a saga has stopped after its pivot with all its calls known and in effect, so that its run may resume."""
+    return (
+        report.state is SagaState.NEEDS_ATTENTION
+        and report.cause is not None
+        and report.cause.kind not in {CauseKind.REVOKED, CauseKind.TERMINATED}
+        and all(residual.status is ResidualStatus.IN_EFFECT for residual in report.residuals)
+        and all(step.compensation is Compensation.NONE and not step.queued for step in report.steps)
+    )

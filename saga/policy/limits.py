@@ -47,7 +47,7 @@ class Spending:
     """
 
     def __init__(self, limits: Limits, earlier: Sequence[Expense]) -> None:
-        self._limits, self._earlier = limits, earlier
+        self._limits, self.earlier = limits, earlier
         self._expenses: dict[Step, Expense | None] = {}
 
     def add(self, call: Call, step: Step) -> None:
@@ -87,7 +87,7 @@ class Spending:
                 _check_purchase("tool", Limit(money=limit.money), self.expenses(steps), expense)
         if expense is not None:
             _check_purchase("saga", self._limits.saga, self.expenses(), expense)
-            _check_purchase("session", self._limits.session, [*self._earlier, *self.expenses()], expense)
+            _check_purchase("session", self._limits.session, [*self.earlier, *self.expenses()], expense)
 
     def _tool_limits(self, call: Call) -> list[tuple[str | None, Limit]]:
         """The limits of a call's tool, each with the agent whose calls it counts."""

@@ -130,6 +130,17 @@ async def latest_report(client: Client, report: SagaReport) -> SagaReport:
     return held.saga if held else report
 
 
+async def awaits_decision(client: Client, saga_id: str) -> bool:
+    """Whether a saga has residuals that are neither gone, given up nor accepted."""
+    held = await describe_workflow(client, f"{RESIDUALS}{saga_id}")
+    if held is None or held.status is WorkflowExecutionStatus.COMPLETED:
+        return False
+    # The workflow still runs for a moment after the last decision.
+    report = await read_residuals(client, held.id)
+    decided = {past.decision.step_no for past in report.decisions if past.settled} if report else set[int]()
+    return report is None or any(residual.step_no not in decided for residual in report.saga.residuals)
+
+
 async def _check_worker(client: Client, saga_id: str) -> None:
     """Check that a worker responds for a saga's residuals, since an update would wait for one forever."""
     held = await describe_workflow(client, f"{RESIDUALS}{saga_id}")

@@ -28,7 +28,7 @@ PUBLIC = {
         SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
         ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
         TurnResult Undone Usage Used Verdict callback_url compensable irreversible read_only
-        served_tools transaction
+        abort_transaction served_tools transaction
     """,
     "countermand.operations": """
         Choice Completion Decided Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer

@@ -112,7 +112,7 @@ class AnyResults(Results):
             raise ToolRefused("the call's result could not be recorded: declare record=, to pick what the undo needs")
         kind, packed, *needed = exact
         if kind == _CONVERTED:
-            return json.loads(json.dumps(_unwrapped(fields)), object_hook=_Converted)
+            return as_plain(recorded)
         if kind == _LITERAL:
             return ast.literal_eval(packed)
         if unknown := sorted(set(needed) - self._classes.keys()):
@@ -133,6 +133,11 @@ class _Converted(dict[str, object]):
         if name not in self:
             raise AttributeError(f"{name!r} is not among the recorded fields of the call's result: declare record=")
         return self[name]
+
+
+def as_plain(recorded: BaseModel) -> object:
+    """A recorded value without its classes: its objects are dicts whose keys are attributes too."""
+    return json.loads(json.dumps(_unwrapped(recorded.model_dump(exclude={EXACT_VALUE}))), object_hook=_Converted)
 
 
 def _converted(value: object) -> object:

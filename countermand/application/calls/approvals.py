@@ -8,6 +8,7 @@ from langgraph.errors import GraphInterrupt
 from pydantic import BaseModel, Field
 
 from countermand.application.calls.ledger import Entry, Ledger
+from countermand.application.calls.repeats import REPEAT
 from countermand.application.langgraph_internals import ask
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import JsonObject
@@ -95,7 +96,8 @@ def _as_request(approval: ApprovalRequest) -> HITLRequest:
     cost = f" It costs {approval.cost}." if approval.cost else ""
     whose = f" Another person than {approval.requester} must approve it in the inbox." if approval.requester else ""
     origins = "".join(f" {origin}." for origin in approval.origins)
-    description = f"Approval {approval.id} ({approval.rule}).{origins}{cost}{whose} Undo: {approval.undo}"
+    again = f" An earlier call of {approval.tool} in this conversation remains in effect." * (approval.rule == REPEAT)
+    description = f"Approval {approval.id} ({approval.rule}).{again}{origins}{cost}{whose} Undo: {approval.undo}"
     return {
         "action_requests": [{"name": approval.tool, "args": approval.args, "description": description}],
         "review_configs": [{"action_name": approval.tool, "allowed_decisions": ["approve", "edit", "reject"]}],

@@ -10,7 +10,8 @@ result. An effect that is never claimed would stay behind unnoticed, so its saga
 
 import json
 import threading
-from typing import NamedTuple, cast
+from datetime import UTC, datetime
+from typing import NamedTuple, Self, cast
 
 from pydantic import BaseModel, Field
 
@@ -45,6 +46,7 @@ class Entry(BaseModel):
 
     Attributes:
         args: The digest of its arguments; empty if they were invalid.
+        made: When it was last made, by the clock that dates the run's checkpoints.
         call_id: The model's id for it, which only connects it with its message.
         shown: The call with its arguments, for a model or a person.
         values: A digest of each argument.
@@ -63,6 +65,7 @@ class Entry(BaseModel):
     position: Position
     tool: str
     args: str
+    made: datetime
     call_id: str | None = None
     shown: str = ""
     values: dict[str, str] = {}
@@ -95,15 +98,18 @@ class Entry(BaseModel):
 
 
 class Decision(BaseModel):
-    """How a model wants its open saga to end. An interrupt or a crash may come before that end."""
+    """How a model, or a check, wants an open saga to end. An interrupt or a crash may come before that end."""
 
     commit: bool = False
     abort_reason: str = ""
+    failed_check: str = ""
 
 
 class _Runs(BaseModel):
     paused: list[str] = []
     shifts: dict[str, int] = {}
+    resumed_by: list[str] = []
+    finishes: str = ""
 
 
 class Ledger:
@@ -125,8 +131,18 @@ class Ledger:
         """The runs that wait to be resumed."""
         return self._runs.paused
 
-    def load(self, progress: Progress, *, committed_in: str = "") -> None:
-        """Continue from a saga's notes."""
+    @property
+    def resumed_by(self) -> list[str]:
+        """The digests of the idempotency keys with which its runs were resumed."""
+        return self._runs.resumed_by
+
+    @property
+    def finishes(self) -> str:
+        """The saga that has stopped after its pivot, if this one takes its run to the end."""
+        return self._runs.finishes
+
+    def load(self, progress: Progress, *, committed_in: str = "", finishes: str = "") -> None:
+        """Continue from the notes of an open saga, or of one that has committed, or that this one ``finishes``."""
         notes = dict(progress.notes)
         self._runs = _Runs.model_validate(notes.pop("runs", {}))
         self.decision = Decision.model_validate(notes.pop("decision", {}))
@@ -134,12 +150,20 @@ class Ledger:
         self.undeclared.update(() if committed_in else undeclared)
         for entry in map(Entry.model_validate, notes.values()):
             entry.done |= entry.identity in progress.done
-            entry.committed_in = entry.committed_in or committed_in
+            entry.committed_in = entry.committed_in or committed_in or (finishes if entry.done else "")
             if entry.done or not committed_in:
                 self.entries.append(entry)
+        if committed_in or finishes:
+            self._runs.paused, self._runs.finishes = [], finishes
         if committed_in:
-            self.paused.clear()
             self.decision = Decision()
+
+    @classmethod
+    def of(cls, progress: Progress) -> Self:
+        """The ledger of a saga that another transaction drives, or has driven."""
+        ledger = cls()
+        ledger.load(progress)
+        return ledger
 
     def changes(self) -> JsonObject:
         """The notes that the saga does not have yet."""
@@ -211,7 +235,7 @@ class Ledger:
                 if entry.position != position:
                     entry.questions, entry.answered, entry.interrupts = {}, True, 0
                 entry.position, entry.released, entry.running = position, False, True
-                entry.superseded = False
+                entry.superseded, entry.made = False, datetime.now(UTC)
                 return entry
             return self._add(position, tool, args, by_model=by_model)
 
@@ -227,7 +251,7 @@ class Ledger:
         """Count a model's call that has an answer as refused, unless it has reached its tool, or has committed."""
         with self._lock:
             made = [entry for entry in self.entries if entry.tool == tool and not entry.released]
-            if any(entry.committed_in for entry in self.entries) or any(entry.call_id == call_id for entry in made):
+            if any(map(self._is_committed, self.entries)) or any(entry.call_id == call_id for entry in made):
                 return
             # A hand-written tool node passes on no ids.
             if without_id := [entry for entry in made if entry.call_id is None]:
@@ -238,7 +262,7 @@ class Ledger:
 
     def effects(self) -> list[Entry]:
         """The calls that a rollback would undo, or leave in effect."""
-        return [entry for entry in self.entries if entry.done and not (entry.superseded or entry.committed_in)]
+        return [entry for entry in self.entries if entry.done and not (entry.superseded or self._is_committed(entry))]
 
     def refused(self) -> list[Entry]:
         """The calls that are still refused, and that no alternative has replaced."""
@@ -277,7 +301,8 @@ class Ledger:
         while any(entry.identity == identity for entry in self.entries):
             identity = digest(identity)[-24:]
         values = {name: _fingerprint({name: value})[-8:] for name, value in (args or {}).items()}
-        entry = Entry(identity=identity, position=position, tool=tool, args=fingerprint, values=values, running=True)
+        entry = Entry(identity=identity, position=position, tool=tool, args=fingerprint, made=datetime.now(UTC))
+        entry.values, entry.running = values, True
         refused = (other for other in self.entries if other.is_refused and other.tool == tool)
         tries = [other for other in refused if _follows(entry, other, by_model=by_model)]
         # It is the second try of one call at most: with the same arguments, or else with invalid ones.
@@ -289,6 +314,9 @@ class Ledger:
 
     def _within(self, parent: Position, graph: str) -> list[Entry]:
         return [entry for entry in self.entries if _is_within(entry.position, parent, graph)]
+
+    def _is_committed(self, entry: Entry) -> bool:
+        return entry.committed_in not in {"", self.finishes}
 
     def _is_loose(self, entry: Entry) -> bool:
         return (

@@ -20,6 +20,7 @@ from pydantic_core import to_jsonable_python
 
 from countermand.application.calls.approvals import Answer, Edit, Questions
 from countermand.application.calls.ledger import Position
+from countermand.application.calls.repeats import REPEAT
 from countermand.application.calls.transaction import Transaction, logger
 from countermand.application.engine.caller import Caller, CallerLeft, Job
 from countermand.application.engine.handoff import Handoff
@@ -152,6 +153,9 @@ class StepCall:
         if entry.committed_in:
             self._reply = await transaction.saga(entry.committed_in).result(entry.identity)
             return
+        if transaction.first is not None:
+            self._reply = transaction.first.reply_to(self._tool, _recorded_arguments(self._invocation))
+            return
         await transaction.engine.client()
         while not caller.left:
             answers = await caller.call(questions.answers, None, entry) if questions and entry.questions else []
@@ -203,6 +207,9 @@ class StepCall:
         for answer in answers:
             invocation = _edited(invocation, answer) if isinstance(answer, Edit) else invocation
         args, last = _recorded_arguments(invocation), answers[-1] if answers else None
+        if refusal := transaction.remains.why_not(self._tool.name, args):
+            transaction.ledger.decision.abort_reason = refusal
+            raise PolicyRefused(REPEAT, refusal)
         entry.pivots = self._tool.effect is Effect.IRREVERSIBLE and not self._tool.outbox
         if entry.pivots and not entry.done:
             self._check_pivot()
@@ -215,6 +222,7 @@ class StepCall:
             seen=transaction.reads.state_for(self._tool, args),
             reason=last.message if isinstance(last, Answer) else "",
             context=self._context.recorded(transaction.engine.activities.listed, transaction.remote.start.principal),
+            ask=REPEAT if self._tool.name in transaction.remains.tools else None,
             notes=transaction.ledger.changes(),
         )
         request = CallRequest(

@@ -7,12 +7,14 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 from langgraph.runtime import Runtime, get_runtime
+from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.application.calls.ledger import Decision, Ledger
 from countermand.application.calls.reads import Reads
+from countermand.application.calls.repeats import FirstOutcome, Remains, claim
 from countermand.application.engine.caller import Caller
 from countermand.application.engine.engine import Engine
 from countermand.application.engine.remote import RemoteSaga
@@ -28,12 +30,14 @@ from countermand.saga.model.errors import (
 )
 from countermand.saga.model.masking import masked_for_log
 from countermand.saga.model.policy import Policy
-from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState, undid_nothing
+from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import has_lifespan
-from countermand.saga.model.types import ANONYMOUS, Principal
+from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.session import SessionState
+from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.requests import Request
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.saga_tool import Definition
 
@@ -41,6 +45,8 @@ T = TypeVar("T")
 ErrorT = TypeVar("ErrorT", bound=Exception)
 OnRefusal = Literal["rollback", "continue"]
 OnUndeclared = Literal["report", "refuse"]
+OnFork = Literal["tell", "undo"]
+Check = Callable[[Any, SagaReport], bool | Awaitable[bool]]
 PrincipalSource = Principal | Callable[[Runtime[Any]], Principal]
 
 logger = logging.getLogger("countermand")
@@ -59,6 +65,8 @@ class Terms:
     keep_open: timedelta | None = None
     reads: Collection[str] = ()
     undeclared: OnUndeclared = "report"
+    on_fork: OnFork = "tell"
+    check: Check | None = None
 
     def __post_init__(self) -> None:
         """Reject what would otherwise be noticed after an effect."""
@@ -68,6 +76,10 @@ class Terms:
             raise ValueError(f"on_refusal is {self.on_refusal!r}: pass 'rollback' or 'continue'")
         if self.undeclared not in {"report", "refuse"}:
             raise ValueError(f"undeclared is {self.undeclared!r}: pass 'report' or 'refuse'")
+        if self.on_fork not in {"tell", "undo"}:
+            raise ValueError(f"on_fork is {self.on_fork!r}: pass 'tell' or 'undo'")
+        if not (self.check is None or callable(self.check)):
+            raise TypeError(f"check is {self.check!r}: pass a function that takes the state and the report")
         if isinstance(self.reads, str) or not all(type(name) is str for name in self.reads):
             raise TypeError(f"reads is {self.reads!r}: pass a list of names, such as ['search', 'get_*']")
         if not (self.principal is None or isinstance(self.principal, Principal) or callable(self.principal)):
@@ -111,12 +123,23 @@ class Finished:
         return error
 
 
+class Reader(Protocol):
+    """A thread on which a transaction has run."""
+
+    async def learn(self, finished: Finished, caller: Caller) -> None:
+        """Bring the thread's messages up to date with the transaction's end."""
+
+
 class Transaction:
-    """A saga whose workflow starts with its first effect.
+    """A saga whose workflow starts with its first effect, or earlier if it has an idempotency key.
 
     Attributes:
         unfinished: The graph runs and nested blocks that have neither ended nor been interrupted.
-        threads: For each thread that it has run on, a function that adds a notice to that thread.
+        threads: The threads that it has run on.
+        remains: What those threads must not do again.
+        key: The idempotency key by which it has found its saga.
+        first: If it repeats a request, the outcome of the first. It then makes no call.
+        answer: What a repeat of its request will get.
         shown_undos: The steps whose undos a ``custom`` stream has shown; None if there is no such stream.
     """
 
@@ -127,7 +150,11 @@ class Transaction:
         self.remote = self.saga(f"run-{uuid.uuid4().hex}")
         self.earlier = SessionState()
         self.unfinished: set[object] = set()
-        self.threads: dict[object, Callable[[SagaReport, str, Caller], Awaitable[object]]] = {}
+        self.threads: dict[object, Reader] = {}
+        self.remains = Remains()
+        self.key: str | None = None
+        self.first: FirstOutcome | None = None
+        self.answer: JsonObject = {}
         self.shown_undos: set[int] | None = None
         self._tools: dict[str, AnyTool] = {}
         self._principal: Principal | None = None
@@ -155,10 +182,26 @@ class Transaction:
         """A handle to a saga of the same application."""
         return RemoteSaga(self.engine, saga_id, OpenTransaction(lease=self._lease))
 
+    async def claim(self, key: str, principal: Principal, content: str, caller: Caller) -> None:
+        """Start the saga of a request; or, if the request is a repeat, wait for the outcome of the ``first``.
+
+        Raises:
+            IdempotencyError: The key was used for another request.
+            SagaRolledBack: The first request has left something in effect, or was revoked.
+        """
+        if self.terms.keep_open:
+            raise ValueError("a saga with keep_open takes several requests, so it can't have an idempotency_key")
+        start = OpenTransaction(lease=self._lease, policy=self.terms.policy or Policy(), principal=principal)
+        request = Request(key, self.engine.task_queue, principal, content)
+        self.remote, self.first = await claim(self.engine, request, start, caller)
+        self.key, self._principal = key, principal
+        if self.first is None and not self.is_finished:  # If the run was cancelled meanwhile, the lease runs out.
+            await self.remote.hold()
+
     def join(self, inner: Terms) -> None:
         """Take on the principal and policy of a nested block or graph. Raises ``CountermandError``."""
         outer = self.terms
-        if inner.policy not in (None, outer.policy) and (outer.policy or self._tools):
+        if inner.policy not in (None, outer.policy) and (outer.policy or self._tools or self.key):
             raise CountermandError("a saga has one policy: pass it to the outermost wrap() or transaction()")
         are_fixed = isinstance(outer.principal, Principal) and isinstance(inner.principal, Principal)
         if are_fixed and outer.principal != inner.principal:
@@ -199,6 +242,8 @@ class Transaction:
         """Within a task, where LangGraph's runtime is known: settle how the saga runs, and return for whom."""
         source, policy = self.terms.principal, self.terms.policy or Policy()
         principal = source(get_runtime()) if callable(source) else source or self.remote.start.principal
+        if self.ledger.finishes:
+            self.check_principal(principal)
         if not self.remote.started:
             self.remote.start = OpenTransaction(
                 lease=self._lease, policy=policy, principal=principal, earlier=self.earlier
@@ -206,6 +251,16 @@ class Transaction:
         self.check_principal(principal)
         self._principal = principal
         return principal
+
+    def continue_for(self, principal: Principal) -> None:
+        """Act for the principal of the saga that it takes over, and for nobody else."""
+        self.remote.start = self.remote.start.model_copy(update={"principal": principal})
+        if isinstance(self.terms.principal, Principal):
+            # The run may commit without another call.
+            try:
+                self.check_principal(self.terms.principal)
+            except CountermandError as error:
+                self.fail(error)
 
     def check_principal(self, principal: Principal) -> None:
         """Raise ``CountermandError`` if the saga runs for someone else."""
@@ -217,7 +272,8 @@ class Transaction:
         remote = self.remote
         if pause and not remote.started and self._principal and (self.ledger.refused() or self.reads.read_untrusted):
             # Only the saga can tell the run that resumes this one.
-            await remote.begin()
+            with suppress(WorkflowAlreadyStartedError):
+                await remote.begin()
         if remote.started:
             deadline = self._resume_within if pause else None
             await remote.pause(Pause(notes=self.ledger.changes(), deadline=deadline, seen=self.reads.state()))
@@ -230,6 +286,10 @@ class Transaction:
         """
         remote, failure = self.remote, error or self.state.failure
         self.state = Finished(self.state.failure)
+        if self.first is not None:
+            failure = failure or self.first.left_over()
+            self.state = Finished(failure, None if failure else self.first.report)
+            return self.state
         if failure is None and remote.ended is None and self.ledger.paused and not self.unfinished:
             await self.save(pause=True)
             self.state = Finished(None, await remote.status() if remote.started else None, paused=True)
@@ -242,14 +302,28 @@ class Transaction:
             self.state = Finished(None, report, open_until=deadline)
             return self.state
         report = await self._end(cause, error, caller)
-        self.state = Finished(self.state.failure, report)
-        if report is not None and report.state is not SagaState.COMMITTED:
-            self.state = replace(self.state, notice=await notice_of(self.engine, report))
-            await self._tell_threads(report, self.state.notice, caller)
-        elif report is not None:
-            for refusal in map(masked_for_log, self.ledger.refusals()):
-                logger.warning("saga %s committed without a call that was refused: %s", report.id, refusal)
+        finished = self.state = await self._finished(report)
+        for thread in self.threads.values():
+            try:
+                await thread.learn(replace(finished, failure=failure), caller)
+            except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
+                logger.info("the thread of saga %s learns of its end in its next run: %r", remote.id, problem)
+        if self.ledger.finishes and (report is None or report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}):
+            self.state = await self._finished(await self._resumed_saga(reached_end=not (cause or finished.notice)))
         return self.state
+
+    async def _finished(self, report: SagaReport | None) -> Finished:
+        if report is not None and report.state is not SagaState.COMMITTED:
+            return Finished(self.state.failure, report, await notice_of(self.engine, report))
+        for refusal in map(masked_for_log, self.ledger.refusals() if report else ()):
+            logger.warning("saga %s committed without a call that was refused: %s", report and report.id, refusal)
+        return Finished(self.state.failure, report)
+
+    async def _resumed_saga(self, *, reached_end: bool) -> SagaReport:
+        """The report of the saga that this one ``finishes``, which commits if its run has now reached its end."""
+        stopped = self.saga(self.ledger.finishes)
+        report = await stopped.finish_by(self.remote.id) if reached_end else None
+        return report or (await read_saga(await self.engine.client(), stopped.id)).as_report()
 
     async def showing_undos(self, request: Awaitable[T], caller: Caller, expected: Callable[[], object]) -> T:
         """Wait for a request to the saga. While a rollback is ``expected``, show its undos as they happen."""
@@ -277,11 +351,14 @@ class Transaction:
 
     async def _end(self, cause: Cause | None, error: BaseException | None, caller: Caller) -> SagaReport | None:
         remote = self.remote
+        # Only its key has started the saga, so that the run ends as one without a saga would.
+        in_vain = cause is not None and self.key is not None and not self.ledger.entries
+        cause = cause and (cause.model_copy(update={"kind": CauseKind.NO_EFFECT}) if in_vain else cause)
         if remote.started and remote.ended is None:
             try:
-                if cause and self.ledger.undeclared:
+                if cause and (self.ledger.undeclared or any(entry.pivots for entry in self.ledger.entries)):
                     await self.save()
-                await self.showing_undos(remote.end(cause), caller, lambda: cause)
+                await self.showing_undos(remote.end(cause, self.answer), caller, lambda: cause)
             except CountermandError as problem:
                 if isinstance(error, Exception | None):
                     # The caller's own error would not say that effects may remain.
@@ -289,33 +366,26 @@ class Transaction:
                 error.add_note(str(problem))
         if remote.ended is not None:
             self.show_undos(remote.ended.report, caller)
-            return remote.ended.report
+            return None if in_vain else remote.ended.report
         if error is not None or self.state.failure is not None:
             return None
         if remote.started:
             raise CountermandError(f"Temporal no longer has saga {remote.id}: check its effects by hand")
-        if cause is None or not self.ledger.entries:
+        if cause is None or not self.ledger.entries or self.ledger.finishes:
             return None
         # None of its calls has reached Temporal.
         cause = cause.model_copy(update={"undeclared": tuple(sorted(self.ledger.undeclared))})
         return SagaReport(id=remote.id, state=SagaState.COMPENSATED, cause=cause)
 
-    async def _tell_threads(self, report: SagaReport, notice: str, caller: Caller) -> None:
-        for tell in () if undid_nothing(report) else self.threads.values():
-            try:
-                await tell(report, notice, caller)
-            except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
-                logger.info("the thread of saga %s learns of the rollback in its next run: %r", report.id, problem)
-
     def _why_not_commit(self, error: BaseException | None) -> Cause | None:
         ledger = self.ledger
-        if isinstance(error, Exception):
+        if isinstance(error, Exception) and not ledger.decision.failed_check:
             kind = CauseKind.ABORTED if isinstance(error, ToolRefused) else CauseKind.ERROR
             return Cause(kind=kind, message=masked_for_log(f"{type(error).__name__}: {as_one_line(error)}"))
-        if error is not None or self.unfinished or ledger.is_midway():
+        if not isinstance(error, Exception | None) or self.unfinished or ledger.is_midway():
             return Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
-        if reason := ledger.decision.abort_reason:
-            return Cause(kind=CauseKind.ABORTED, message=reason)
+        if reason := ledger.decision.failed_check or ledger.decision.abort_reason:
+            return Cause(kind=CauseKind.CHECK if ledger.decision.failed_check else CauseKind.ABORTED, message=reason)
         if forgotten := ledger.forgotten():
             message = f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
             return Cause(kind=CauseKind.NOT_COMMITTED, message=message)

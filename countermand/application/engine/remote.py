@@ -2,28 +2,31 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from typing import TypeVar
 
 from temporalio.client import WorkflowFailureError, WorkflowQueryFailedError
-from temporalio.exceptions import TemporalError
+from temporalio.exceptions import TemporalError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
 from countermand.application.engine.engine import Engine
 from countermand.application.engine.handoff import Handoff
 from countermand.saga.driven.application import ApplicationSaga, Pause, Progress
 from countermand.saga.driven.client import DrivenTransaction
-from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
+from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
 from countermand.saga.execution.late_attempts import LateResult, report_late
+from countermand.saga.execution.residuals import FINISHED
 from countermand.saga.history.requests import if_found
 from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
-from countermand.saga.model.workflow_ids import RECOVER, REVOKE
+from countermand.saga.model.types import JsonObject
+from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import settled
+from countermand.saga.recovery.sagas import SagaNotFound
 
 T = TypeVar("T")
 
@@ -81,10 +84,32 @@ class RemoteSaga:
                 await self._hand_in(evidence)
         return reply
 
-    async def begin(self) -> None:
-        """Start the saga without a call."""
+    async def begin(self, memo: Mapping[str, str] | None = None) -> None:
+        """Start the saga without a call. Raises ``WorkflowAlreadyStartedError``."""
         self.started = True
-        await self._request(DrivenTransaction.begin)
+        await self._request(lambda driven: driven.begin(memo))
+
+    async def progress(self) -> Progress | None:
+        """How far the saga is, without taking it over; None if it does not exist."""
+        return await self._request(lambda driven: if_found(driven.handle.query(ApplicationSaga.progress)))
+
+    async def outcome(self, within: float) -> Ended | None:
+        """How the saga has ended, if it does so ``within`` some seconds. Raises ``SagaNotFound``."""
+        try:
+            async with asyncio.timeout(within):
+                ended = await self._request(lambda driven: if_found(driven.handle.result()))
+        except TimeoutError:
+            return None
+        except WorkflowFailureError:
+            return self._terminated()
+        if ended is None:
+            raise SagaNotFound(f"Temporal no longer has saga {self.id}")
+        return ended
+
+    async def finish_by(self, saga_id: str) -> SagaReport | None:
+        """Commit a saga that has stopped after its pivot, since another one has taken its run to the end."""
+        held = (await self._engine.client()).get_workflow_handle(f"{RESIDUALS}{self.id}")
+        return await self._request(lambda _: if_found(held.execute_update(FINISHED, saga_id, result_type=SagaReport)))
 
     async def result(self, identity: str) -> Reply:
         """The recorded result of a call."""
@@ -129,7 +154,7 @@ class RemoteSaga:
         except WorkflowFailureError:
             return Progress(ended=self._terminated())
 
-    async def end(self, cause: Cause | None) -> Ended | None:
+    async def end(self, cause: Cause | None, answer: JsonObject | None = None) -> Ended | None:
         """Commit, or roll back for a cause; None if the saga does not exist. It may have ended otherwise before."""
         calls, ended = self._calls.copy(), None
         try:
@@ -138,10 +163,9 @@ class RemoteSaga:
             # Cancelling their activities would turn calls that are about to answer into unknown outcomes.
             for answered in calls.values():
                 await answered.wait()
-            reason, kind = (cause.message, cause.kind) if cause else ("", CauseKind.ABORTED)
-            ended = await self._request(
-                lambda driven: if_found(driven.end(commit=cause is None, reason=reason, kind=kind))
-            )
+            request = EndRequest(commit=True, answer=answer or {})
+            request = EndRequest(commit=False, reason=cause.message, kind=cause.kind) if cause else request
+            ended = await self._request(lambda driven: if_found(driven.end(request)))
         except WorkflowFailureError:
             ended = self._terminated()
         finally:
@@ -179,7 +203,7 @@ class RemoteSaga:
                     if (silent := silent + 1) == _SILENT_CHECKS:
                         raise
             return request.result()
-        except WorkflowFailureError:
+        except (WorkflowFailureError, WorkflowAlreadyStartedError):
             raise
         except TemporalError as error:
             raise TemporalUnreachable(

@@ -8,37 +8,64 @@ import time
 import uuid
 from collections.abc import Generator
 from contextlib import contextmanager
-from dataclasses import replace
-from functools import partial
+from dataclasses import dataclass, replace
 from typing import Any
 
 from langchain_core.messages import ToolMessage, convert_to_messages
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.runnables.config import merge_configs
 from langgraph.errors import GraphDrained
-from langgraph.types import Command
+from langgraph.types import Command, Interrupt
 
 from countermand.application.calls.approvals import drop_unanswered
+from countermand.application.calls.ledger import Ledger
+from countermand.application.calls.repeats import FirstOutcome, first_outcome
 from countermand.application.calls.scope import CallScope
 from countermand.application.calls.transaction import Finished, Terms, logger
 from countermand.application.engine.caller import Caller
+from countermand.application.graphs.answers import Answers, content_of
+from countermand.application.graphs.branches import Fork, ThreadOfRun, branches
+from countermand.application.graphs.checks import run_check
 from countermand.application.graphs.keep_open import takes_while_pending
 from countermand.application.graphs.tasks import GraphRun, TaskWatcher, is_failure
 from countermand.application.graphs.threads import (
+    REMEMBERED,
     STAMP,
     Origin,
     Stamp,
     Thread,
     awaits_provider,
     is_open,
+    is_unsettled,
     resume,
     settle,
 )
-from countermand.application.langgraph_internals import Graph, interrupts
+from countermand.application.langgraph_internals import (
+    Graph,
+    configured,
+    interrupts,
+    names_interrupts,
+    with_runtime,
+    without_stale_answers,
+)
 from countermand.application.notices import notice_of, unanswered_calls
+from countermand.saga.driven.application import Pause
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import SagaReport
-from countermand.saga.model.types import JsonObject
+from countermand.saga.model.types import JsonObject, Principal
+from countermand.saga.model.workflow_ids import REQUEST
+from countermand.saga.policy.session import SessionState
+from countermand.saga.requests import Request, check_key
+
+
+@dataclass(frozen=True)
+class Start:
+    """The arguments of ``invoke`` or ``stream``."""
+
+    graph: Graph
+    input: object
+    config: RunnableConfig
+    context: object
 
 
 class Run:
@@ -48,18 +75,26 @@ class Run:
         input: The input to run the graph with.
         owns: Whether the transaction ends with this run, and not with a block around it.
         thread: None without a checkpointer, and for the turn of a served graph, which has no thread of its own.
+        key: The idempotency key in its config.
+        repeated: If it repeats a request, the result of the first, and its interrupts. The graph is then not run.
     """
 
-    def __init__(
-        self, outer: CallScope, terms: Terms, graph: Graph, given: object, config: RunnableConfig, *, owns: bool
-    ) -> None:
-        self.transaction, self.input, self.owns = outer.transaction, given, owns
+    def __init__(self, outer: CallScope, terms: Terms, start: Start, answers: Answers, *, owns: bool) -> None:
+        graph, config = start.graph, start.config
+        self.transaction, self.input, self.owns = outer.transaction, start.input, owns
         self.thread = None if outer.block.position else Thread.of(graph, config)
+        key = configured(graph, config, "idempotency_key")
+        self.key = None if key is None else check_key(key)
+        if not owns and self.key not in {None, self.transaction.key}:
+            raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
+        self.repeated: tuple[object, tuple[Interrupt, ...]] | None = None
         # The runs of a served graph's turn continue one another.
         name = "0" if outer.block.position else uuid.uuid4().hex[:8]
         self._root = GraphRun(outer.block.position, name, resumable=self.thread is not None)
         self.watcher = TaskWatcher(outer, terms, self._root)
         self.scope, self._config, self._paused = self.watcher.countermand_scope, config, False
+        self._start, self._terms, self._answers = start, terms, answers
+        self._resumed_by: tuple[str, ...] = ()
         self._run_id = (ensure_config().get("metadata", {}) | (config.get("metadata") or {})).get("run_id")
         self.transaction.unfinished.add(self)
 
@@ -83,23 +118,85 @@ class Run:
         yield
         self.transaction.remote.unattended_since = None
 
-    async def join_thread(self, caller: Caller) -> None:
-        """Continue the saga of the thread's checkpoint, or settle it. Raises if the run can't take place."""
-        if (thread := self.thread) is None:
+    async def begin(self, caller: Caller) -> None:
+        """Find the run's saga: that of its key, or of its thread's checkpoint. Raises if the run can't take place."""
+        thread, transaction = self.thread, self.transaction
+        origin = await thread.origin(caller) if thread else None
+        if self.key is not None and self.owns:
+            if origin and await self._resumes(origin, caller):
+                await self._resume_once(self.key, origin.stamp, caller)
+            else:
+                content = await caller.call(content_of, None, self._start.graph, self.input)
+                await transaction.claim(self.key, await self._principal(caller), content, caller)
+        if transaction.first is not None and self.owns:
+            self.repeated = await self._result_of(transaction.first, caller)
+        elif transaction.first is None and thread is not None:
+            await self._join(thread, origin, caller)
+
+    async def _principal(self, caller: Caller) -> Principal:
+        source, start = self.transaction.terms.principal, self._start
+        if callable(source):
+            return await caller.call(with_runtime, None, start.graph, start.config, start.context, source)
+        return source or self.transaction.remote.start.principal
+
+    async def _resumes(self, origin: Origin, caller: Caller) -> bool:
+        """Whether the input belongs to the request of the thread's last run, and is not one of its own."""
+        if self.input is None or getattr(self.input, "resume", None) is not None:
+            return True
+        may_continue = isinstance(self.input, Command) or await self._answers_a_call(caller)
+        return may_continue and await is_open(self.transaction, origin.stamp)
+
+    async def _resume_once(self, key: str, stamp: Stamp, caller: Caller) -> None:
+        """An answer that comes twice must not answer the next question too. The request's own key names no answer."""
+        transaction, remote = self.transaction, self.transaction.saga(stamp.saga)
+        name = Request(key, transaction.engine.task_queue, await self._principal(caller), "").name
+        if self.input is None or stamp.saga.startswith(name) or stamp.finishes.startswith(name):
             return
-        transaction, origin = self.transaction, await thread.origin(caller)
+        # A task can ask again without writing a checkpoint.
+        progress = await remote.progress()
+        if name not in (*stamp.resumed_by, *(Ledger.of(progress).resumed_by if progress else ())):
+            self._resumed_by = (name,)
+        elif progress is None:
+            transaction.first = FirstOutcome(key, None, {}, [])
+        else:
+            transaction.first = replace(await first_outcome(transaction.engine, remote, key, caller), answer={})
+
+    async def _result_of(self, first: FirstOutcome, caller: Caller) -> tuple[object, tuple[Interrupt, ...]]:
+        """What the first run has returned, from its saga or else from its thread."""
+        if first.answer:
+            return await caller.call(self._answers.restored, None, first.answer), ()
+        thread = self.thread and replace(self.thread, checkpoint_id=None)
+        origin, report = await thread.origin(caller) if thread else None, first.report
+        if thread and origin and (report is None or report.id in {origin.stamp.saga, origin.stamp.finishes}):
+            state = await thread.state(caller)
+            return state.values, state.interrupts
+        state = "waits to be resumed on its thread" if first.is_paused else "has committed, and its result was not kept"
+        raise CountermandError(f"the request {first.key!r} was not repeated: its saga {report and report.id} {state}")
+
+    async def _join(self, thread: Thread, origin: Origin | None, caller: Caller) -> None:
+        """Continue the saga of the thread's checkpoint, or settle it."""
+        transaction = self.transaction
+        fork, since = await self._leave_branches(thread, origin, caller)
+        if origin and fork.starts_over:
+            origin = replace(origin, stamp=origin.stamp.model_copy(update={"saga": f"run-{uuid.uuid4().hex}"}))
         before = await self._follow(thread, origin, caller) if origin else Stamp(saga="", run="")
+        await self._tell_branch(thread, fork, caller)
         if not (thread.checkpoint_id and transaction.remote.ended):
-            tell = partial(replace(thread, checkpoint_id=None).tell, run_id=self._run_id)
-            transaction.threads[id(thread.graph.checkpointer), thread.id] = tell
+            of_run = ThreadOfRun(transaction, replace(thread, checkpoint_id=None), since, self._run_id)
+            transaction.threads[id(thread.graph.checkpointer), thread.id] = of_run
+        transaction.ledger.resumed_by.extend(self._resumed_by)
         # The ids that the thread owns are in its messages.
         stamp = Stamp(
             saga=transaction.remote.id,
             run=self._root.name,
-            may_stay_open=transaction.terms.keep_open is not None,
-            committed=before.committed,
-            rolling_back=before.rolling_back,
             earlier=transaction.earlier.model_copy(update={"owned": ()}),
+            may_stay_open=transaction.terms.keep_open is not None,
+            committed=before.committed[-REMEMBERED:],
+            unsettled=tuple({*before.unsettled, *(report.id for report, _ in fork.notices if is_unsettled(report))}),
+            finishes=transaction.ledger.finishes,
+            since=since,
+            asks=tuple(sorted({*before.asks, *fork.tools})),
+            resumed_by=(*before.resumed_by, *self._resumed_by)[-REMEMBERED:],
         )
         start = {"checkpoint_id": thread.checkpoint_id} if thread.checkpoint_id else {}
         self._config = self._config | {
@@ -107,8 +204,40 @@ class Run:
             "metadata": {**(self._config.get("metadata") or {}), STAMP: stamp.model_dump_json(exclude_defaults=True)},
         }
         transaction.check_open()
+        transaction.remains.tools.update(stamp.asks)
+        if unsettled := {*stamp.unsettled} - {stamp.finishes}:
+            await transaction.remains.add(await transaction.engine.client(), unsettled)
+        if transaction.key is not None and transaction.earlier != SessionState():
+            # Its saga was started before the thread was read.
+            await transaction.remote.pause(Pause(notes={}, seen=transaction.earlier))
         if self._root.name in transaction.ledger.paused:
             transaction.ledger.paused.remove(self._root.name)
+
+    async def _leave_branches(self, thread: Thread, origin: Origin | None, caller: Caller) -> tuple[Fork, str]:
+        """End what the run leaves behind if it forks. Also returns the checkpoint after which other runs overlap."""
+        undoes, fork = self._terms.on_fork == "undo", Fork(self.transaction, origin, None)
+        if thread.checkpoint_id and thread.start is None and undoes:
+            raise CountermandError(f"on_fork='undo' needs a checkpoint of the outermost graph: {thread.checkpoint_id}")
+        newest = thread.start or ""
+        if thread.start and (thread.checkpoint_id or (origin and origin.edits)):
+            found = await branches(thread, caller, start=thread.start)
+            if found.others:
+                fork.undo_for = await self._principal(caller) if undoes else None
+                await fork.leave(found)
+                for report in fork.undone:
+                    caller.send(_report_event(report))
+                return fork, found.newest
+            newest = found.newest
+        # A run that has not reached its end has not looked for overlapping ones.
+        return fork, origin.stamp.since if origin and origin.is_unfinished else newest
+
+    async def _tell_branch(self, thread: Thread, fork: Fork, caller: Caller) -> None:
+        if not (self.input is None or isinstance(self.input, Command)):
+            for report, notice in fork.notices:
+                await thread.tell(report, notice, caller, run_id=None)
+        elif fork.notices and (update := await thread.with_notices(fork.notices, caller)):
+            command = self.input or Command()
+            self.input = command if command.update else replace(command, update={"messages": update})
 
     async def pause(self, _caller: Caller) -> None:
         """Leave the saga to whoever resumes the run."""
@@ -130,19 +259,35 @@ class Run:
             self._note_pause()
         elif pauses and transaction.remote.started and not root.parent:
             transaction.fail(CountermandError("the run was interrupted, and can't be resumed without a checkpointer"))
-        if self.owns and root.cut_short:
-            transaction.ledger.decision.abort_reason = transaction.ledger.decision.abort_reason or root.cut_short
-        if root.cut_short or is_failure(error):
+        # The error of a run that owns its saga is the cause anyway, and after a pivot that run may be resumed.
+        if (root.cut_short or is_failure(error)) and not (self.owns and is_failure(error)):
             transaction.ledger.set_failed(root.parent, root.name, failed=True)
-        if not self.owns:
-            return None
-        finished = await transaction.finish(error if is_failure(error) else None, caller)
+            if self.owns:
+                transaction.ledger.decision.abort_reason = transaction.ledger.decision.abort_reason or root.cut_short
+        if error is None and not pauses and transaction.first is None:
+            await self._before_commit(caller)
+        return await self._finish(error, caller) if self.owns else None
+
+    async def _finish(self, error: BaseException | None, caller: Caller) -> Finished:
+        finished = await self.transaction.finish(error if is_failure(error) else None, caller)
         if finished.report is not None:
             caller.send(_report_event(finished.report))
             if finished.notice and not isinstance(error, Exception | None):
                 # No error tells the application.
                 logger.warning("saga %s: %s", finished.report.id, finished.notice)
         return finished
+
+    async def _before_commit(self, caller: Caller) -> None:
+        """Check the result of a run that has reached its end, and keep it for a repeat of its request."""
+        transaction, ledger, output = self.transaction, self.transaction.ledger, self.watcher.output
+        doomed = transaction.state.failure or transaction.remote.ended or ledger.decision.abort_reason
+        try:
+            if self._terms.check and ledger.effects() and not (doomed or transaction.next_deadline()):
+                await run_check(self._terms.check, output, transaction, caller)
+            if self.owns and transaction.remote.id.startswith(REQUEST):
+                transaction.answer = await caller.call(self._answers.kept, None, output)
+        except Exception as problem:  # noqa: BLE001 - raised after the rollback
+            transaction.fail(problem)
 
     def _note_pause(self) -> None:
         self._paused = True
@@ -155,12 +300,14 @@ class Run:
         if stamp.may_stay_open and not thread.checkpoint_id and takes_while_pending(thread.graph, self.input):
             waits = await awaits_provider(transaction, await thread.state(caller), stamp)
             self.input = Command(update=self.input) if waits else self.input
-        if self.input is None or isinstance(self.input, Command):
-            await self._continue(origin)
+        if self.input is None or (isinstance(self.input, Command) and (transaction.key is None or not self.owns)):
+            stamp = await self._continue(origin)
+            if names_interrupts(self.input):
+                self.input = without_stale_answers(self.input, (await thread.state(caller)).interrupts)
             if origin.edits or thread.checkpoint_id:
                 self.watcher.renumbered = (origin.step, origin.edits + bool(thread.checkpoint_id))
-        elif await self._answers_a_call(thread, caller) and await is_open(transaction, stamp):
-            await self._continue(origin)
+        elif await self._answers_a_call(caller) and await is_open(transaction, stamp):
+            stamp = await self._continue(origin)
             transaction.ledger.abandon_after(stamp.run, origin.step)
         elif stamp.saga == transaction.remote.id:
             if stamp.run in transaction.ledger.paused:
@@ -175,24 +322,25 @@ class Run:
                     caller.send(_report_event(report))
         return stamp
 
-    async def _continue(self, origin: Origin) -> None:
-        transaction = self.transaction
-        self._root.name, self.watcher.continues = origin.stamp.run, True
-        if origin.stamp.saga != transaction.remote.id:
-            await resume(transaction, origin)
+    async def _continue(self, origin: Origin) -> Stamp:
+        transaction, stamp = self.transaction, origin.stamp
+        self._root.name, self.watcher.continues = stamp.run, True
+        if stamp.saga != transaction.remote.id:
+            stamp = await resume(transaction, origin)
         if getattr(self.input, "resume", None) is None:
             drop_unanswered(transaction.ledger)
+        return stamp
 
-    async def _answers_a_call(self, thread: Thread, caller: Caller) -> bool:
+    async def _answers_a_call(self, caller: Caller) -> bool:
         """Whether the input answers an interrupted call in its tool's place, which is a way to deny the call."""
         given: Any = self.input.get("messages") if isinstance(self.input, dict) else None
         try:
             first, *_ = convert_to_messages(given if isinstance(given, list) else [given])
         except (ValueError, NotImplementedError):
             return False
-        if not isinstance(first, ToolMessage):
+        if not (isinstance(first, ToolMessage) and self.thread):
             return False
-        return first.tool_call_id in unanswered_calls((await thread.state(caller)).values.get("messages", ()))
+        return first.tool_call_id in unanswered_calls(await self.thread.messages(caller))
 
 
 def _report_event(report: SagaReport) -> JsonObject:

@@ -1,6 +1,7 @@
 # pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false
 """Connects a run with the saga of its thread's checkpoint: it continues that saga, or settles it and begins another."""
 
+from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
@@ -8,10 +9,12 @@ from datetime import UTC, datetime
 from itertools import takewhile
 from typing import Any, Self, cast
 
+from langchain_core.messages import HumanMessage, RemoveMessage
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
-from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
 from langgraph.constants import END
+from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.pregel import NodeBuilder
 from langgraph.types import StateSnapshot
 
@@ -21,13 +24,22 @@ from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.caller import Caller
 from countermand.application.engine.remote import RemoteSaga
 from countermand.application.langgraph_internals import CHECKPOINTER, Graph
-from countermand.application.notices import closing_messages
+from countermand.application.notices import closing_messages, unanswered_calls
 from countermand.saga.driven.application import Progress
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, SagaReport, SagaState, undid_nothing
-from countermand.saga.model.types import Frozen, Principal
+from countermand.saga.model.reports import (
+    UNFINISHED,
+    Cause,
+    CauseKind,
+    SagaReport,
+    SagaState,
+    can_go_forward,
+    undid_nothing,
+)
+from countermand.saga.model.types import Frozen
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.namespace import retention
+from countermand.saga.recovery.residuals import awaits_decision
 from countermand.saga.recovery.revoke import revoked_among
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.tools.langchain.invocation import error_in
@@ -35,33 +47,60 @@ from countermand.tools.langchain.invocation import error_in
 STAMP = "countermand"
 """The entry of a run's metadata that holds its ``Stamp``. LangGraph copies it into each checkpoint."""
 
+_EDITS = {"update", "fork"}
+
 WRITER = "countermand_rollback"
 """The name of the node that adds a notice to a thread."""
 
-_REMEMBERED = 50
-"""Of how many committed sagas a thread learns that they were revoked."""
+MERGED = "countermand_merged"
+"""The entry of a checkpoint's metadata that names the saga whose messages it has taken over from another branch."""
+
+REMEMBERED = 50
+"""How many committed sagas a thread remembers, to learn that they were revoked; and how many keys of resumed runs."""
 
 
 class Stamp(Frozen):
-    """A checkpoint's saga, which exists only if it had a step; its run; and what the thread's earlier sagas did."""
+    """A checkpoint's saga, which exists only if it had a step; its run; and what the thread's earlier sagas did.
+
+    Attributes:
+        unsettled: The sagas that are still being undone, or wait for a person.
+        finishes: The saga that has stopped after its pivot, if the run takes it to the end.
+        since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with it.
+        asks: The tools that the run's fork could not undo.
+        resumed_by: The digests of the idempotency keys with which the thread was resumed.
+    """
 
     saga: str
     run: str
     earlier: SessionState = SessionState()
     may_stay_open: bool = False
     committed: tuple[str, ...] = ()
-    rolling_back: tuple[str, ...] = ()
+    unsettled: tuple[str, ...] = ()
+    finishes: str = ""
+    since: str = ""
+    asks: tuple[str, ...] = ()
+    resumed_by: tuple[str, ...] = ()
+
+
+def stamp_of(saved: CheckpointTuple) -> Stamp | None:
+    """The stamp of a checkpoint that a run of a wrapped graph has written; None for an update or a fork."""
+    stamp = None if saved.metadata.get("source") in _EDITS else saved.metadata.get(STAMP)
+    return None if stamp is None else Stamp.model_validate_json(stamp)
 
 
 @dataclass(frozen=True)
 class Origin:
-    """The last checkpoint that a run has written, and the number of ``edits`` (updates and forks) since."""
+    """The last checkpoint that a run has written, and the number of ``edits`` (updates and forks) since.
+
+    ``is_unfinished``: a task of that run has failed, or was interrupted.
+    """
 
     stamp: Stamp
     step: int
     edits: int
     written: datetime
     run_id: object
+    is_unfinished: bool
 
 
 @dataclass
@@ -71,11 +110,13 @@ class Thread:
     Attributes:
         graph: The graph, with the checkpointer of the run.
         checkpoint_id: The checkpoint that the run names, if it does not start from the newest.
+        start: The checkpoint at which ``origin`` has begun to look; None if there is none.
     """
 
     graph: Graph
     id: str
     checkpoint_id: str | None
+    start: str | None = None
 
     @classmethod
     def of(cls, graph: Graph, config: RunnableConfig) -> Self | None:
@@ -97,16 +138,21 @@ class Thread:
         checkpoint = {"checkpoint_id": self.checkpoint_id} if self.checkpoint_id else {}
         return {"configurable": {"thread_id": self.id, "checkpoint_ns": "", **checkpoint}}
 
+    @property
+    def saver(self) -> "BaseCheckpointSaver[Any]":
+        """Its checkpointer."""
+        return cast("BaseCheckpointSaver[Any]", self.graph.checkpointer)
+
     async def origin(self, caller: Caller) -> Origin | None:
         """Where a run starts from; None for a new thread, or one that has not run in a wrapped graph."""
-        saver, edits, at = cast("BaseCheckpointSaver[Any]", self.graph.checkpointer), 0, self.config
-        while at and (saved := await caller.call(saver.get_tuple, saver.aget_tuple, at)):
-            metadata = saved.metadata
-            if metadata.get("source") not in {"update", "fork"}:
-                if (stamp := metadata.get(STAMP)) is None:
-                    break
+        edits, at = 0, self.config
+        while at and (saved := await caller.call(self.saver.get_tuple, self.saver.aget_tuple, at)):
+            metadata, self.start = saved.metadata, self.start if edits else saved.checkpoint["id"]
+            if stamp := stamp_of(saved):
                 written, run_id = datetime.fromisoformat(saved.checkpoint["ts"]), metadata.get("run_id")
-                return Origin(Stamp.model_validate_json(stamp), metadata.get("step", -1), edits, written, run_id)
+                return Origin(stamp, metadata.get("step", -1), edits, written, run_id, bool(saved.pending_writes))
+            if metadata.get("source") not in _EDITS:
+                break
             edits, at = edits + 1, saved.parent_config
         return None
 
@@ -115,32 +161,54 @@ class Thread:
         return await caller.call(self.graph.get_state, self.graph.aget_state, self.config)
 
     async def tell(self, report: SagaReport, notice: str, caller: Caller, *, run_id: object) -> bool:
-        """Append a notice to the state's ``messages``, if it has any. Returns False if it has this notice already.
-
-        Args:
-            report: The saga that was rolled back.
-            notice: The text.
-            caller: Uses the checkpointer.
-            run_id: The server's id of the run that the notice is about. The server deletes a run's checkpoints by it,
-                and LangGraph drops the input of a run whose id is on the last checkpoint.
-        """
+        """Append a notice to the state's ``messages``, if it has any. Returns False if it has this notice already."""
         if "messages" not in self.graph.channels:
             return True
-        messages: list[object] = [*(await self.state(caller)).values.get("messages", ())]
-        if not (added := closing_messages(messages, report, notice)):
-            return False
-        kept = messages if isinstance(self.graph.channels["messages"], LastValue) else []
+        if added := closing_messages(await self.messages(caller), report, notice):
+            await self.append(added, caller, {"run_id": run_id or report.id})
+        return bool(added)
+
+    async def messages(self, caller: Caller) -> list[Any]:
+        """The ``messages`` of its state."""
+        return [*(await self.state(caller)).values.get("messages", ())]
+
+    async def append(self, added: Sequence[object], caller: Caller, metadata: dict[str, object]) -> None:
+        """Append to the state's ``messages``, and drop the tasks that would run next.
+
+        Args:
+            added: The messages.
+            caller: Uses the checkpointer.
+            metadata: Has the server's ``run_id`` of the run that the messages are about. The server deletes a run's
+                checkpoints by it, and LangGraph drops the input of a run whose id is on the last checkpoint.
+        """
+        kept = await self.messages(caller) if isinstance(self.graph.channels["messages"], LastValue) else []
         # An update as one of the graph's own nodes would run that node's conditional edges.
         graph = copy(self.graph)
         graph.nodes = {**graph.nodes, WRITER: NodeBuilder().subscribe_only("messages").write_to("messages").build()}
-        at, of_run = self.config, {"run_id": run_id or report.id}
+        at = self.config
         # As END, an update keeps the writes of finished tasks, and drops the tasks that would run next.
         for values, node in ((None, END), ([*kept, *added], WRITER), (None, END)):
             # A copy, since LangGraph 1.2.0 writes into the metadata that it is given.
-            config: RunnableConfig = {"configurable": at.get("configurable", {}) | of_run, "metadata": {**of_run}}
+            config: RunnableConfig = {"configurable": at.get("configurable", {}) | metadata, "metadata": {**metadata}}
             at = await caller.call(graph.update_state, graph.aupdate_state, config, values, node)
         self.checkpoint_id = self.checkpoint_id and at.get("configurable", {})["checkpoint_id"]
-        return True
+
+    async def with_notices(self, notices: Sequence[tuple[SagaReport, str]], caller: Caller) -> list[object]:
+        """An update of ``messages`` for a run that continues, with notices before the turn that it is in."""
+        if (channel := self.graph.channels.get("messages")) is None:
+            return []
+        messages = await self.messages(caller)
+        ids = {getattr(message, "id", None) for message in messages}
+        added = [new for notice in notices for new in closing_messages([], *notice) if new.id not in ids]
+        turn = max((at for at, message in enumerate(messages) if isinstance(message, HumanMessage)), default=0)
+        wanted = [*messages[:turn], *added, *messages[turn:]]
+        for update in ([RemoveMessage(REMOVE_ALL_MESSAGES), *wanted], wanted) if added else ():
+            # Only the state's own reducer knows how its messages are replaced.
+            trial = channel.from_checkpoint(copy(messages))
+            with suppress(ValueError, TypeError):
+                if trial.update([update]) and trial.get() == wanted:
+                    return update
+        return [] if unanswered_calls(messages) else [*added]
 
 
 async def awaits_provider(transaction: Transaction, state: StateSnapshot, stamp: Stamp) -> bool:
@@ -157,7 +225,7 @@ async def is_open(transaction: Transaction, stamp: Stamp) -> bool:
     """Whether a transaction could continue the saga of a checkpoint."""
     if stamp.saga == transaction.remote.id or transaction.remote.started:
         return stamp.run in transaction.ledger.paused
-    progress = await transaction.saga(stamp.saga).resume()
+    progress = await transaction.saga(stamp.saga).progress()
     return progress is not None and progress.ended is None
 
 
@@ -165,19 +233,27 @@ async def settle(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaRepor
     """Before new input: the rollbacks and revocations that the thread has to learn of, and which may follow."""
     last, client = await _continue_or_end(transaction, stamp), await transaction.engine.client()
     undone = [last] if last and last.state is not SagaState.COMMITTED else []
-    committed = [*stamp.committed, *([last.id] if last and not undone else [])][-_REMEMBERED:]
-    rolling_back: list[str] = []
-    for saga_id in [*stamp.rolling_back, *(report.id for report in undone if report.state in UNFINISHED)]:
+    committed, unsettled = [*stamp.committed, *([last.id] if last and not undone else [])], list[str]()
+    for saga_id in dict.fromkeys([*stamp.unsettled, *(report.id for report in undone if is_unsettled(report))]):
         with suppress(SagaNotFound):
-            if (saga := await read_saga(client, saga_id)).state in UNFINISHED:
-                rolling_back.append(saga_id)
-            else:
-                undone.append(saga.as_report())
-    if committed:
+            report = (await read_saga(client, saga_id)).as_report()
+            undone = [earlier for earlier in undone if earlier.id != saga_id or report.state in UNFINISHED]
+            if report.state is SagaState.COMMITTED:
+                committed.append(saga_id)
+            elif report.state not in UNFINISHED:
+                undone.append(report)
+            if report.state in UNFINISHED or await awaits_decision(client, saga_id):
+                unsettled.append(saga_id)
+    if committed := committed[-REMEMBERED:]:
         undone += await revoked_among(client, committed)
     kept = tuple(saga_id for saga_id in committed if all(report.id != saga_id for report in undone))
     news = [report for report in undone if not undid_nothing(report)]
-    return news, stamp.model_copy(update={"committed": kept, "rolling_back": tuple(rolling_back)})
+    return news, stamp.model_copy(update={"committed": kept, "unsettled": tuple(unsettled), "asks": ()})
+
+
+def is_unsettled(report: SagaReport) -> bool:
+    """Whether a saga is still being undone, or needs a person."""
+    return report.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
 
 
 async def _continue_or_end(transaction: Transaction, stamp: Stamp) -> SagaReport | None:
@@ -195,8 +271,11 @@ async def _continue_or_end(transaction: Transaction, stamp: Stamp) -> SagaReport
     return ended.report if ended else None
 
 
-async def resume(transaction: Transaction, origin: Origin) -> None:
+async def resume(transaction: Transaction, origin: Origin) -> Stamp:
     """Make the checkpoint's saga the transaction's. If that was rolled back, so is the transaction.
+
+    Returns:
+        What the thread knows after that.
 
     Raises:
         CountermandError: The transaction already has another saga, or the checkpoint is too old to tell.
@@ -205,47 +284,61 @@ async def resume(transaction: Transaction, origin: Origin) -> None:
         raise CountermandError(
             "a run that is resumed continues its own saga: resume it before the block's first effect"
         )
-    remote = transaction.saga(origin.stamp.saga)
+    stamp, client = origin.stamp, await transaction.engine.client()
+    remote = transaction.saga(stamp.saga)
     progress = await remote.resume()
-    transaction.earlier = transaction.earlier.merged(origin.stamp.earlier)
+    if progress is None and stamp.finishes:
+        # The last try to finish it had no step.
+        progress = await (remote := transaction.saga(stamp.finishes)).resume()
+    transaction.earlier = transaction.earlier.merged(stamp.earlier)
     if progress is None:
-        if datetime.now(UTC) - origin.written > await retention(await transaction.engine.client()):
+        if datetime.now(UTC) - origin.written > await retention(client):
             raise CountermandError(
                 "the checkpoint is older than Temporal's histories, so its effects may have been undone: send new input"
             )
-        transaction.remote = transaction.saga(remote.id)
-    elif progress.ended is None:
+        transaction.remote = transaction.saga(stamp.saga)
+        return stamp
+    if (ended := progress.ended) is None:
         await _adopt(transaction, remote, progress)
-    elif progress.ended.report.state is SagaState.COMMITTED:
-        transaction.earlier = transaction.earlier.merged(progress.ended.session)
+        return stamp
+    if ended.report.state is SagaState.NEEDS_ATTENTION:
+        # An operator may have decided since.
+        ended = ended.model_copy(update={"report": (await read_saga(client, remote.id)).as_report()})
+    if ended.report.state is SagaState.COMMITTED:
+        transaction.earlier = transaction.earlier.merged(ended.session)
         transaction.ledger.load(progress, committed_in=remote.id)
-    elif not (undid_nothing(progress.ended.report) or _precedes_calls(origin, progress)):
-        transaction.remote, remote.ended = remote, progress.ended
+        return stamp.model_copy(update={"committed": tuple(dict.fromkeys((*stamp.committed, remote.id)))})
+    if can_go_forward(ended.report) and _has_made_all(progress):
+        transaction.earlier = transaction.earlier.merged(ended.session)
+        transaction.ledger.load(progress, finishes=remote.id)
+        transaction.continue_for(progress.principal)
+        return stamp.model_copy(update={"unsettled": tuple(dict.fromkeys((*stamp.unsettled, remote.id)))})
+    if not (undid_nothing(ended.report) or _precedes_calls(origin, progress)):
+        transaction.remote, remote.ended = remote, ended
+    return stamp
+
+
+def _has_made_all(progress: Progress) -> bool:
+    """Whether each call that a run takes for done has had its effect. A queued call may have failed in the commit."""
+    ledger = Ledger.of(progress)
+    return not ledger.finishes and all(e.identity in progress.done or e.committed_in for e in ledger.effects())
 
 
 async def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progress) -> None:
-    remote.start, remote.started = remote.start.model_copy(update={"principal": progress.principal}), True
-    transaction.remote = remote
+    transaction.remote, remote.started = remote, True
     transaction.ledger.load(progress)
     if not transaction.is_finished:  # Otherwise the run was cancelled meanwhile, and the lease runs out.
         await remote.hold()
-    if isinstance(transaction.terms.principal, Principal):
-        # The run may commit without another call.
-        try:
-            transaction.check_principal(transaction.terms.principal)
-        except CountermandError as error:
-            transaction.fail(error)
+    transaction.continue_for(progress.principal)
 
 
 def _precedes_calls(origin: Origin, progress: Progress) -> bool:
     """Whether a run can start over from a checkpoint: it knows nothing of a saga of which nothing remains."""
-    ledger = Ledger()
-    ledger.load(progress)
     # A checkpoint also holds the results of the next superstep's finished tasks.
     later = (
         entry.position
         and entry.position[0].graph == origin.stamp.run
         and entry.position[0].step > origin.step + 1 + origin.edits
-        for entry in ledger.entries
+        for entry in Ledger.of(progress).entries
     )
     return progress.ended is not None and progress.ended.report.state is SagaState.COMPENSATED and all(later)

@@ -13,24 +13,28 @@ from typing import Any, Literal, TypeVar, cast
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
-from langgraph.types import GraphOutput
+from langgraph.types import GraphOutput, Interrupt
 
 from countermand.application.calls.scope import CallScope, task_ids
 from countermand.application.calls.transaction import Finished, Terms, Transaction
 from countermand.application.engine.caller import AsyncCaller, SyncCaller
+from countermand.application.graphs.answers import Answers
 from countermand.application.graphs.node_cache import CacheWithoutSteps
-from countermand.application.graphs.run import Run
+from countermand.application.graphs.run import Run, Start
 from countermand.application.graphs.tasks import MAY_CONTINUE
 from countermand.application.graphs.threads import WRITER
 from countermand.application.langgraph_internals import CACHE, Graph, check_supported, with_inherited
 from countermand.application.notices import closing_messages
 from countermand.saga.model.errors import SagaRolledBack
-from countermand.saga.model.reports import SagaReport, undid_nothing
+from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
 from countermand.saga.model.types import JsonObject
 from countermand.tools.langchain.saga_tool import SCOPE, Scope, current_scope
 
 GraphT = TypeVar("GraphT", bound=Graph)
 OnRollback = Literal["raise", "return"]
+
+_REPEAT = "countermand_repeat"
+"""The name of the node from which a stream has the result of a repeated request."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +65,9 @@ def wrap(graph: GraphT, wrapping: Wrapping) -> GraphT:
         raise ValueError(f"on_rollback='return' needs 'messages' in the output of {graph.name!r}, for the notice")
     check_supported()
     # On the class, the wrapping survives LangGraph's copies of the graph.
-    subclass = type(type(graph).__name__, (_Wrapped, type(graph)), {"_wrapping": wrapping})
+    subclass = type(
+        type(graph).__name__, (_Wrapped, type(graph)), {"_wrapping": wrapping, "countermand_answers": Answers(graph)}
+    )
     wrapped: Any = object.__new__(subclass)
     vars(wrapped).update(vars(graph))
     return wrapped
@@ -76,6 +82,7 @@ class _Wrapped:
     """Precedes a graph's own class. ``invoke`` is overridden only to attach the report, and lends ``stream`` a list."""
 
     _wrapping: Wrapping
+    countermand_answers: Answers
 
     def invoke(self, input: object, config: RunnableConfig | None = None, **options: object) -> object:  # noqa: A002 - LangGraph's name
         ended: list[Finished] = []
@@ -121,10 +128,12 @@ class _Stream:
             return
         submit, error = run.transaction.engine.submit, None
         try:
-            if run.thread is not None:
-                yield from self._shown(joining := SyncCaller(submit, run.join_thread))
-                joining.outcome.result()
-            with closing(original(run.input, self._with_scope(run.config, run.scope), **self._options)) as chunks:
+            if run.thread is not None or run.key is not None:
+                yield from self._shown(beginning := SyncCaller(submit, run.begin))
+                beginning.outcome.result()
+            config = self._with_scope(run.config, run.scope)
+            source = self._repeated(*run.repeated) if run.repeated else original(run.input, config, **self._options)
+            with closing(source) as chunks:
                 for chunk in chunks:
                     if run.must_pause:
                         SyncCaller(submit, run.pause).wait()
@@ -148,13 +157,14 @@ class _Stream:
             return
         submit, error = run.transaction.engine.submit, None
         try:
-            if run.thread is not None:
-                async with aclosing(self._ashown(joining := AsyncCaller(submit, run.join_thread))) as chunks:
+            if run.thread is not None or run.key is not None:
+                async with aclosing(self._ashown(beginning := AsyncCaller(submit, run.begin))) as chunks:
                     async for chunk in chunks:
                         yield chunk
-                joining.outcome.result()
+                beginning.outcome.result()
             config = self._with_scope(run.config, run.scope)
-            async with aclosing(original(run.input, config, **self._options)) as chunks:
+            source = self._arepeated(*run.repeated) if run.repeated else original(run.input, config, **self._options)
+            async with aclosing(source) as chunks:
                 async for chunk in chunks:
                     if run.must_pause:
                         await AsyncCaller(submit, run.pause).wait()
@@ -177,13 +187,31 @@ class _Stream:
         outer, terms = self._opened_in or _open(current_scope(self._config)), self._wrapping.terms
         self._config = with_inherited(self._graph, self._config)
         if task_ids(self._config):
+            if outer is not None and terms.check:
+                outer.transaction.fail(error := ValueError("check= is for the outermost graph, whose end commits"))
+                raise error
             if outer is not None:
                 self._config = self._with_scope(self._config, outer.nested(terms))
             return None
         owns, outer = outer is None, outer or CallScope(self._wrapping.begin(terms), terms)
         if owns and "custom" in self._modes:
             outer.transaction.shown_undos = set()
-        return Run(outer, terms, self._graph, self._input, self._config, owns=owns)
+        start = Start(self._graph, self._input, self._config, self._options.get("context"))
+        return Run(outer, terms, start, cast("_Wrapped", self._graph).countermand_answers, owns=owns)
+
+    def _repeated(self, result: Any, interrupts: tuple[Interrupt, ...]) -> Generator[object]:  # noqa: ANN401
+        """The chunks that give a repeated request the result of the first."""
+        keys = self._options.get("output_keys") or self._graph.stream_channels_asis
+        if isinstance(result, dict) and not isinstance(self._graph.output_channels, str):
+            if result.get("messages"):
+                yield from self._formatted("messages", (result["messages"][-1], {"langgraph_node": _REPEAT}))
+            result = result.get(keys) if isinstance(keys, str) else {key: result[key] for key in keys if key in result}
+        yield from self._formatted("updates", {"__interrupt__": interrupts} if interrupts else {_REPEAT: result})
+        yield from self._formatted("values", result, interrupts)
+
+    async def _arepeated(self, result: object, interrupts: tuple[Interrupt, ...]) -> AsyncGenerator[object]:
+        for chunk in self._repeated(result, interrupts):
+            yield chunk
 
     def _with_scope(self, config: RunnableConfig, scope: CallScope) -> RunnableConfig:
         settings = config.get("configurable") or {}
@@ -200,9 +228,10 @@ class _Stream:
             if failure := error or (finished and finished.failure):
                 raise failure
             return
-        report = finished.report
-        if error is not None and not isinstance(error, SagaRolledBack):
-            raise finished.note_on(error)
+        report, own_error = finished.report, None if isinstance(error, SagaRolledBack) else error
+        # A caller may try again after its own error, so that error must not hide an effect that remains.
+        if own_error is not None and report.state is SagaState.COMPENSATED:
+            raise finished.note_on(own_error)
         if error is None and undid_nothing(report):
             return
         state: Any = self._values if run.watcher.output is None else run.watcher.output
@@ -210,10 +239,10 @@ class _Stream:
         if isinstance(state, dict) and isinstance(messages := state.get("messages"), list):
             added = closing_messages(messages, report, finished.notice)
             state = {**state, "messages": [*messages, *added]}
-        if self._wrapping.on_rollback == "raise" or (state is not None and not added):
+        if own_error or self._wrapping.on_rollback == "raise" or (state is not None and not added):
             rolled_back = SagaRolledBack(report)
             rolled_back.state = state
-            raise finished.note_on(rolled_back) from finished.failure
+            raise finished.note_on(rolled_back) from own_error or finished.failure
         added = added or closing_messages([], report, finished.notice)
         yield from self._formatted("messages", (added[-1], {"langgraph_node": WRITER}))
         yield from self._formatted("updates", {WRITER: {"messages": added}})
@@ -230,12 +259,14 @@ class _Stream:
                 for chunk in self._formatted("custom", event):
                     yield chunk
 
-    def _formatted(self, mode: str, data: JsonObject | object) -> list[object]:
+    def _formatted(self, mode: str, data: JsonObject | object, interrupts: tuple[Interrupt, ...] = ()) -> list[object]:
         """A chunk of the outermost graph as LangGraph would write it; none unless the reader has asked for its mode."""
         if mode not in self._modes:
             return []
         if self._options.get("version") == "v2":
-            return [{"type": mode, "ns": (), "data": data, **({"interrupts": ()} if mode == "values" else {})}]
+            return [{"type": mode, "ns": (), "data": data, **({"interrupts": interrupts} if mode == "values" else {})}]
+        if interrupts and isinstance(data, dict):
+            data = {**data, "__interrupt__": interrupts}
         labels = (*([()] if self._options.get("subgraphs") else []), *([mode] if self._names_modes else []))
         return [(*labels, data) if labels else data]
 

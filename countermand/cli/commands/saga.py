@@ -144,6 +144,9 @@ async def resolve(
     retry: Annotated[bool, Parameter(help="Retry the undo.")] = False,
     done_by_hand: Annotated[bool, Parameter(help="Record that you undid it manually.")] = False,
     give_up: Annotated[bool, Parameter(help="Keep the effect; requires --reason.")] = False,
+    accept: Annotated[
+        bool, Parameter(help="Keep all effects, and count the saga as committed; requires --reason.")
+    ] = False,
     by: By = None,
     reason: Annotated[str, Parameter(help="Why.")] = "",
     json_output: Json = False,
@@ -152,13 +155,10 @@ async def resolve(
 
     Example: countermand saga resolve chat-1a2b3c4d/t2 7 --retry
     """
-    chosen = [
-        choice
-        for choice, wanted in ((Choice.RETRY, retry), (Choice.DONE_BY_HAND, done_by_hand), (Choice.GIVE_UP, give_up))
-        if wanted
-    ]
+    flags = {Choice.RETRY: retry, Choice.DONE_BY_HAND: done_by_hand, Choice.GIVE_UP: give_up, Choice.ACCEPT: accept}
+    chosen = [choice for choice, wanted in flags.items() if wanted]
     if len(chosen) != 1:
-        raise CommandError("choose exactly one of --retry, --done-by-hand and --give-up", USAGE)
+        raise CommandError("choose exactly one of --retry, --done-by-hand, --give-up and --accept", USAGE)
     decision = Decision(step_no=step, choice=chosen[0], by=by or getpass.getuser(), reason=reason)
     serve_local_undos()
     async with temporal_client() as client:

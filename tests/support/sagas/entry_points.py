@@ -38,7 +38,7 @@ from countermand.runtime.approver import load_approver
 from countermand.saga.driven.application import CallDetails
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.described import describe
-from countermand.saga.driven.messages import CallRequest, OpenTransaction
+from countermand.saga.driven.messages import CallRequest, EndRequest, OpenTransaction
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.waiting import until
@@ -136,7 +136,7 @@ class EntryPoints:
         driven = DrivenTransaction(self.client, job.id, start, task_queue=self.queue)
         for group in job.groups:
             await asyncio.gather(*(self._drive(driven, tool, args) for tool, args in group))
-        await driven.end(commit=True)
+        await driven.end(EndRequest(commit=True))
 
     def request(self, tool: AnyTool, args: JsonObject) -> CallRequest:
         """A new call, as a graph's process sends it."""

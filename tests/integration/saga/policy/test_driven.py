@@ -9,7 +9,7 @@ import pytest
 
 from countermand import Policy, Principal, SagaState
 from countermand.saga.driven.client import DrivenTransaction
-from countermand.saga.driven.messages import OpenTransaction
+from countermand.saga.driven.messages import EndRequest, OpenTransaction
 from countermand.testing.waiting import until
 from tests.support.providers.bank import UNANSWERED, booked, debit, wire
 from tests.support.sagas.entry_points import EntryPoints
@@ -33,7 +33,7 @@ async def test_a_repeated_request_has_one_effect_and_an_ended_transaction_never_
 ) -> None:
     request = entry_points.request(debit, {"account": account, "amount": 1})
     first, again = [await opened().call(request) for _ in range(2)]
-    await opened().end(commit=True)
+    await opened().end(EndRequest(commit=True))
 
     late = await opened().call(entry_points.request(debit, {"account": account, "amount": 2}))
 
@@ -51,14 +51,14 @@ async def test_a_transaction_is_rolled_back_when_its_lease_runs_out(
     await entry_points.client.get_workflow_handle(account).result()
 
     assert reply.result is not None
-    assert ((await driven.end(commit=True)).report.state, booked[account]) == (SagaState.COMPENSATED, {})
+    assert ((await driven.end(EndRequest(commit=True))).report.state, booked[account]) == (SagaState.COMPENSATED, {})
 
 
 async def test_a_user_cannot_approve_under_four_eyes(opened: Open, entry_points: EntryPoints, account: str) -> None:
     driven = opened(policy=Policy(four_eyes=True), principal=Principal(user="ada"))
 
     reply = await driven.call(entry_points.request(wire, {"account": account}).model_copy(update={"approved": True}))
-    await driven.end(commit=True)
+    await driven.end(EndRequest(commit=True))
 
     assert reply.approval is not None
     assert booked[account] == {}
@@ -83,5 +83,5 @@ async def test_a_cancelled_call_is_undone_and_the_transaction_stays_open(
         await call
     await until(undone)
 
-    assert (await driven.end(commit=True)).report.state is SagaState.COMMITTED
+    assert (await driven.end(EndRequest(commit=True))).report.state is SagaState.COMMITTED
     assert [*booked[account].values()] == [1]

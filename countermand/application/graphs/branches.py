@@ -1,0 +1,281 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""A thread's checkpoints form a tree, and the world has only one state. This module keeps a branch true to the world.
+
+A thread forks when a run starts from an older checkpoint, as after an edited message or a regenerated answer. It also
+branches when two runs overlap: each writes its own line of checkpoints, and the one that writes last is the thread.
+"""
+
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from itertools import dropwhile
+from typing import Any, Literal
+
+from langchain_core.messages import BaseMessage, HumanMessage, ToolMessage
+from langgraph.checkpoint.base import CheckpointTuple
+from temporalio.client import Client
+
+from countermand.application.calls.ledger import Ledger
+from countermand.application.calls.transaction import Finished, Transaction
+from countermand.application.engine.caller import Caller
+from countermand.application.graphs.threads import MERGED, Origin, Thread, stamp_of
+from countermand.application.notices import closing_messages, describe_call, notice_of, unanswered_calls
+from countermand.saga.history.ledgers import all_steps
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.reports import (
+    Cause,
+    CauseKind,
+    Compensation,
+    SagaReport,
+    SagaState,
+    can_go_forward,
+    undid_nothing,
+)
+from countermand.saga.model.serving import tools_of
+from countermand.saga.model.types import Effect, Outcome, Principal
+from countermand.saga.policy.session import SessionState
+from countermand.saga.recovery.described_tools import tools_for
+from countermand.saga.recovery.revoke import revocable, revoke
+from countermand.saga.recovery.sagas import SagaDetail, SagaNotFound, read_saga
+
+_FIRST_PAGE, _LARGEST_PAGE = 8, 128
+"""Of checkpoints. Each is read with its whole state."""
+
+_Lost = Literal["none", "some", "all"]
+"""How many of a saga's effects a branch does not know."""
+
+_FORKED = "the conversation went back to an earlier point"
+
+
+@dataclass
+class Branches:
+    """The sagas of a thread, as seen from one of its checkpoints.
+
+    Attributes:
+        newest: The id of the thread's newest checkpoint.
+        own: For each saga on the way to that checkpoint, up to when the branch knows of its calls.
+        others: For each saga with checkpoints on other branches, the last of these; the newest saga first.
+    """
+
+    newest: str = ""
+    own: dict[str, datetime] = field(default_factory=dict[str, datetime])
+    others: dict[str, str] = field(default_factory=dict[str, str])
+
+
+async def branches(thread: Thread, caller: Caller, *, start: str | None, since: str | None = None) -> Branches:
+    """Read a thread backwards, as seen from ``start``, or else from its newest checkpoint.
+
+    With ``since``, reading stops at that checkpoint. Without, it stops at once if the last run is on this branch.
+    """
+    found, merged, ancestor, known_until = Branches(), set[object](), start, None
+    async with aclosing(_newest_first(thread, caller)) as checkpoints:
+        async for saved in checkpoints:
+            id_, stamp = saved.checkpoint["id"], stamp_of(saved)
+            found.newest, ancestor = found.newest or id_, ancestor if found.newest or start else id_
+            if since is not None and id_ <= since:
+                break
+            if id_ != ancestor:
+                known_until = None
+                if stamp:
+                    found.others.setdefault(stamp.saga, id_)
+                continue
+            ancestor = (saved.parent_config or {}).get("configurable", {}).get("checkpoint_id")
+            merged.add(saved.metadata.get(MERGED))
+            # An update of the newest checkpoint takes over the results of the tasks that have finished since.
+            known_until = known_until or datetime.fromisoformat(saved.checkpoint["ts"])
+            if stamp:
+                if since is None and not found.others:
+                    break
+                found.own.setdefault(stamp.saga, known_until)
+                known_until = None
+    found.others = {saga_id: last for saga_id, last in found.others.items() if saga_id not in merged}
+    return found
+
+
+async def _newest_first(thread: Thread, caller: Caller) -> AsyncGenerator[CheckpointTuple]:
+    saver, whole = thread.saver, replace(thread, checkpoint_id=None).config
+
+    def page(**options: Any) -> list[CheckpointTuple]:  # noqa: ANN401 - those of ``list``
+        return [*saver.list(whole, **options)]
+
+    async def apage(**options: Any) -> list[CheckpointTuple]:  # noqa: ANN401
+        return [saved async for saved in saver.alist(whole, **options)]
+
+    before, limit = None, _FIRST_PAGE
+    while True:
+        checkpoints = await caller.call(page, apage, before=before, limit=limit)
+        for saved in checkpoints:
+            yield saved
+        if len(checkpoints) < limit:
+            return
+        before, limit = checkpoints[-1].config, min(2 * limit, _LARGEST_PAGE)
+
+
+@dataclass
+class Fork:
+    """Ends the sagas that a run leaves behind on other branches.
+
+    Attributes:
+        origin: Where the run starts from.
+        undo_for: With ``on_fork="undo"``, the run's principal, whose committed sagas are revoked.
+        starts_over: Whether the origin's own saga is undone, all of whose calls came after the origin.
+        undone: The sagas that it has rolled back or revoked.
+        notices: What remains, for the new branch; the oldest first.
+        tools: The tools of the irreversible calls among those.
+    """
+
+    transaction: Transaction
+    origin: Origin | None
+    undo_for: Principal | None
+    starts_over: bool = False
+    undone: list[SagaReport] = field(default_factory=list[SagaReport])
+    notices: list[tuple[SagaReport, str]] = field(default_factory=list[tuple[SagaReport, str]])
+    tools: set[str] = field(default_factory=set[str])
+
+    async def leave(self, found: Branches) -> None:
+        """Roll back what is open, and revoke or name what has committed, the newest first.
+
+        Raises:
+            CountermandError: Something can't be revoked as asked. Then nothing is.
+        """
+        client = await self.transaction.engine.client()
+        left: list[tuple[SagaDetail, _Lost]] = []
+        for saga_id in (saga_id for saga_id in found.others if saga_id != self.transaction.remote.id):
+            with suppress(SagaNotFound):  # Its run had no step.
+                saga = await read_saga(client, saga_id)
+                left.append((saga, await self._lost(saga_id, found.own[saga_id]) if saga_id in found.own else "all"))
+        left = [(saga, lost) for saga, lost in left if lost != "none"]
+        for saga, lost in left:
+            if self.undo_for is not None and saga.state is SagaState.COMMITTED:
+                await self._check_revocable(saga, lost)
+        for saga, lost in left:
+            report = await self._undo(saga.as_report(), lost)
+            if report.state is not saga.state:
+                self.undone.append(report)
+            if (
+                report.state not in {SagaState.OPEN, SagaState.COMMITTED}
+                and lost == "all"
+                and self._is_origins(saga.id)
+            ):
+                self.starts_over = True
+            if report.state not in {SagaState.OPEN, SagaState.COMPENSATED}:
+                await self._name(report)
+
+    def _is_origins(self, saga_id: str) -> bool:
+        return self.origin is not None and saga_id == self.origin.stamp.saga
+
+    async def _lost(self, saga_id: str, known_until: datetime) -> _Lost:
+        if (progress := await self.transaction.saga(saga_id).progress()) is None:
+            # Only its history could tell.
+            return "some"
+        effects = [entry for entry in Ledger.of(progress).effects() if not entry.committed_in]
+        later = [entry for entry in effects if entry.made > known_until]
+        return "none" if not later else "all" if later == effects else "some"
+
+    async def _check_revocable(self, saga: SagaDetail, lost: _Lost) -> None:
+        if lost == "some" and self._is_origins(saga.id):
+            raise CountermandError(
+                f"the checkpoint may be between the calls of saga {saga.id}, which can only be undone as a whole: "
+                "start from before its run, or from after its last call"
+            )
+        for step in saga.steps:
+            if step.call.principal != self.undo_for:
+                raise CountermandError(f"the fork would undo saga {saga.id}, which belongs to another principal")
+            # A worker without the tool would never respond.
+            tools_of(await self.transaction.engine.client()).named(step.tool)
+
+    async def _undo(self, report: SagaReport, lost: _Lost) -> SagaReport:
+        client, undo_for = await self.transaction.engine.client(), self.undo_for
+        if report.state is SagaState.OPEN and not self._continues(report.id, lost):
+            ended = await self.transaction.saga(report.id).end(Cause(kind=CauseKind.NOT_COMMITTED, message=_FORKED))
+            report = ended.report if ended else report
+        if report.state is SagaState.COMMITTED and undo_for and lost == "all" and await revocable(client, report.id):
+            actor = f"customer:{undo_for.user or 'anonymous'}"
+            return await revoke(client, report.id, by="fork", actor=actor, reason=_FORKED)
+        return report
+
+    def _continues(self, saga_id: str, lost: _Lost) -> bool:
+        """Whether an open saga is left to the run: that makes the forgotten calls again, or is rolled back."""
+        spans_runs = self.origin is not None and self.origin.stamp.may_stay_open
+        return self._is_origins(saga_id) and not (spans_runs or (lost == "all" and self.undo_for))
+
+    async def _name(self, report: SagaReport) -> None:
+        engine = self.transaction.engine
+        remaining = await _in_effect(await engine.client(), report.id)
+        self.tools.update(step.tool for step, effect in remaining if effect is Effect.IRREVERSIBLE)
+        if report.state is not SagaState.COMMITTED:
+            self.notices.insert(0, (report, await notice_of(engine, report, earlier=True)))
+        elif remaining:
+            self.notices.insert(0, (report, _still_in_effect(remaining)))
+            await self._count_spending(report.id)
+
+    async def _count_spending(self, saga_id: str) -> None:
+        """An edit must not reset the limits of a session."""
+        if (progress := await self.transaction.saga(saga_id).progress()) and progress.ended:
+            self.transaction.earlier = self.transaction.earlier.merged(SessionState(spent=progress.ended.session.spent))
+
+
+@dataclass(frozen=True)
+class ThreadOfRun:
+    """The thread of a run, at that run's end.
+
+    Attributes:
+        since: The thread's newest checkpoint before the run began.
+        run_id: As in ``Thread.append``.
+    """
+
+    transaction: Transaction
+    thread: Thread
+    since: str
+    run_id: object
+
+    async def learn(self, finished: Finished, caller: Caller) -> None:
+        """Add the notice of a rollback, and the messages of overlapping runs that have committed."""
+        report = finished.report
+        # A notice would drop the tasks with which the run can be resumed, and the messages are true without it.
+        resumable = report is not None and finished.failure is not None and can_go_forward(report)
+        if report is not None and finished.notice and not (undid_nothing(report) or resumable):
+            await self.thread.tell(report, finished.notice, caller, run_id=self.run_id)
+        found = await branches(self.thread, caller, start=None, since=self.since)
+        for saga_id, last in reversed(found.others.items()):
+            with suppress(SagaNotFound):
+                saga = await read_saga(await self.transaction.engine.client(), saga_id)
+                if saga.state is SagaState.COMMITTED:
+                    await self._merge(saga, replace(self.thread, checkpoint_id=last), caller)
+
+    async def _merge(self, saga: SagaDetail, branch: Thread, caller: Caller) -> None:
+        head, origin = await self.thread.state(caller), await self.thread.origin(caller)
+        if head.next and origin and origin.stamp.saga != self.transaction.remote.id:
+            # That run is not over, and does this at its own end.
+            return
+        known: list[Any] = head.values.get("messages", [])
+        ids = {getattr(message, "id", None) for message in known} - {None}
+        theirs: list[Any] = (await branch.state(caller)).values.get("messages", [])
+        missing = [each for each in theirs if getattr(each, "id", None) not in ids and each not in known]
+        added: Sequence[BaseMessage] = [*dropwhile(lambda message: not isinstance(message, HumanMessage), missing)]
+        if missing and not added:
+            # The newest run began in the middle of that one, whose answers can't follow their calls any more.
+            effects = await _in_effect(await self.transaction.engine.client(), saga.id)
+            added = closing_messages(known, saga.as_report(), _still_in_effect(effects)) if effects else []
+        elif added:
+            calls = unanswered_calls(known).items()
+            added = [*(ToolMessage("not run", tool_call_id=id_, name=name) for id_, name in calls), *added]
+        if added:
+            await self.thread.append(added, caller, {"run_id": self.run_id or saga.id, MERGED: saga.id})
+
+
+async def _in_effect(client: Client, saga_id: str) -> list[tuple[RecordedStep, Effect]]:
+    tools, undone = await tools_for(client, saga_id), {Compensation.DONE, Compensation.NOOP}
+    steps = [(step, tools.named(step.tool).effect) for step in await all_steps(client, saga_id)]
+    return [
+        (step, effect)
+        for step, effect in steps
+        if effect is not Effect.READ and step.outcome is not Outcome.REFUSED and step.compensation not in undone
+    ]
+
+
+def _still_in_effect(effects: Sequence[tuple[RecordedStep, Effect]]) -> str:
+    calls = ", ".join(describe_call(step.tool, step.args) for step, _ in effects)
+    return f"Another version of this conversation has made these calls, and they are still in effect: {calls}."

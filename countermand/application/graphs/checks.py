@@ -1,0 +1,43 @@
+"""``check``: the application's own judgment of a run's result, before its saga commits."""
+
+import asyncio
+import inspect
+from collections.abc import Awaitable
+
+from countermand.application.calls.transaction import Check, Transaction
+from countermand.application.engine.caller import Caller, blocking
+from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.recovery.sagas import read_saga
+
+
+async def run_check(check: Check, state: object, transaction: Transaction, caller: Caller) -> None:
+    """Keep a transaction from committing unless the check passes within the lease. Raises what the check raises."""
+    remote, decision = transaction.remote, transaction.ledger.decision
+    seconds = remote.start.lease.total_seconds()
+    if remote.started:
+        report = await remote.status()
+    else:
+        report = (await read_saga(await transaction.engine.client(), transaction.ledger.finishes)).as_report()
+
+    async def awaited(verdict: Awaitable[bool]) -> bool:
+        return await asyncio.wait_for(verdict, seconds)
+
+    def run() -> object:
+        verdict = check(state, report)
+        return blocking(awaited)(verdict) if inspect.isawaitable(verdict) else verdict
+
+    async def arun() -> object:
+        verdict = await asyncio.wait_for(asyncio.to_thread(check, state, report), seconds)
+        return await awaited(verdict) if inspect.isawaitable(verdict) else verdict
+
+    try:
+        # A thread can't be stopped, but the rollback need not wait for it.
+        async with asyncio.timeout(seconds) as limit:
+            passed = await caller.call(run, arun)
+    except Exception as error:
+        failure = "took too long" if limit.expired() else f"raised {type(error).__name__}: {as_one_line(error)}"
+        decision.failed_check = masked_for_log(f"the check {failure}")
+        raise
+    if not passed:
+        decision.failed_check = f"the check returned {passed!r}"

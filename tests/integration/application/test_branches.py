@@ -1,0 +1,268 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+"""Edited messages, regenerated answers and overlapping runs: a thread's branch stays true to the far side."""
+
+import operator
+import threading
+import uuid
+from collections.abc import Generator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Annotated, Any, TypedDict
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+from langchain.agents import create_agent
+from langchain.agents.middleware import before_model
+from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, StateGraph
+from langgraph.types import Command
+
+from countermand import Countermand, CountermandError, Principal, SagaRolledBack, compensable, irreversible
+from countermand.agents.context.messages import Notice, is_notice
+from tests.support.own_graphs import Obedient, Scripted
+
+held: list[str] = []
+released: list[str] = []
+mailed: list[str] = []
+
+
+def release(result: str) -> None:
+    held.remove(result)
+    released.append(result)
+
+
+@compensable(undo=release)
+def hold(what: str) -> str:
+    held.append(what)
+    return what
+
+
+@compensable(undo=release, approval="always")
+def hold_if_approved(what: str) -> str:
+    held.append(what)
+    return what
+
+
+@irreversible(approval="never")
+def post(what: str) -> str:
+    mailed.append(what)
+    return "sent"
+
+
+@pytest.fixture(autouse=True)
+def empty_world() -> Generator[None]:
+    yield
+    for world in (held, released, mailed):
+        world.clear()
+
+
+class Chat:
+    """A chat interface with its two buttons, as LangGraph's ``useStream`` implements them."""
+
+    def __init__(self, sagas: Countermand, *middleware: Any, model: Any = None, **options: Any) -> None:
+        self.saver, tools = InMemorySaver(), [hold, hold_if_approved, post]
+        graph = create_agent(model or Obedient(script=()), tools, middleware=middleware, checkpointer=self.saver)
+        self.agent: Any = sagas.wrap(graph, **options)
+        self.thread: Any = {"configurable": {"thread_id": uuid.uuid4().hex}}
+
+    @property
+    def messages(self) -> list[Any]:
+        return self.agent.get_state(self.thread).values.get("messages", [])
+
+    @property
+    def notices(self) -> str:
+        return " ".join(message.text for message in self.messages if is_notice(message, Notice.ROLLBACK))
+
+    def say(self, text: str, config: Any = None) -> Any:
+        return self.agent.invoke({"messages": [text]}, config or self.thread)
+
+    def before(self, message: Any) -> Any:
+        """The last checkpoint of the branch that does not have a message."""
+        state = self.agent.get_state(self.thread)
+        while any(known.id == message.id for known in state.values.get("messages", ())):
+            state = self.agent.get_state(state.parent_config)
+        return state.config
+
+    def said(self, text: str) -> Any:
+        return next(message for message in self.messages if message.text == text and message.type == "human")
+
+    def edit(self, old: str, new: str) -> Any:
+        return self.say(new, self.before(self.said(old)))
+
+    def regenerate(self, message: Any) -> Any:
+        return self.agent.invoke(None, self.before(message))
+
+
+def test_an_edited_message_is_told_what_the_old_one_has_committed(sagas: Countermand) -> None:
+    chat = Chat(sagas)
+    chat.say("hold:Rome")
+    chat.edit("hold:Rome", "hold:Paris")
+    chat.edit("hold:Paris", "hold:Oslo")
+    assert held == ["Rome", "Paris", "Oslo"]
+    assert [city in chat.notices for city in held] == [True, True, False]
+
+
+def test_with_undo_the_old_branch_is_revoked_newest_first(sagas: Countermand) -> None:
+    chat = Chat(sagas, on_fork="undo")
+    for text in ("hold:Bonn", "hold:Rome hold:Pisa", "hold:Bari"):
+        chat.say(text)
+    chat.edit("hold:Rome hold:Pisa", "hold:Paris")
+    assert (held, released, chat.notices) == (["Bonn", "Paris"], ["Bari", "Pisa", "Rome"], "")
+
+
+@pytest.mark.parametrize("on_fork", ["tell", "undo"])
+def test_the_open_saga_of_an_abandoned_branch_is_rolled_back(sagas: Countermand, on_fork: str) -> None:
+    chat = Chat(sagas, on_fork=on_fork)
+    chat.say("hold:Bonn")
+    before = chat.agent.get_state(chat.thread).config
+    assert chat.say("hold:Rome hold_if_approved:Pisa")["__interrupt__"]
+    chat.say("hold:Paris", before)
+    assert held == ["Bonn", "Paris"]
+
+
+@pytest.mark.parametrize("names_checkpoint", [True, False])
+def test_an_update_of_an_older_checkpoint_is_a_fork(sagas: Countermand, *, names_checkpoint: bool) -> None:
+    chat = Chat(sagas, on_fork="undo")
+    chat.say("hold:Rome")
+    edited = HumanMessage("hold:Paris", id=chat.messages[0].id)
+    fork = chat.agent.update_state(chat.before(chat.messages[1]), {"messages": [edited]})
+    chat.agent.invoke(None, fork if names_checkpoint else chat.thread)
+    assert held == ["Paris"]
+
+
+@pytest.mark.parametrize(("on_fork", "left"), [("tell", ["Rome", "Roma"]), ("undo", ["Roma"])])
+def test_a_regenerated_answer_may_word_its_call_differently(sagas: Countermand, on_fork: str, left: list[str]) -> None:
+    model = Scripted(script=["hold:Rome"])
+    chat = Chat(sagas, model=model, on_fork=on_fork)
+    chat.say("Rome, please")
+    model.script = ["hold:Roma"]
+    chat.regenerate(chat.messages[1])
+    assert held == left
+    assert ("hold(what='Rome')" in chat.messages[0].text) is (on_fork == "tell")
+
+
+def test_a_regenerated_last_answer_keeps_the_calls_before_it(sagas: Countermand) -> None:
+    chat = Chat(sagas, on_fork="undo")
+    chat.say("hold:Rome hold:Pisa")
+    chat.regenerate(chat.messages[-1])
+    with pytest.raises(CountermandError, match="between the calls"):
+        chat.regenerate(chat.messages[3])
+    assert (held, released, chat.notices) == (["Rome", "Pisa"], [], "")
+
+
+@pytest.mark.parametrize("on_fork", ["tell", "undo"])
+def test_what_cannot_be_undone_is_named_and_not_done_again_unasked(sagas: Countermand, on_fork: str) -> None:
+    chat = Chat(sagas, on_fork=on_fork)
+    chat.say("hold:Rome post:Rome")
+    (question,) = chat.edit("hold:Rome post:Rome", "hold:Paris post:Paris")["__interrupt__"]
+    assert (mailed, "post(what='Rome')" in chat.notices) == (["Rome"], True)
+    assert "remains in effect" in question.value["action_requests"][0]["description"]
+    chat.agent.invoke(Command(resume={question.id: {"decisions": [{"type": "approve"}]}}), chat.thread)
+    chat.say("post:again")
+    assert (mailed, "Rome" in held) == (["Rome", "Paris", "again"], on_fork == "tell")
+
+
+def test_a_fork_does_not_undo_the_saga_of_another_principal(sagas: Countermand) -> None:
+    users = ["ada"]
+    chat = Chat(sagas, on_fork="undo", principal=lambda _: Principal(user=users[-1]))  # pyright: ignore[reportUnknownLambdaType]
+    chat.say("hold:Rome")
+    users.append("eve")
+    with pytest.raises(CountermandError, match="another principal"):
+        chat.edit("hold:Rome", "hold:Paris")
+    assert held == ["Rome"]
+
+
+def test_a_reducer_that_only_appends_gets_the_notice_at_the_end(sagas: Countermand) -> None:
+    class State(TypedDict):
+        messages: Annotated[list[Any], operator.add]
+
+    def node(_state: State) -> State:
+        return {"messages": [AIMessage(hold("Rome"))]}
+
+    builder: Any = StateGraph(State).add_node(node).add_edge(START, "node")
+    graph, thread = sagas.wrap(builder.compile(InMemorySaver())), {"configurable": {"thread_id": "1"}}
+    graph.invoke({"messages": [HumanMessage("go")]}, thread)
+    messages = graph.invoke(None, graph.get_state(thread).parent_config)["messages"]
+    assert ([message.text[:15] for message in messages], held) == (["go", "Another version", "Rome"], ["Rome"])
+
+
+@pytest.mark.parametrize(
+    ("slow", "stops_at", "left"),
+    [("hold:flight", 3, ["taxi"]), ("hold:flight", 1, ["taxi", "flight"]), ("", 1, ["taxi"])],
+    ids=["after its effect", "before its effect", "without an effect"],
+)
+def test_overlapping_runs_lose_no_committed_effect(
+    sagas: Countermand, slow: str, stops_at: int, left: list[str]
+) -> None:
+    thinking, second_ended = threading.Event(), threading.Event()
+
+    @before_model
+    def think(state: Any, _runtime: object) -> None:
+        if len(state["messages"]) == stops_at and not thinking.is_set():
+            thinking.set()
+            second_ended.wait(60)
+
+    def first() -> None:
+        with suppress(SagaRolledBack):
+            chat.agent.invoke({"messages": [slow]}, chat.thread, durability="sync")
+
+    chat = Chat(sagas, think, on_fork="undo")
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(first)
+        thinking.wait(60)
+        chat.say("hold:taxi")
+        second_ended.set()
+    running.result()
+    assert (held, {*held} <= {message.text for message in chat.messages}) == (left, True)
+    chat.say("hold:hotel")
+    chat.edit("hold:hotel", "hold:inn")
+    assert held == [*left, "inn"]
+
+
+def known_effects(messages: list[Any]) -> list[str]:
+    """The calls of a branch that have a result, without those of which a notice says that they were undone."""
+    notices = " ".join(message.text for message in messages if is_notice(message, Notice.ROLLBACK))
+    results = [m.text for m in messages if isinstance(m, ToolMessage) and m.status == "success"]
+    return sorted(what for what in results if f"what='{what}'" not in notices)
+
+
+_TURN = st.lists(st.sampled_from(["hold", "hold", "hold_if_approved", "!"]), max_size=3)
+_ACTION = st.tuples(st.sampled_from(["say", "say", "edit", "regenerate", "approve"]), _TURN, st.integers(0, 9))
+
+
+def test_the_far_side_holds_exactly_the_effects_of_the_current_branch(
+    sagas: Countermand, request: pytest.FixtureRequest
+) -> None:
+    examples = 150 if request.config.getoption("--full") else 6
+
+    @settings(max_examples=examples, deadline=None, suppress_health_check=[*HealthCheck])
+    @given(st.lists(_ACTION, min_size=4, max_size=7))
+    def holds(actions: list[tuple[str, list[str], int]]) -> None:
+        held.clear()
+        chat = Chat(sagas, on_fork="undo")
+        for no, (action, calls, place) in enumerate(actions):
+            text = " ".join(call if call == "!" else f"{call}:{no}.{index}" for index, call in enumerate(calls))
+            with suppress(LookupError, SagaRolledBack):
+                act(chat, action, text, place)
+            assert sorted(held) == known_effects(chat.messages)
+
+    holds()
+
+
+def act(chat: Chat, action: str, text: str, place: int) -> None:
+    users = [message for message in chat.messages if message.type == "human"]
+    answers = [message for message in chat.messages if message.type == "ai" and not is_notice(message, Notice.ROLLBACK)]
+    if action == "edit" and users:
+        chat.say(text, chat.before(users[place % len(users)]))
+    elif action == "regenerate" and answers:
+        try:
+            chat.regenerate(answers[place % len(answers)])
+        except CountermandError as refusal:
+            if "between the calls" not in str(refusal):
+                raise
+    elif action == "approve" and (questions := chat.agent.get_state(chat.thread).interrupts):
+        chat.agent.invoke(Command(resume={questions[0].id: {"decisions": [{"type": "approve"}]}}), chat.thread)
+    else:
+        chat.say(text)

@@ -1,0 +1,306 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+"""A request with an idempotency key has its effects once, and each delivery gets the outcome of the first."""
+
+import asyncio
+import threading
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import after_agent, before_model
+from langchain_core.messages import HumanMessage
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.func import entrypoint
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
+from langgraph.types import Command
+from pydantic import BaseModel
+from temporalio.api.common.v1 import WorkflowExecution
+from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
+
+from countermand import (
+    Cost,
+    Countermand,
+    CountermandError,
+    IdempotencyError,
+    Limit,
+    Limits,
+    Money,
+    Policy,
+    Principal,
+    SagaRolledBack,
+    SagaState,
+    compensable,
+    irreversible,
+)
+from countermand.saga.history.ledgers import describe_workflow
+from countermand.testing.waiting import until
+from tests.support.own_graphs import GO, Desk, Obedient, Scripted, chain
+
+APPROVE = {"decisions": [{"type": "approve"}]}
+
+
+def keyed(key: str = "", **configurable: str) -> Any:
+    return {"configurable": {"idempotency_key": key or uuid.uuid4().hex, **configurable}}
+
+
+def report_id(sagas: Countermand, result: object) -> str:
+    report = sagas.report(result)
+    assert report is not None
+    return report.id
+
+
+async def forget_history(sagas: Countermand, saga_id: str) -> None:
+    client = await sagas.client()
+    await client.get_workflow_handle(saga_id).result()
+    execution = WorkflowExecution(workflow_id=saga_id)
+    await client.workflow_service.delete_workflow_execution(
+        DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=execution)
+    )
+
+    async def is_gone() -> bool:
+        return await describe_workflow(client, saga_id) is None
+
+    await until(is_gone)
+
+
+@pytest.mark.parametrize("saver", [None, InMemorySaver()])
+async def test_a_repeat_gets_the_first_result_and_has_no_effect(sagas: Countermand, desk: Desk, saver: Any) -> None:
+    agent, config = sagas.wrap(desk.agent("book:a", checkpointer=saver)), keyed(thread_id="1")
+    first = await agent.ainvoke({"messages": [HumanMessage("go")]}, config)
+    again = await agent.ainvoke(GO, config)
+    assert again == first == await asyncio.to_thread(agent.invoke, {"messages": "go"}, config)
+    assert (desk.made, sagas.report(again)) == (["a"], sagas.report(first))
+    assert [part["data"] async for part in agent.astream(GO, config, stream_mode="values", version="v2")] == [first]
+    assert [message.text async for message, _ in agent.astream(GO, config, stream_mode="messages")] == ["Done."]
+    assert not saver or agent.get_state(config).values == first
+
+
+def test_deliveries_at_the_same_time_wait_for_the_first(sagas: Countermand, desk: Desk) -> None:
+    thinking, repeated = threading.Event(), threading.Barrier(4)
+
+    @before_model
+    def think(state: Any, _runtime: object) -> None:
+        if len(state["messages"]) == 1:
+            thinking.set()
+            repeated.wait(60)
+
+    def deliver_again() -> object:
+        thinking.wait(60)
+        repeated.wait(60)
+        return agent.invoke(GO, config)
+
+    agent = sagas.wrap(desk.agent("book:a", middleware=[think], checkpointer=InMemorySaver()))
+    config = keyed(thread_id="1")
+    with ThreadPoolExecutor() as pool:
+        repeats = [pool.submit(deliver_again) for _ in range(3)]
+        first = agent.invoke(GO, config)
+    assert ([repeat.result() for repeat in repeats], desk.made) == ([first] * 3, ["a"])
+
+
+def test_other_input_or_another_graph_is_an_error(sagas: Countermand, desk: Desk) -> None:
+    agent, config = sagas.wrap(desk.agent("book:a")), keyed()
+    agent.invoke(GO, config)
+    with pytest.raises(IdempotencyError, match="other input"):
+        agent.invoke({"messages": ["something else"]}, config)
+    with pytest.raises(IdempotencyError):
+        sagas.wrap(desk.agent("book:a", name="other")).invoke(GO, config)
+    assert desk.made == ["a"]
+
+
+def test_after_a_complete_rollback_the_key_is_tried_again(sagas: Countermand, desk: Desk) -> None:
+    config = keyed()
+    for script in (["!"], ["book:a", "!"]):
+        with pytest.raises(LookupError):
+            sagas.wrap(desk.agent(*script)).invoke(GO, config)
+    for _ in range(2):
+        sagas.wrap(desk.agent("book:b")).invoke(GO, config)
+    assert (desk.made, desk.booked) == (["a", "b"], ["b"])
+
+
+def test_what_has_left_an_effect_is_not_tried_again(sagas: Countermand, desk: Desk) -> None:
+    agent, config = sagas.wrap(desk.agent("book:a", "book:lost")), keyed()
+    for _ in range(2):
+        with pytest.raises(SagaRolledBack) as failed:
+            agent.invoke(GO, config)
+        assert failed.value.report.state is SagaState.NEEDS_ATTENTION
+    assert desk.made == ["a"]
+
+
+parcels: list[str] = []
+
+
+def recall_parcel(result: str) -> None:
+    parcels.remove(result)
+
+
+@compensable(undo=recall_parcel)
+def send_parcel(what: str) -> str:
+    parcels.append(what)
+    return what
+
+
+def test_a_revoked_request_does_not_come_back(sagas: Countermand) -> None:
+    agent, config = sagas.wrap(create_agent(Scripted(script=["send_parcel:lamp"]), [send_parcel])), keyed()
+    sagas.revoke(report_id(sagas, agent.invoke(GO, config)), by="grace", reason="fraud")
+    with pytest.raises(SagaRolledBack, match="fraud"):
+        agent.invoke(GO, config)
+    assert parcels == []
+
+
+async def test_a_key_outlasts_the_histories_of_all_its_attempts(sagas: Countermand, desk: Desk) -> None:
+    config = keyed()
+    with pytest.raises(LookupError):
+        await sagas.wrap(desk.agent("!")).ainvoke(GO, config)
+    agent = sagas.wrap(desk.agent("book:a"))
+    first = await agent.ainvoke(GO, config)
+    await asyncio.gather(*(forget_history(sagas, report_id(sagas, first)[:-1] + no) for no in "12"))
+    assert (await agent.ainvoke(GO, config), desk.made) == (first, ["a"])
+    with pytest.raises(IdempotencyError):
+        await agent.ainvoke({"messages": ["something else"]}, config)
+
+
+def test_each_principal_has_its_own_keys(sagas: Countermand, desk: Desk) -> None:
+    @dataclass
+    class Context:
+        user: str
+        tenant: str = "default"
+
+    agent = sagas.wrap(
+        create_agent(Obedient(script=()), [desk.book], context_schema=Context),
+        principal=lambda run: Principal(user=run.context.user, tenant=run.context.tenant),
+    )
+    config = keyed()
+    users: Any = {"a": {"user": "ada"}, "b": Context("eve"), "c": Context("ada", "acme")}
+    for what, context in [*users.items()] * 2:
+        assert agent.invoke({"messages": [f"book:{what}"]}, config, context=context)["messages"][0].text[-1] == what
+    assert desk.made == ["a", "b", "c"]
+
+
+class Ticket(BaseModel):
+    number: int
+
+
+def test_a_result_keeps_its_classes_and_loses_its_secrets(sagas: Countermand, desk: Desk) -> None:
+    @after_agent
+    def answer(_state: object, _runtime: object) -> dict[str, object]:
+        return {"structured_response": Ticket(number=7)}
+
+    request: Any = {"messages": ["pay with 4242 4242 4242 4242"]}
+    agent, config = sagas.wrap(desk.agent("book:a", middleware=[answer])), keyed()
+    agent.invoke(request, config)
+    again = agent.invoke(request, config)
+    assert (again["structured_response"], "4242 4242" in again["messages"][0].text) == (Ticket(number=7), False)
+    # As in another process, which has not seen the class in this place.
+    assert sagas.wrap(desk.agent(middleware=[answer])).invoke(request, config)["structured_response"].number == 7
+
+
+def test_a_large_result_keeps_its_last_messages(sagas: Countermand, desk: Desk) -> None:
+    agent, config = sagas.wrap(desk.agent("book:a")), keyed()
+    request: Any = {"messages": ["word " * 60_000, "go"]}
+    first = agent.invoke(request, config)
+    assert (agent.invoke(request, config)["messages"], desk.made) == (first["messages"][2:], ["a"])
+
+
+def test_an_entrypoint_is_run_once(sagas: Countermand, desk: Desk) -> None:
+    @entrypoint()
+    def order(what: str) -> tuple[str, int]:
+        return what, desk.book(what)["number"]
+
+    wrapped, config = sagas.wrap(order), keyed()
+    assert ([wrapped.invoke("a", config) for _ in range(2)], desk.made) == ([("a", 0)] * 2, ["a"])
+
+
+def test_the_limits_of_a_session_hold_for_runs_with_keys(sagas: Countermand) -> None:
+    desk = Desk(cost=Cost(lambda: Money(amount=60, currency="eur")))
+    policy = Policy(limits=Limits(session=Limit(money=Money(amount=100, currency="eur"))))
+    agent = sagas.wrap(create_agent(Obedient(script=()), [desk.book], checkpointer=InMemorySaver()), policy=policy)
+    for what in "ab":
+        agent.invoke({"messages": [f"book:{what}"]}, keyed(thread_id="1"))
+    assert desk.made == ["a"]
+
+
+@pytest.fixture
+def wired() -> list[str]:
+    return []
+
+
+@pytest.fixture
+def wire(wired: list[str]) -> Any:
+    @irreversible
+    def wire(what: str) -> str:
+        wired.append(what)
+        return "sent"
+
+    return wire
+
+
+def test_a_repeat_of_an_interrupted_request_gets_its_question(sagas: Countermand, wire: Any, wired: list[str]) -> None:
+    agent = sagas.wrap(create_agent(Scripted(script=["wire:1", "wire:2"]), [wire], checkpointer=InMemorySaver()))
+    config = keyed(thread_id="1")
+    first = agent.invoke(GO, config)
+    assert agent.invoke(GO, config) == first
+    with pytest.raises(CountermandError, match="waits to be resumed"):
+        agent.invoke(GO, keyed(config["configurable"]["idempotency_key"], thread_id="2"))
+    agent.invoke(Command(resume=APPROVE), config)
+    last = agent.invoke(Command(resume=APPROVE), config)
+    assert (agent.invoke(GO, config), wired) == (last, ["1", "2"])
+
+
+@pytest.mark.parametrize("script", [["wire:100", "wire:9000"], ["wire:100 wire:9000"]], ids=["two tasks", "one task"])
+@pytest.mark.parametrize("by", ["key", "interrupt id"])
+def test_a_repeated_approval_does_not_approve_the_next_call(
+    sagas: Countermand, wire: Any, wired: list[str], script: list[str], by: str
+) -> None:
+    def model(state: MessagesState) -> dict[str, object]:
+        return {"messages": [Scripted(script=script).invoke(state["messages"])]}
+
+    graph: Any = StateGraph(MessagesState).add_node(model).add_node("tools", ToolNode([wire]))
+    graph.add_edge(START, "model").add_edge("tools", "model")
+    graph.add_conditional_edges("model", lambda state: "tools" if state["messages"][-1].tool_calls else "__end__")  # pyright: ignore[reportUnknownLambdaType]
+    agent, thread = sagas.wrap(graph.compile(InMemorySaver())), {"configurable": {"thread_id": "1"}}
+    (question,) = agent.invoke(GO, thread)["__interrupt__"]
+    answer = (APPROVE, keyed(thread_id="1")) if by == "key" else ({question.id: APPROVE}, thread)
+    (first,) = agent.invoke(Command(resume=answer[0]), answer[1])["__interrupt__"]
+    if by == "interrupt id" and first.id == question.id:
+        pytest.skip("this LangGraph gives all questions of a task the same id")
+    (again,) = agent.invoke(Command(resume=answer[0]), answer[1])["__interrupt__"]
+    assert (again.value, wired) == (first.value, [question.value["action_requests"][0]["args"]["what"]])
+
+
+async def test_a_repeated_block_gets_the_recorded_results(sagas: Countermand, desk: Desk) -> None:
+    key, seen = uuid.uuid4().hex, list[object]()
+    for _ in range(2):
+        async with sagas.transaction(idempotency_key=key) as saga:
+            results = [await asyncio.to_thread(desk.book, what) for what in "aab"]
+        seen += [(saga.id, saga.report and saga.report.state, results), saga.is_repeat]
+    assert (seen, desk.made) == ([seen[0], False, seen[0], True], ["a", "a", "b"])
+
+
+@pytest.mark.parametrize("calls", ["a", "ac", "abb"])
+def test_a_block_with_other_calls_is_an_error(sagas: Countermand, desk: Desk, calls: str) -> None:
+    def order(items: str) -> None:
+        with sagas.transaction(idempotency_key=key):
+            for what in items:
+                desk.book(what)
+
+    key = uuid.uuid4().hex
+    order("ab")
+    with pytest.raises(IdempotencyError):
+        order(calls)
+    assert desk.booked == ["a", "b"]
+
+
+def test_a_key_that_could_not_be_honored_is_refused(sagas: Countermand, desk: Desk) -> None:
+    agent = desk.agent("book:a", checkpointer=InMemorySaver())
+    with pytest.raises(ValueError, match="pass a text"):
+        sagas.wrap(chain(lambda _: None)).invoke(GO, {"configurable": {"idempotency_key": 7}})  # pyright: ignore[reportUnknownLambdaType]
+    with pytest.raises(ValueError, match="keep_open"):
+        sagas.wrap(agent, keep_open=timedelta(minutes=1)).invoke(GO, keyed(thread_id="1"))
+    with pytest.raises(ValueError, match="one idempotency_key"), sagas.transaction():
+        sagas.wrap(agent).invoke(GO, keyed(thread_id="1"))
+    assert desk.made == []

@@ -1,0 +1,201 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+# pyright: reportUnknownLambdaType=false
+"""A run commits only if it is right, and a run that has left something does not look transient."""
+
+import asyncio
+import threading
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain_core.messages import AIMessage
+from langgraph.checkpoint.memory import InMemorySaver
+from typing_extensions import override
+
+from countermand import (
+    CauseKind,
+    Countermand,
+    Principal,
+    SagaReport,
+    SagaRolledBack,
+    SagaState,
+    abort_transaction,
+    irreversible,
+)
+from countermand.operations import Choice, Decision, NoSuchResidual, decide
+from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
+
+
+@dataclass
+class Mail:
+    sent: list[str] = field(default_factory=list[str])
+
+    def tool(self, **options: Any) -> Any:
+        @irreversible(approval="never", **options)
+        def mail(what: str) -> str:
+            self.sent.append(what)
+            return "sent"
+
+        return mail
+
+
+@pytest.fixture
+def post() -> Mail:
+    return Mail()
+
+
+async def never(_state: object, _report: SagaReport) -> bool:
+    return False
+
+
+def broken(_state: object, _report: SagaReport) -> bool:
+    raise KeyError("hotel")
+
+
+@pytest.mark.parametrize(
+    "check", [lambda _state, _report: None, never, lambda _state, report: never(None, report), broken]
+)
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_a_failed_check_rolls_back_before_queued_calls(
+    sagas: Countermand, desk: Desk, post: Mail, check: Any, *, is_async: bool
+) -> None:
+    agent = sagas.wrap(desk.agent("book:a", "mail:a", tools=[post.tool(outbox=True)]), check=check)
+    with pytest.raises(SagaRolledBack, match=r"the check (returned|raised KeyError)") as failed:
+        await (agent.ainvoke(GO) if is_async else asyncio.to_thread(agent.invoke, GO))
+    cause = failed.value.report.cause
+    assert (desk.made, desk.booked, post.sent, cause and cause.kind) == (["a"], [], [], CauseKind.CHECK)
+    assert "hotel" not in failed.value.state["messages"][-1].text
+
+
+def test_a_check_sees_the_final_state_and_the_steps_of_runs_that_have_any(sagas: Countermand, desk: Desk) -> None:
+    seen: list[object] = []
+
+    def check(state: Any, report: SagaReport) -> bool:
+        seen.append((state["messages"][-1].text, [step.tool for step in report.steps]))
+        return True
+
+    for script in ([], ["book:a"]):
+        sagas.wrap(desk.agent(*script), check=check).invoke(GO)
+    assert (seen, desk.booked) == ([("Done.", ["book"])], ["a"])
+
+
+def test_a_check_that_hangs_does_not_hold_up_the_rollback(sagas: Countermand) -> None:
+    undone = threading.Event()
+
+    class Watched(Desk):
+        @override
+        def cancel(self, result: dict[str, int]) -> None:
+            undone.set()
+
+    with Countermand(name="short-lease", lease=timedelta(seconds=2), settings=sagas.settings) as hasty:
+        agent = hasty.wrap(Watched().agent("book:a"), check=lambda _state, _report: undone.wait(60))
+        with pytest.raises(SagaRolledBack, match="took too long"):
+            agent.invoke(GO)
+    assert undone.is_set()
+
+
+def test_a_check_within_a_block_or_a_graph_is_not_passed_over(sagas: Countermand, desk: Desk) -> None:
+    inner = sagas.wrap(desk.agent("book:a"), check=never)
+    with pytest.raises(SagaRolledBack, match="the check"), sagas.transaction():
+        inner.invoke(GO)
+    with pytest.raises(ValueError, match="outermost"):
+        sagas.wrap(chain(inner)).invoke(GO)
+    assert (desk.made, desk.booked) == (["a"], [])
+
+
+def test_a_model_can_give_up(sagas: Countermand, desk: Desk) -> None:
+    def give_up(_state: object) -> None:
+        desk.book("a")
+        abort_transaction.invoke({"reason": "no hotel is free"})
+
+    with pytest.raises(SagaRolledBack, match="no hotel is free"):
+        sagas.wrap(chain(give_up)).invoke(GO)
+    assert (desk.made, desk.booked) == (["a"], [])
+
+
+@dataclass
+class Stopped:
+    """A run whose model has failed after a booking and a mail."""
+
+    agent: Any
+    model: Scripted
+    saga_id: str
+
+
+@pytest.fixture
+def stopped(sagas: Countermand, desk: Desk, post: Mail) -> Stopped:
+    model = Scripted(script=["book:a", "mail:a", "!"])
+    agent = sagas.wrap(create_agent(model, [desk.book, post.tool()], checkpointer=InMemorySaver()))
+    with pytest.raises(SagaRolledBack) as failed:
+        agent.invoke(GO, THREAD)
+    assert isinstance(failed.value.__cause__, LookupError)
+    return Stopped(agent, model, failed.value.report.id)
+
+
+def test_a_retry_does_not_repeat_what_remains(stopped: Stopped, desk: Desk, post: Mail) -> None:
+    stopped.model.script = ["book:a", "mail:a"]
+    with pytest.raises(SagaRolledBack, match=f"still be in effect from saga {stopped.saga_id}"):
+        stopped.agent.invoke(GO, THREAD)
+    stopped.model.script = ["mail:reworded"]
+    assert stopped.agent.invoke(GO, THREAD)["__interrupt__"]
+    assert (desk.made, post.sent) == (["a"], ["a"])
+
+
+@pytest.mark.parametrize("rest", [[], ["book:b"]])
+def test_a_run_that_failed_after_its_pivot_is_resumed_to_its_end(
+    sagas: Countermand, stopped: Stopped, desk: Desk, post: Mail, rest: list[str]
+) -> None:
+    with pytest.raises(SagaRolledBack) as failed_again:
+        stopped.agent.invoke(None, THREAD)
+    assert (failed_again.value.report.id, failed_again.value.report.state) == (stopped.saga_id, "needs_attention")
+    stopped.model.script = ["book:a", "mail:a", *rest]
+    result = stopped.agent.invoke(None, THREAD)
+    assert (result["messages"][-1].text, desk.booked, post.sent) == ("Done.", ["a", "b"][: 1 + len(rest)], ["a"])
+    assert sagas.lookup(stopped.saga_id).state is SagaState.COMMITTED
+    stopped.model.script = ["mail:a"]
+    assert "stopped" not in str(stopped.agent.invoke(GO, THREAD)["messages"])
+    assert post.sent == ["a", "a"]
+
+
+@pytest.mark.parametrize("calls", [["queued:a", "mail:a", "!"], ["mail:a", "book:car"], ["mail:a", "book:lost"]])
+def test_resuming_does_not_commit_what_is_incomplete(
+    sagas: Countermand, desk: Desk, post: Mail, calls: list[str]
+) -> None:
+    @irreversible(approval="never", outbox=True)
+    def queued(what: str) -> str:
+        return what
+
+    model = Scripted(script=calls)
+    agent = sagas.wrap(create_agent(model, [desk.book, post.tool(), queued], checkpointer=InMemorySaver()))
+    for given in (GO, None):
+        with pytest.raises(SagaRolledBack) as failed:
+            agent.invoke(given, THREAD)
+        model.script = calls[:2]
+        assert sagas.lookup(failed.value.report.id).state is SagaState.NEEDS_ATTENTION
+
+
+def test_only_its_principal_resumes_a_stopped_run(sagas: Countermand, stopped: Stopped) -> None:
+    stopped.model.script = ["book:a", "mail:a"]
+    with pytest.raises(SagaRolledBack), sagas.transaction(principal=Principal(user="eve")):
+        stopped.agent.invoke(None, THREAD)
+    assert sagas.lookup(stopped.saga_id).state is SagaState.NEEDS_ATTENTION
+
+
+async def test_an_operator_accepts_a_stopped_saga(sagas: Countermand, stopped: Stopped, post: Mail) -> None:
+    client, accept = await sagas.client(), Decision(step_no=2, choice=Choice.ACCEPT, by="grace", reason="it is done")
+    assert (await decide(client, stopped.saga_id, accept)).settled
+    report = await sagas.alookup(stopped.saga_id)
+    assert (report.state, report.residuals) == (SagaState.COMMITTED, ())
+    stopped.model.script = ["mail:a"]
+    assert isinstance((await stopped.agent.ainvoke(GO, THREAD))["messages"][-1], AIMessage)
+    assert post.sent == ["a", "a"]
+
+
+async def test_a_saga_that_is_partly_undone_cannot_be_accepted(sagas: Countermand, desk: Desk) -> None:
+    with pytest.raises(SagaRolledBack) as failed:
+        await sagas.wrap(desk.agent("book:a", "book:lost")).ainvoke(GO)
+    accept = Decision(step_no=2, choice=Choice.ACCEPT, by="grace", reason="it is done")
+    with pytest.raises(NoSuchResidual, match="irreversible"):
+        await decide(await sagas.client(), failed.value.report.id, accept)
