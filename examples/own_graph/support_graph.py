@@ -58,7 +58,7 @@ async def main() -> None:
     given: Any = {"messages": ["Flight, hotel and car in Oslo"]}
     while given:
         async for update in graph.astream(given, {"configurable": {"thread_id": "1", "user_id": "u42"}}):
-            given = Command(resume=True) if "__interrupt__" in update else None
+            given = Command(resume={update["__interrupt__"][0].id: True}) if "__interrupt__" in update else None
 
 
 if __name__ == "__main__":

@@ -57,7 +57,7 @@ class ToolActivities:
     def find(self, name: str) -> AnyTool | None:
         """The tool that a step of the running workflow names."""
         if workflow.in_workflow():
-            return self._tools(workflow.info().workflow_id).get(name)
+            return self.tools_of(workflow.info().workflow_id).get(name)
         # Outside a workflow, only a tool's options are read.
         return ChainMap(catalog.tools(), *self.used.values()).get(name)
 
@@ -78,7 +78,7 @@ class ToolActivities:
     async def recorded(self, given: Sequence[RawValue]) -> object:
         """An undo, a probe, a price or a queued call, on the queue that all processes of the application share."""
         name = activity.info().activity_type
-        tools = self._tools(activity.info().workflow_id or "").values()
+        tools = self.tools_of(activity.info().workflow_id or "").values()
         owners = [tool for tool in tools if name in {tool.name, tool.undo_name} or name.startswith(f"{tool.name}.")]
         served = activities_of(owners, attempts=self._attempts)
         if name not in served:
@@ -97,7 +97,8 @@ class ToolActivities:
         application_loop.set(self.loop)
         captured_contexts.set((self.contexts.get(saga_id_of(activity.info().workflow_id or ""), {}), self.listed))
 
-    def _tools(self, workflow_id: str) -> dict[str, AnyTool]:
+    def tools_of(self, workflow_id: str) -> dict[str, AnyTool]:
+        """The tools with which this process can undo the steps of a saga."""
         return {**catalog.tools(), **self._given, **self.used.get(saga_id_of(workflow_id), {})}
 
 

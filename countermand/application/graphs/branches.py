@@ -33,7 +33,6 @@ from countermand.saga.model.reports import (
     can_go_forward,
     undid_nothing,
 )
-from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Effect, Outcome, Principal
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.described_tools import tools_for
@@ -180,11 +179,15 @@ class Fork:
                 f"the checkpoint may be between the calls of saga {saga.id}, which can only be undone as a whole: "
                 "start from before its run, or from after its last call"
             )
-        for step in saga.steps:
+        engine = self.transaction.engine
+        for step, _ in await _in_effect(await engine.client(), saga.id):
             if step.call.principal != self.undo_for:
                 raise CountermandError(f"the fork would undo saga {saga.id}, which belongs to another principal")
-            # A worker without the tool would never respond.
-            tools_of(await self.transaction.engine.client()).named(step.tool)
+            if step.tool not in engine.activities.tools_of(saga.id):
+                raise CountermandError(
+                    f"the fork can't undo {step.tool} of saga {saga.id}, as this process has no tool of that name, or "
+                    "several: declare it at the top level of a module, or pass it to Countermand(...)"
+                )
 
     async def _undo(self, report: SagaReport, lost: _Lost) -> SagaReport:
         client, undo_for = await self.transaction.engine.client(), self.undo_for

@@ -319,9 +319,10 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
 
 
 def _has_made_all(progress: Progress) -> bool:
-    """Whether each call that a run takes for done has had its effect. A queued call may have failed in the commit."""
-    ledger = Ledger.of(progress)
-    return not ledger.finishes and all(e.identity in progress.done or e.committed_in for e in ledger.effects())
+    """Whether each call that a run takes for done has had its effect. A queued one may have failed, or be dropped."""
+    ledger, steps = Ledger.of(progress), progress.ended.report.steps if progress.ended else ()
+    made = all(entry.identity in progress.done or entry.committed_in for entry in ledger.effects())
+    return made and not (ledger.finishes or any(step.queued for step in steps))
 
 
 async def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progress) -> None:

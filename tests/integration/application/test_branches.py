@@ -21,7 +21,7 @@ from langgraph.types import Command
 
 from countermand import Countermand, CountermandError, Principal, SagaRolledBack, compensable, irreversible
 from countermand.agents.context.messages import Notice, is_notice
-from tests.support.own_graphs import Obedient, Scripted
+from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted
 
 held: list[str] = []
 released: list[str] = []
@@ -34,19 +34,19 @@ def release(result: str) -> None:
 
 
 @compensable(undo=release)
-def hold(what: str) -> str:
+def keep(what: str) -> str:
     held.append(what)
     return what
 
 
 @compensable(undo=release, approval="always")
-def hold_if_approved(what: str) -> str:
+def keep_if_approved(what: str) -> str:
     held.append(what)
     return what
 
 
 @irreversible(approval="never")
-def post(what: str) -> str:
+def postcard(what: str) -> str:
     mailed.append(what)
     return "sent"
 
@@ -62,7 +62,7 @@ class Chat:
     """A chat interface with its two buttons, as LangGraph's ``useStream`` implements them."""
 
     def __init__(self, sagas: Countermand, *middleware: Any, model: Any = None, **options: Any) -> None:
-        self.saver, tools = InMemorySaver(), [hold, hold_if_approved, post]
+        self.saver, tools = InMemorySaver(), [keep, keep_if_approved, postcard]
         graph = create_agent(model or Obedient(script=()), tools, middleware=middleware, checkpointer=self.saver)
         self.agent: Any = sagas.wrap(graph, **options)
         self.thread: Any = {"configurable": {"thread_id": uuid.uuid4().hex}}
@@ -97,36 +97,36 @@ class Chat:
 
 def test_an_edited_message_is_told_what_the_old_one_has_committed(sagas: Countermand) -> None:
     chat = Chat(sagas)
-    chat.say("hold:Rome")
-    chat.edit("hold:Rome", "hold:Paris")
-    chat.edit("hold:Paris", "hold:Oslo")
+    chat.say("keep:Rome")
+    chat.edit("keep:Rome", "keep:Paris")
+    chat.edit("keep:Paris", "keep:Oslo")
     assert held == ["Rome", "Paris", "Oslo"]
     assert [city in chat.notices for city in held] == [True, True, False]
 
 
 def test_with_undo_the_old_branch_is_revoked_newest_first(sagas: Countermand) -> None:
     chat = Chat(sagas, on_fork="undo")
-    for text in ("hold:Bonn", "hold:Rome hold:Pisa", "hold:Bari"):
+    for text in ("keep:Bonn", "keep:Rome keep:Pisa", "keep:Bari"):
         chat.say(text)
-    chat.edit("hold:Rome hold:Pisa", "hold:Paris")
+    chat.edit("keep:Rome keep:Pisa", "keep:Paris")
     assert (held, released, chat.notices) == (["Bonn", "Paris"], ["Bari", "Pisa", "Rome"], "")
 
 
 @pytest.mark.parametrize("on_fork", ["tell", "undo"])
 def test_the_open_saga_of_an_abandoned_branch_is_rolled_back(sagas: Countermand, on_fork: str) -> None:
     chat = Chat(sagas, on_fork=on_fork)
-    chat.say("hold:Bonn")
+    chat.say("keep:Bonn")
     before = chat.agent.get_state(chat.thread).config
-    assert chat.say("hold:Rome hold_if_approved:Pisa")["__interrupt__"]
-    chat.say("hold:Paris", before)
+    assert chat.say("keep:Rome keep_if_approved:Pisa")["__interrupt__"]
+    chat.say("keep:Paris", before)
     assert held == ["Bonn", "Paris"]
 
 
 @pytest.mark.parametrize("names_checkpoint", [True, False])
 def test_an_update_of_an_older_checkpoint_is_a_fork(sagas: Countermand, *, names_checkpoint: bool) -> None:
     chat = Chat(sagas, on_fork="undo")
-    chat.say("hold:Rome")
-    edited = HumanMessage("hold:Paris", id=chat.messages[0].id)
+    chat.say("keep:Rome")
+    edited = HumanMessage("keep:Paris", id=chat.messages[0].id)
     fork = chat.agent.update_state(chat.before(chat.messages[1]), {"messages": [edited]})
     chat.agent.invoke(None, fork if names_checkpoint else chat.thread)
     assert held == ["Paris"]
@@ -134,18 +134,18 @@ def test_an_update_of_an_older_checkpoint_is_a_fork(sagas: Countermand, *, names
 
 @pytest.mark.parametrize(("on_fork", "left"), [("tell", ["Rome", "Roma"]), ("undo", ["Roma"])])
 def test_a_regenerated_answer_may_word_its_call_differently(sagas: Countermand, on_fork: str, left: list[str]) -> None:
-    model = Scripted(script=["hold:Rome"])
+    model = Scripted(script=["keep:Rome"])
     chat = Chat(sagas, model=model, on_fork=on_fork)
     chat.say("Rome, please")
-    model.script = ["hold:Roma"]
+    model.script = ["keep:Roma"]
     chat.regenerate(chat.messages[1])
     assert held == left
-    assert ("hold(what='Rome')" in chat.messages[0].text) is (on_fork == "tell")
+    assert ("keep(what='Rome')" in chat.messages[0].text) is (on_fork == "tell")
 
 
 def test_a_regenerated_last_answer_keeps_the_calls_before_it(sagas: Countermand) -> None:
     chat = Chat(sagas, on_fork="undo")
-    chat.say("hold:Rome hold:Pisa")
+    chat.say("keep:Rome keep:Pisa")
     chat.regenerate(chat.messages[-1])
     with pytest.raises(CountermandError, match="between the calls"):
         chat.regenerate(chat.messages[3])
@@ -155,23 +155,32 @@ def test_a_regenerated_last_answer_keeps_the_calls_before_it(sagas: Countermand)
 @pytest.mark.parametrize("on_fork", ["tell", "undo"])
 def test_what_cannot_be_undone_is_named_and_not_done_again_unasked(sagas: Countermand, on_fork: str) -> None:
     chat = Chat(sagas, on_fork=on_fork)
-    chat.say("hold:Rome post:Rome")
-    (question,) = chat.edit("hold:Rome post:Rome", "hold:Paris post:Paris")["__interrupt__"]
-    assert (mailed, "post(what='Rome')" in chat.notices) == (["Rome"], True)
+    chat.say("keep:Rome postcard:Rome")
+    (question,) = chat.edit("keep:Rome postcard:Rome", "keep:Paris postcard:Paris")["__interrupt__"]
+    assert (mailed, "postcard(what='Rome')" in chat.notices) == (["Rome"], True)
     assert "remains in effect" in question.value["action_requests"][0]["description"]
     chat.agent.invoke(Command(resume={question.id: {"decisions": [{"type": "approve"}]}}), chat.thread)
-    chat.say("post:again")
+    chat.say("postcard:again")
     assert (mailed, "Rome" in held) == (["Rome", "Paris", "again"], on_fork == "tell")
 
 
 def test_a_fork_does_not_undo_the_saga_of_another_principal(sagas: Countermand) -> None:
     users = ["ada"]
     chat = Chat(sagas, on_fork="undo", principal=lambda _: Principal(user=users[-1]))  # pyright: ignore[reportUnknownLambdaType]
-    chat.say("hold:Rome")
+    chat.say("keep:Rome")
     users.append("eve")
     with pytest.raises(CountermandError, match="another principal"):
-        chat.edit("hold:Rome", "hold:Paris")
+        chat.edit("keep:Rome", "keep:Paris")
     assert held == ["Rome"]
+
+
+def test_a_fork_is_refused_if_an_undo_is_missing(sagas: Countermand, desk: Desk) -> None:
+    agent = sagas.wrap(desk.agent("book:Rome", checkpointer=InMemorySaver()), on_fork="undo")
+    agent.invoke(GO, THREAD)
+    *_, first = agent.get_state_history(THREAD)
+    with pytest.raises(CountermandError, match="declare it at the top level"):
+        agent.invoke(GO, first.config)
+    assert desk.made == desk.booked == ["Rome"]
 
 
 def test_a_reducer_that_only_appends_gets_the_notice_at_the_end(sagas: Countermand) -> None:
@@ -179,7 +188,7 @@ def test_a_reducer_that_only_appends_gets_the_notice_at_the_end(sagas: Counterma
         messages: Annotated[list[Any], operator.add]
 
     def node(_state: State) -> State:
-        return {"messages": [AIMessage(hold("Rome"))]}
+        return {"messages": [AIMessage(keep("Rome"))]}
 
     builder: Any = StateGraph(State).add_node(node).add_edge(START, "node")
     graph, thread = sagas.wrap(builder.compile(InMemorySaver())), {"configurable": {"thread_id": "1"}}
@@ -190,7 +199,7 @@ def test_a_reducer_that_only_appends_gets_the_notice_at_the_end(sagas: Counterma
 
 @pytest.mark.parametrize(
     ("slow", "stops_at", "left"),
-    [("hold:flight", 3, ["taxi"]), ("hold:flight", 1, ["taxi", "flight"]), ("", 1, ["taxi"])],
+    [("keep:flight", 3, ["taxi"]), ("keep:flight", 1, ["taxi", "flight"]), ("", 1, ["taxi"])],
     ids=["after its effect", "before its effect", "without an effect"],
 )
 def test_overlapping_runs_lose_no_committed_effect(
@@ -212,12 +221,12 @@ def test_overlapping_runs_lose_no_committed_effect(
     with ThreadPoolExecutor() as pool:
         running = pool.submit(first)
         thinking.wait(60)
-        chat.say("hold:taxi")
+        chat.say("keep:taxi")
         second_ended.set()
     running.result()
     assert (held, {*held} <= {message.text for message in chat.messages}) == (left, True)
-    chat.say("hold:hotel")
-    chat.edit("hold:hotel", "hold:inn")
+    chat.say("keep:hotel")
+    chat.edit("keep:hotel", "keep:inn")
     assert held == [*left, "inn"]
 
 
@@ -228,7 +237,7 @@ def known_effects(messages: list[Any]) -> list[str]:
     return sorted(what for what in results if f"what='{what}'" not in notices)
 
 
-_TURN = st.lists(st.sampled_from(["hold", "hold", "hold_if_approved", "!"]), max_size=3)
+_TURN = st.lists(st.sampled_from(["keep", "keep", "keep_if_approved", "!"]), max_size=3)
 _ACTION = st.tuples(st.sampled_from(["say", "say", "edit", "regenerate", "approve"]), _TURN, st.integers(0, 9))
 
 

@@ -62,7 +62,7 @@ model = Obedient(script=())
 
 def make_agent() -> Any:
     """A graph factory, which the server calls for each run."""
-    return sagas.wrap(create_agent(model, TOOLS))
+    return sagas.wrap(create_agent(model, TOOLS), on_fork="undo")
 
 
 async def _think(state: MessagesState) -> dict[str, Any]:
@@ -71,4 +71,4 @@ async def _think(state: MessagesState) -> dict[str, Any]:
 
 _builder = StateGraph(MessagesState).add_node("think", _think).add_node("tools", ToolNode(TOOLS))
 _builder.add_edge(START, "think").add_conditional_edges("think", tools_condition).add_edge("tools", "think")
-hand_built = sagas.wrap(_builder.compile())
+hand_built = sagas.wrap(_builder.compile(), on_fork="undo")

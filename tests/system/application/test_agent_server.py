@@ -4,6 +4,7 @@
 import asyncio
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -25,6 +26,7 @@ from tests.support.environments import ROOT, Environment, uv
 from tests.support.servers.redis_servers import HOST, free_port
 
 APP = "tests.system.application.agent_server_app"
+APPROVE = {"decisions": [{"type": "approve"}]}
 GRAPHS = {"create_agent": f"{APP}:make_agent", "hand_built": f"{APP}:hand_built"}
 
 
@@ -76,8 +78,19 @@ class Trip:
     def message(self, calls: str) -> dict[str, Any]:
         return {"messages": [{"role": "user", "content": calls.replace(":", f":{self.folder}/")}]}
 
-    async def say(self, calls: str) -> Any:
-        return await self.client.runs.wait(self.thread, self.graph, input=self.message(calls))
+    async def say(self, calls: str, **options: Any) -> Any:
+        return await self.client.runs.wait(self.thread, self.graph, input=self.message(calls), **options)
+
+    async def messages(self) -> list[Any]:
+        state: Any = await self.client.threads.get_state(self.thread)
+        return state["values"].get("messages", [])
+
+    async def before(self, message: Any) -> Any:
+        """The checkpoint from which the edit and regenerate buttons of ``useStream`` start."""
+        state: Any = await self.client.threads.get_state(self.thread)
+        while any(known["id"] == message["id"] for known in state["values"].get("messages", ())):
+            state = await self.client.threads.get_state(self.thread, state["parent_checkpoint"])
+        return state["checkpoint"]
 
     async def start(self, calls: str, strategy: MultitaskStrategy | None = None) -> str:
         given = self.message(calls)
@@ -124,11 +137,12 @@ async def test_the_client_reads_why_a_run_was_rolled_back(trip: Trip) -> None:
     assert trip.booked_and_cancelled == ([], ["flight"])
 
 
-async def test_an_approved_call_continues_the_saga(trip: Trip) -> None:
-    assert "__interrupt__" in await trip.say("book:flight buy:hotel")
+async def test_an_approval_continues_the_saga_and_counts_once(trip: Trip) -> None:
+    (question,) = (await trip.say("book:flight buy:hotel buy:yacht"))["__interrupt__"]
     assert trip.booked_and_cancelled == (["flight"], [])
 
-    await trip.client.runs.wait(trip.thread, trip.graph, command={"resume": {"decisions": [{"type": "approve"}]}})
+    for _ in range(2):
+        await trip.client.runs.wait(trip.thread, trip.graph, command={"resume": {question["id"]: APPROVE}})
 
     assert trip.booked_and_cancelled == (["flight", "hotel"], [])
 
@@ -180,3 +194,40 @@ async def test_a_message_that_replaces_a_run_rolls_it_back(trip: Trip, strategy:
     assert await trip.status_at_end(second) == "success"
     await until(lambda: asyncio.to_thread(trip.files, "cancelled"))
     assert trip.booked_and_cancelled == (["train"], ["flight"])
+
+
+async def test_a_redelivered_request_is_run_once_and_its_key_does_not_stick(trip: Trip) -> None:
+    config = {"configurable": {"idempotency_key": trip.thread}}
+    first, again = [await trip.say("book:flight", config=config) for _ in range(2)]
+    assert (again["messages"], trip.booked_and_cancelled) == (first["messages"], (["flight"], []))
+
+    await trip.say("book:flight")
+
+    assert trip.booked_and_cancelled == (["flight", "flight"], [])
+
+
+async def test_after_random_edits_the_provider_has_exactly_the_branchs_effects(trip: Trip, full: bool) -> None:
+    chance = random.Random(trip.graph)  # noqa: S311 - a fixed sequence
+    for no in range(60 if full else 8):
+        messages = await trip.messages()
+        said = [message for message in messages if message["type"] == "human"]
+        answers = [message for message in messages if message["type"] == "ai" and not message["additional_kwargs"]]
+        calls = chance.choice([f"book:a{no}", f"book:a{no} book:b{no}", f"book:a{no} buy:b{no}", f"book:a{no} !"])
+        action = chance.choice(["say", "edit", "regenerate"]) if said and answers else "say"
+        start = await trip.before(chance.choice(said if action == "edit" else answers)) if action != "say" else None
+        given = None if action == "regenerate" else trip.message(calls)
+        state: Any = await trip.client.runs.wait(
+            trip.thread, trip.graph, input=given, checkpoint=start, raise_error=False
+        )
+        if "__interrupt__" in state and chance.random() < 0.5:
+            resume = {state["__interrupt__"][0]["id"]: APPROVE}
+            await trip.client.runs.wait(trip.thread, trip.graph, command={"resume": resume})
+
+        messages = await trip.messages()
+        undone = " ".join(message["content"] for message in messages if message.get("additional_kwargs"))
+        results = [m["content"] for m in messages if m["type"] == "tool" and m["content"].endswith(".booked")]
+        known = [
+            name for name in (Path(result).name.partition(".")[0] for result in results) if f"/{name}'" not in undone
+        ]
+        assert trip.files("booked") == sorted(known), (no, action, calls)
+    assert trip.files("cancelled")
