@@ -26,7 +26,7 @@ from countermand.saga.model.types import HEAL_FOR, Effect, JsonObject, ProbeAnsw
 from countermand.tools.declaration import with_options
 from countermand.tools.functions import Callback, Function
 from countermand.tools.options import Cost, Guarantees, ToolOptions
-from countermand.tools.refusals import Refusals, is_busy, is_refusal, is_settled, retry_after
+from countermand.tools.refusals import Refusals, is_busy, is_from_mcp, is_refusal, is_settled, retry_after
 from countermand.tools.results import Results, failure_in, finished, held_result
 
 _STEP_KEYS = {"call", "key", ORIGINAL_KEY}
@@ -35,7 +35,10 @@ _CONTEXT = {*_STEP_KEYS, KEY, "principal", "reference", "undo_reference"}
 
 @dataclass(frozen=True)
 class Declaration:
-    """The arguments of a decorator; see ``compensable``. ``presumed``: its ``refusals`` are only the default."""
+    """The arguments of a decorator; see ``compensable``.
+
+    ``presumed``: its ``refusals`` are only the default. ``module``: where the tool's code is defined.
+    """
 
     effect: Effect
     options: ToolOptions
@@ -49,22 +52,19 @@ class Declaration:
     refused_if: Callable[[Any], object] | None = None
     record: Callable[[Any], object] | None = None
     presumed: bool = False
+    module: str = ""
 
-    def tool_error(self, error: BaseException, results: Results) -> ToolError:
-        """What an error of the tool's code means for its step."""
+    def tool_error(self, error: BaseException, results: Results, content: object = None) -> ToolError:
+        """What an error of the tool's code means for its step; ``content`` is that of an error message."""
         if isinstance(error, PartlyDone):
             kind = PartlyDone if is_settled(error) else AtLeastPartlyDone
             return kind(str(error), result=None if error.result is None else results.record(error.result))
-        if (
-            self.effect is not Effect.READ
-            and not isinstance(error, ToolRefused)
-            and is_busy(error, self.refusals or ())
-        ):
+        if self.effect is not Effect.READ and not isinstance(error, ToolRefused) and is_busy(error, self.refusals):
             return PresumedRefusal("its provider is busy (HTTP 429)", busy=True, retry_after=retry_after(error))
         if is_refusal(error, self.refusals or ()):
             if isinstance(error, ToolRefused) or not self.presumed or self.effect is Effect.READ:
                 return ToolRefused(str(error))
-            if "mcp" not in type(error).__module__:  # Otherwise the tool passes on the error of an MCP tool.
+            if not is_from_mcp(error, self.module, content):
                 return PresumedRefusal(str(error))
         return ToolUnavailable(f"{type(error).__name__}: {error}", retry_after=retry_after(error))
 

@@ -112,8 +112,8 @@ def compensable(
             ``idempotency_key``. Without an undo by key or a probe, a person decides about an unanswered call.
         cost: The price, or ``"free"``. Under a limit on spending, a tool without either is refused.
         refusals: The errors that mean "no effect", besides ``ToolRefused``; by default LangChain's ``ToolException``,
-            after which an undo by key runs all the same. An MCP tool has none by default.
-            One that a timeout or a broken connection caused never counts.
+            after which an undo by key runs all the same. An MCP tool has none by default. With ``()``, not even HTTP
+            429 counts. One that a timeout or a broken connection caused never does.
         interrupts_first: It has no effect before its last ``interrupt()``. Without this, a call that interrupts its
             graph is in doubt: LangGraph would run it again from its start.
         alternatives: In a wrapped graph, the arguments in which a later call may differ from a refused one and still

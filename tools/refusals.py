@@ -49,18 +49,26 @@ def is_refusal(error: BaseException, refusals: Refusals) -> bool:
     return isinstance(error, (ToolRefused, *refusals)) and is_settled(error)
 
 
-def is_busy(error: BaseException, refusals: Refusals) -> bool:
+def is_from_mcp(error: BaseException, module: str, content: object) -> bool:
+    """Whether an MCP server may have sent an error. It reports any exception in the same way, also after the effect.
+
+    An adapter has then made the tool (in ``module``), or the error or the content blocks that the tool passes on.
+    """
+    return "mcp" in module or "mcp" in type(error).__module__ or isinstance(content, list)
+
+
+def is_busy(error: BaseException, refusals: Refusals | None) -> bool:
     """Whether the provider has turned the call itself away with HTTP 429 (RFC 6585), and nothing else went wrong.
 
     A read that is turned away may follow the effect. So may the error of an SDK, which repeats requests by itself,
-    unless the tool declares that error as a refusal.
+    unless the tool declares that error as a refusal. A tool that declares no error as one may make several writes.
     """
     turned_away = (cause for cause in _chain(error) if _status_of(cause) == HTTPStatus.TOO_MANY_REQUESTS)
-    if (cause := next(turned_away, None)) is None or not is_settled(error):
+    if (cause := next(turned_away, None)) is None or refusals == () or not is_settled(error):
         return False
     request = getattr(getattr(cause, "response", None), "request", None) or getattr(cause, "request_info", None)
     is_write = getattr(request, "method", None) in {"POST", "PUT", "PATCH", "DELETE"}
-    return isinstance(cause, refusals) or (is_write and type(cause).__module__.partition(".")[0] in _HTTP_CLIENTS)
+    return isinstance(cause, refusals or ()) or (is_write and type(cause).__module__.partition(".")[0] in _HTTP_CLIENTS)
 
 
 def is_settled(error: BaseException) -> bool:

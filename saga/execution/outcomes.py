@@ -25,7 +25,7 @@ def record_answer(step: Step, output: StepOutput) -> None:
         step.wait_for(output.pending)
     elif output.failure is not None:
         step.fail(output.failure.outcome, output.failure.kind, output.failure.message)
-        step.partly_done = output.failure.kind is not CauseKind.LIMIT
+        step.partly_done = output.failure.partly_done
     else:
         step.outcome = Outcome.DONE
     step.result, step.stray_attempt = output.result, output.attempt > 1

@@ -93,6 +93,7 @@ class Step:
             failed_undo=recorded.failed_undo,
             left_out=recorded.left_out,
             stray_attempt=recorded.stray_attempt,
+            partly_done=recorded.partly_done,
             wait=Wait(recorded.pending) if recorded.pending and recorded.pending.undo else None,
         )
 
@@ -112,6 +113,7 @@ class Step:
             failed_undo=self.failed_undo,
             left_out=self.left_out,
             stray_attempt=self.stray_attempt,
+            partly_done=self.partly_done,
             pending=self.wait.pending if self.wait else None,
         )
 

@@ -94,7 +94,7 @@ async def read_left_out(
         args = next(
             (step.args for step in candidates if step.left_out is None and digest(step.args) == left_out.args), None
         )
-        results = [step.result for step in candidates if step.result is not None]
+        results = [kept for step in candidates for kept in (step.result, step.known_part) if kept is not None]
         result = next((result for result in results if left_out.result == digest(result)), None)
         if args is not None and (result is not None or left_out.result is None):
             return args, result

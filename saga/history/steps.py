@@ -16,6 +16,7 @@ from temporalio.exceptions import FailureError
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,
+    UNCONFIRMED,
     Evidence,
     ProbeOutput,
     StepInput,
@@ -24,7 +25,7 @@ from countermand.saga.model.activity_inputs import (
     UndoOutput,
 )
 from countermand.saga.model.pending import COMPLETE, Delivery, Pending, step_of
-from countermand.saga.model.reports import Compensation, PendingStep
+from countermand.saga.model.reports import CauseKind, Compensation, PendingStep
 from countermand.saga.model.sizes import truncated
 from countermand.saga.model.types import Frozen, JsonObject, Outcome, ProbeAnswer, Reference, StepContext, Text
 
@@ -45,6 +46,10 @@ class RecordedStep(Frozen):
     outcome: Outcome
     result: JsonObject | None = None
     stray_attempt: bool = Field(default=True, description="False only if the first attempt was answered.")
+    partly_done: bool = Field(default=False, exclude_if=lambda partly: not partly)
+    known_part: JsonObject | None = Field(
+        default=None, exclude=True, description="The result of a failed call that may have had more of its effect."
+    )
     compensation: Compensation = Compensation.NONE
     first_undo: Compensation | None = Field(
         default=None,
@@ -103,8 +108,12 @@ async def recorded_steps(events: Iterable[HistoryEvent], converter: DataConverte
                 continue
             if step["undo"]:
                 given = await decode(converter, task.input, UndoInput)
-                undos[event.event_id] = given.call
-                steps[given.call.step_no] = _start_undo(steps, given, when)
+                steps[given.call.step_no] = undone = _start_undo(steps, given, when)
+                if undone.known_part is not None and _has_result(given):
+                    # This undo says nothing about the rest.
+                    steps[undone.no] = _change(undone, compensation=Compensation.NONE)
+                else:
+                    undos[event.event_id] = given.call
             else:
                 calls[event.event_id] = int(step["no"]), task
                 steps[int(step["no"])] = await _start_forward(task, converter, when)
@@ -151,6 +160,7 @@ def _merge(known: RecordedStep, other: RecordedStep) -> RecordedStep:
     return _change(
         forward,
         stray_attempt=known.stray_attempt or other.stray_attempt,
+        partly_done=known.partly_done or other.partly_done,
         started=min(filter(None, (known.started, other.started)), default=None),
         compensation=undo.compensation,
         evidence=undo.evidence,
@@ -205,7 +215,8 @@ def _start_undo(steps: Mapping[int, RecordedStep], given: UndoInput, when: datet
     if given.call.undo_reference is None:
         step = _change(step, pending=None)
     undo_no = step.undo_no or 1 + max((other.undo_no or 0 for other in steps.values()), default=0)
-    return _change(step, compensation=Compensation.PENDING, undo_no=undo_no, undo_started=when)
+    evidence = "unconfirmed" if given.only_probe else "returned"
+    return _change(step, compensation=Compensation.PENDING, evidence=evidence, undo_no=undo_no, undo_started=when)
 
 
 def _has_result(given: UndoInput) -> bool:
@@ -224,8 +235,12 @@ async def _close_forward(
         step = _change(step, stray_attempt=output.attempt > 1)
         if output.pending is not None:
             return _awaiting(step, output.pending, when)
-        outcome, message = (output.failure.outcome, output.failure.message) if output.failure else (Outcome.DONE, "")
-        return _change(step, outcome=outcome, result=output.result, message=message, ended=when)
+        step = _change(step, outcome=Outcome.DONE, result=output.result, ended=when)
+        if (failed := output.failure) is not None:
+            step = _change(step, outcome=failed.outcome, partly_done=failed.partly_done, message=failed.message)
+            if failed.kind is CauseKind.UNKNOWN:
+                step = _change(step, result=None, known_part=output.result, stray_attempt=True)
+        return step
     if event.event_type == EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
         failure = event.activity_task_failed_event_attributes.failure
         refused = failure.application_failure_info.type == REFUSED
@@ -302,6 +317,8 @@ async def _close_undo(
     if event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         failed = event.activity_task_failed_event_attributes.failure
         message = truncated(await failure_message(converter, failed)) if failed.message else "timed out or cancelled"
+        if failed.application_failure_info.type == UNCONFIRMED:
+            return _change(step, evidence="unconfirmed", undo_ended=when, message=message)
         final = failed.application_failure_info.non_retryable
         compensation = Compensation.FAILED if final else Compensation.PENDING
         return _change(step, compensation=compensation, undo_ended=when, message=message)

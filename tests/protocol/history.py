@@ -22,6 +22,7 @@ from countermand.saga.model.activity_inputs import (
     ProbeOutput,
     StepInput,
     StepOutput,
+    UndoInput,
     UndoOutput,
 )
 from countermand.saga.model.pending import step_of
@@ -113,6 +114,7 @@ class _Reader:
         self._not_taken: set[tuple[str, int]] = set()
         self._independent: set[int] = set()
         self._blind: set[int] = set()
+        self._with_known_part: set[int] = set()
         self._check_failed = False
         self._only_undoes = any(step.call for step in begun.steps)
 
@@ -150,6 +152,7 @@ class _Reader:
         reader._blind -= {
             step.no - 1 for step in recorded if step.outcome is Outcome.UNKNOWN and step.result is not None
         }
+        reader._with_known_part = {step.no - 1 for step in recorded if step.known_part is not None}
         return reader
 
     async def read(self, event: HistoryEvent) -> None:
@@ -185,6 +188,11 @@ class _Reader:
         task = event.activity_task_scheduled_event_attributes
         if (step := STEP_ID.match(task.activity_id)) is not None:
             no = int(step["no"]) - 1
+            if step["undo"] and no in self._with_known_part:
+                given = await decode(self._converter, task.input, UndoInput)
+                if given.result is not None or (given.left_out and given.left_out.result):
+                    # It belongs to the call, whose outcome stays unknown.
+                    return
             if step["check"]:
                 # A second check has no place in the order of undos.
                 self._activities[event.event_id] = ("check", no)

@@ -64,10 +64,9 @@ def declare(target: BaseTool | Function, declared: Declaration) -> SagaTool:
     )
     tool = _without(tool, parameters.keys | parameters.contexts)
     guarantees = declared.guarantees or Guarantees(idempotent=bool(parameters.keys))
-    # An MCP server reports any exception in the same way, also one after the effect.
-    is_mcp = "mcp" in code_of(tool).__module__ and declared.effect is not Effect.READ
-    refusals = declared.refusals if declared.refusals is not None else () if is_mcp else (ToolException,)
-    declared = replace(declared, guarantees=guarantees, refusals=refusals, presumed=declared.refusals is None)
+    declared = replace(declared, guarantees=guarantees, module=code_of(tool).__module__)
+    if declared.refusals is None:
+        declared = replace(declared, refusals=(ToolException,), presumed=True)
     if declared.effect is not Effect.READ:
         execution = _PATIENT_UNDO if guarantees.idempotent or declared.probe else _PATIENT
         declared = replace(declared, options={"execution": execution, **declared.options})
@@ -226,10 +225,7 @@ def record_result(
 ) -> BaseModel:
     """What a tool's code returned, for its step. Raises ``ToolError`` unless that is a success."""
     if (error := error_in(result)) is not None:
-        if declared.presumed and isinstance(getattr(message_in(result), "content", ""), list):
-            # Content blocks: the tool passes on the message of an MCP tool.
-            declared = replace(declared, refusals=(ToolException,) if declared.effect is Effect.READ else ())
-        raise declared.tool_error(ToolException(error), results)
+        raise declared.tool_error(ToolException(error), results, getattr(message_in(result), "content", None))
     result = finished(result)
     if declared.refused_if is not None:
         if declared.refused_if(result):

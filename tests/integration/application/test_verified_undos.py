@@ -1,5 +1,5 @@
 # pyright: reportUnknownLambdaType=false, reportUnknownArgumentType=false
-# ruff: noqa: PLW0108 - an undo asks for its values by the names of its parameters
+# ruff: noqa: ARG005, PLW0108 - an undo asks for its values by the names of its parameters
 """An undo counts once its effect is gone, and a report says how that is known."""
 
 import os
@@ -11,6 +11,7 @@ from typing import Any
 
 import httpx2
 import pytest
+import stripe
 from langchain_core.tools import ToolException, tool
 from langgraph.checkpoint.memory import InMemorySaver
 from pydantic import BaseModel
@@ -20,6 +21,7 @@ from countermand import (
     Execution,
     Guarantees,
     PartlyDone,
+    Pending,
     ResidualStatus,
     SagaReport,
     SagaRolledBack,
@@ -28,14 +30,16 @@ from countermand import (
     Undone,
     compensable,
 )
-from countermand.operations import settled
+from countermand.operations import Choice, Decision, decide, settled
 from countermand.runtime.audit_log import log_location
 from countermand.saga.audit.entries import UndoEntry
 from countermand.saga.audit.leaf_checks import read_leaf
 from countermand.saga.audit.reader import read_log
+from countermand.saga.history.ledgers import all_steps
 from tests.support.own_graphs import GO, THREAD, Desk
 
 PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=300))
+PROMPT_BY_KEY = Guarantees(idempotent=True, late_calls_within=PROMPT.late_calls_within)
 
 
 def roll_back(sagas: Countermand, *calls: Callable[[], object]) -> SagaReport:
@@ -79,9 +83,9 @@ NOT_FOUND = Undone(effective=False)
     [
         pytest.param([], [], 1, id="consistent"),
         pytest.param([NOT_FOUND], [], 2, id="an early 404"),
-        pytest.param([None], [], 2, id="a success without effect"),
         pytest.param([{"Errors": [{"Code": "SlowDown"}]}], [], 2, id="200 with errors"),
         pytest.param([], [True, True], 1, id="still visible"),
+        pytest.param([], 8 * [True], 1, id="visible for longer"),
         pytest.param([None], [False, False], 2, id="not visible yet"),
     ],
 )
@@ -95,6 +99,72 @@ async def test_an_undo_counts_once_the_probe_no_longer_finds_the_effect(
 
     assert (report.state, cloud.servers, cloud.deletes) == (SagaState.COMPENSATED, set(), deletes)
     assert [step.verified for step in report.steps] == [True]
+
+
+async def test_a_success_without_effect_is_repeated_if_the_undo_has_a_key(sagas: Countermand) -> None:
+    cloud = Cloud([None], [])
+
+    @compensable(undo=lambda key: cloud.delete(key), probe=lambda key: cloud.find(key), guarantees=PROMPT_BY_KEY)
+    def start(idempotency_key: str) -> str:
+        return cloud.start(idempotency_key)
+
+    assert (roll_back(sagas, start).state, cloud.servers, cloud.deletes) == (SagaState.COMPENSATED, set(), 2)
+
+
+async def test_without_a_key_only_a_person_repeats_it(sagas: Countermand) -> None:
+    cloud, client = Cloud([None], []), await sagas.client()
+    start = compensable(undo=cloud.delete, probe=cloud.find, guarantees=PROMPT)(cloud.start)
+
+    report = roll_back(sagas, lambda: start("web"))
+
+    assert (report.state, cloud.deletes) == (SagaState.COMPENSATING, 1)
+    assert [step.evidence for step in await all_steps(client, report.id)] == ["unconfirmed"]
+    await decide(client, report.id, Decision(step_no=1, choice=Choice.RETRY, by="grace"))
+    assert ((await settled(client, report)).state, cloud.servers, cloud.deletes) == (SagaState.COMPENSATED, set(), 2)
+
+
+async def test_a_probe_that_fails_does_not_repeat_an_undo_without_a_key(sagas: Countermand) -> None:
+    cloud, outages = Cloud([], []), [ConnectionError()]
+
+    def find(name: str) -> bool:
+        if cloud.deletes and outages:
+            raise outages.pop()
+        return cloud.find(name)
+
+    start = compensable(undo=cloud.delete, probe=find, guarantees=PROMPT)(cloud.start)
+
+    report = await settled(await sagas.client(), roll_back(sagas, lambda: start("web")))
+
+    assert (report.state, cloud.servers, cloud.deletes) == (SagaState.COMPENSATED, set(), 1)
+
+
+async def test_a_lagging_probe_does_not_hide_the_effect_of_a_presumed_refusal(sagas: Countermand) -> None:
+    cloud = Cloud([NOT_FOUND], [False])
+
+    @compensable(undo=lambda key: cloud.delete(key), probe=lambda key: cloud.find(key), guarantees=PROMPT_BY_KEY)
+    def start(idempotency_key: str) -> str:
+        cloud.start(idempotency_key)
+        raise ToolException("no address is left")
+
+    report = await settled(await sagas.client(), roll_back(sagas, start))
+
+    assert (report.state, cloud.servers) == (SagaState.COMPENSATED, set())
+
+
+async def test_nor_one_that_a_pending_undo_has_missed(sagas: Countermand) -> None:
+    accepted = Pending(reference="job", deadline=timedelta(minutes=1), poll_after=timedelta(milliseconds=10))
+    cloud = Cloud([accepted, None], [])
+    start = compensable(
+        undo=lambda name, undo_reference: cloud.delete(name),
+        # It shows the server only after the look that follows the undo.
+        probe=lambda name: not cloud.answers and next(looks, True) and cloud.find(name),
+        guarantees=PROMPT,
+    )(cloud.start)
+    looks = iter([False])
+
+    report = await settled(await sagas.client(), roll_back(sagas, lambda: start("web")))
+
+    assert (report.state, cloud.servers) == (SagaState.COMPENSATED, set())
 
 
 async def test_nothing_to_undo_is_checked_again_without_a_probe(sagas: Countermand) -> None:
@@ -188,6 +258,7 @@ class RateLimitError(httpx2.HTTPStatusError):
     [
         ("POST", httpx2.HTTPStatusError, None, 1),
         ("GET", httpx2.HTTPStatusError, None, 0),
+        ("POST", httpx2.HTTPStatusError, (), 0),
         ("POST", RateLimitError, None, 0),
         ("POST", RateLimitError, (RateLimitError,), 1),
     ],
@@ -258,6 +329,48 @@ def test_the_calling_process_undoes_with_a_result_that_it_could_not_record(
 
     assert (report.state, cloud.servers, desk.booked) == (SagaState.COMPENSATED, set(), [])
     assert "declare record=" in caplog.text
+
+
+class Table:
+    """Behaves like a DataFrame of pandas: ``to_dict`` returns its columns, and it has no truth value."""
+
+    shape = (1, 2)
+
+    def to_dict(self) -> dict[str, dict[int, object]]:
+        return {"name": {0: "web"}, "error": {0: None}}
+
+    def __bool__(self) -> bool:
+        raise ValueError("The truth value of a DataFrame is ambiguous.")
+
+    def __eq__(self, other: object) -> Any:
+        return self
+
+    __hash__: Any = None
+
+
+def test_a_table_is_neither_an_error_nor_recorded_as_its_columns(
+    sagas: Countermand, caplog: pytest.LogCaptureFixture
+) -> None:
+    table, undone = Table(), list[int]()
+
+    @compensable(undo=lambda result: undone.append(id(result)))
+    def insert() -> Table:
+        return table
+
+    report = roll_back(sagas, insert)
+
+    assert (report.state, [step.outcome for step in report.steps]) == (SagaState.COMPENSATED, ["done"])
+    assert (undone, "declare record=" in caplog.text) == ([id(table)], True)
+
+
+def test_a_refund_that_stripe_returns_as_failed_has_not_undone(sagas: Countermand) -> None:
+    statuses = ["succeeded", "failed"]
+
+    @compensable(undo=lambda result: stripe.Refund.construct_from({"id": "re_1", "status": statuses.pop()}, None))
+    def charge() -> str:
+        return "pi_1"
+
+    assert (roll_back(sagas, charge).state, statuses) == (SagaState.COMPENSATED, [])
 
 
 def test_an_undo_gets_what_record_has_picked(sagas: Countermand) -> None:

@@ -20,7 +20,7 @@ FOUND, NOTHING, UNKNOWN = ProbeAnswer.LANDED, ProbeAnswer.NOT_LANDED, ProbeAnswe
         (True, True, [UNKNOWN, UNKNOWN], "returned"),
         (False, True, [NOTHING, NOTHING], "doubtful"),
         (False, False, [FOUND], "doubtful"),
-        (False, False, [NOTHING], "returned"),
+        (False, False, [NOTHING], "doubtful"),
     ],
 )
 async def test_the_evidence_of_an_undo_without_a_fence(

@@ -38,6 +38,7 @@ from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.mcp.shop import Shop, load_tools, open_shop
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.own_graphs import GO, settings_for
+from tests.support.own_tools import as_error_message, in_own_tool
 from tests.support.served_tools import served
 
 REFUSED = PlannedStep(tool="reserve_stock", args={"quote_id": "no-such-quote"})
@@ -166,20 +167,10 @@ async def roll_back(sagas: Countermand, tool: BaseTool, args: JsonObject) -> Sag
     return rolled_back.value.report
 
 
-def in_own_tool(loaded: BaseTool) -> BaseTool:
+def with_plain_error(loaded: BaseTool) -> BaseTool:
     async def reserve(item: str) -> object:
-        """Reserve an item."""
-        assert isinstance(loaded, StructuredTool)
-        assert loaded.coroutine is not None
-        return await loaded.coroutine(item=item)
-
-    return StructuredTool.from_function(coroutine=reserve)
-
-
-def as_error_message(loaded: BaseTool) -> BaseTool:
-    async def reserve(item: str) -> object:
-        """Reserve an item."""
-        return await loaded.ainvoke({"type": "tool_call", "name": "reserve", "args": {"item": item}, "id": "1"})
+        """Raises as ``langchain-mcp-adapters`` does; the name of this module stands for that package's."""
+        raise ToolException(str(await loaded.ainvoke({"item": item})))
 
     return StructuredTool.from_function(coroutine=reserve)
 
@@ -189,6 +180,7 @@ CHANGES: dict[str, Callable[[BaseTool], BaseTool]] = {
     "without its handler": partial(BaseTool.model_copy, update={"handle_tool_error": False, "metadata": None}),
     "in a custom tool": in_own_tool,
     "as an error message": as_error_message,
+    "as a plain error of an adapter": with_plain_error,
 }
 
 

@@ -1,0 +1,86 @@
+"""A recovery knows from the history that a call was only partly done."""
+
+from collections import defaultdict
+
+import pytest
+from temporalio import activity
+from temporalio.client import WorkflowFailureError
+
+from countermand import (
+    PartlyDone,
+    PlannedStep,
+    SagaReport,
+    SagaState,
+    StepContext,
+    Toolset,
+    compensable,
+    irreversible,
+)
+from countermand.saga.history.ledgers import all_steps
+from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
+from countermand.testing.env import SagaEnv
+
+BOOKED = defaultdict[str, set[str]](set)
+
+
+async def terminate_once(call: StepContext) -> None:
+    if activity.info().workflow_id == call.saga_id:
+        await activity.client().get_workflow_handle(call.saga_id).terminate()
+
+
+@compensable(undo=terminate_once)
+def open_trip() -> None:
+    """Its undo terminates the saga's own workflow."""
+
+
+def cancel_part(call: StepContext, result: dict[str, str]) -> None:
+    BOOKED[call.saga_id].discard(result["booked"])
+
+
+@compensable(undo=cancel_part)
+def book_trip(call: StepContext, padding: int) -> dict[str, str]:
+    BOOKED[call.saga_id] |= {"flight", "hotel"}
+    raise PartlyDone("no answer", result={"booked": "flight", "terms": "x " * padding}) from TimeoutError()
+
+
+@irreversible(probe=lambda: "sent", approval="never")
+def send_invitations() -> str:
+    raise PartlyDone("the second address is wrong")
+
+
+SERVED = Toolset(open_trip, book_trip, send_invitations)
+
+
+@pytest.mark.parametrize("padding", [0, 70_000], ids=["small", "too large to carry"])
+async def test_the_rest_of_a_call_stays_in_doubt(saga_env: SagaEnv, padding: int) -> None:
+    trip = PlannedStep(tool="book_trip", args={"padding": padding})
+    plan = await saga_env.start_plan(PlannedStep(tool="open_trip"), trip)
+    with pytest.raises(WorkflowFailureError):
+        await plan.result()
+
+    assert await recover(saga_env.client, plan.id)
+
+    report = await saga_env.client.get_workflow_handle(f"{RECOVER}{plan.id}", result_type=SagaReport).result()
+    assert (report.state, BOOKED[plan.id]) == (SagaState.NEEDS_ATTENTION, {"hotel"})
+
+
+async def test_a_probe_does_not_make_a_part_pass_for_the_whole(saga_env: SagaEnv) -> None:
+    saga_id = (await saga_env.run_plan(PlannedStep(tool="send_invitations"))).id
+    # Nothing follows the call that could hold the workflow until it is terminated, so the test starts the recovery.
+    steps = tuple(await all_steps(saga_env.client, saga_id))
+    start = RecoveryInput(
+        saga_id=saga_id,
+        reason="lost",
+        closed_as="terminated",
+        found=SagaState.OPEN,
+        steps=steps,
+        planned_irreversible=1,
+    )
+
+    report = await saga_env.client.execute_workflow(
+        RecoverySaga.run, start, id=f"{RECOVER}{saga_id}", task_queue=saga_env.task_queue
+    )
+
+    assert report.state is SagaState.NEEDS_ATTENTION
