@@ -131,14 +131,14 @@ function undoCell(step, saga) {
     const why = residual.status === "waiting" ? how : residual.message;
     return h("span", { class: ["undo", tone] }, h("span", { class: "name" }, word), h("small", null, why));
   }
+  const evidence = verified ? ", verified" : ", not verified";
   const words = {
-    done: ["Undone", no && h("span", { class: "unseen" }, `, ${ordinal(no)}`)],
-    noop: "Nothing to undo",
+    done: ["Undone", evidence, no && h("span", { class: "unseen" }, `, ${ordinal(no)}`)],
+    noop: ["Nothing to undo", evidence],
     failed: "Undo failed",
     pending: step.undo.started ? "Undoing" : "Will be undone",
   };
-  const evidence = ["done", "noop"].includes(state) && (verified ? "Verified" : "Not verified");
-  const note = h("small", null, [evidence, how].filter(Boolean).join(" · "));
+  const note = h("small", null, how);
   if (words[state]) return h("span", { class: ["undo", state] }, h("span", { class: "name" }, words[state]), note);
   if (step.effect === "read") return h("span", { class: "undo none" }, h("small", null, "Only reads"));
   if (step.outcome === "refused") return h("span", { class: "undo none" }, h("small", null, "Had no effect"));

@@ -113,6 +113,7 @@ async def test_a_rollback_is_seen_in_reverse_order(page: Page, served: Served) -
     await expect(page.locator(".saga .badge")).to_have_text("Rolled back")
     await expect(page.locator(".turn")).to_contain_text("dns.register")
     await expect(page.locator("[data-key=step-7] .do")).to_contain_text("a probe found no effect")
+    await expect(page.locator("[data-key=step-2] .undo .name")).to_contain_text("Undone, verified")
     assert await page.evaluate("window.undone") == ["step-7", "step-6", "step-5", "step-4", "step-3", "step-2"]
     orders = [await page.locator(f"[data-key=step-{no}] .node.undo").inner_text() for no in range(2, 8)]
     assert orders == ["6", "5", "4", "3", "2", "1"]
