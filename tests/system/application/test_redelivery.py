@@ -78,7 +78,7 @@ async def test_each_request_has_its_effects_once(temporal_local: Client, tmp_pat
     for no, key in enumerate(texts):
         effects = [name for name in made if name[:-1] == str(no)]
         assert effects in ([], [f"{no}a", f"{no}b"]), key
-        assert all(saga_id for saga_id, _ in answers[key]), answers[key]
+        assert [state for saga_id, state in answers[key] if not saga_id] == []
         told = {saga_id for saga_id, state in answers[key] if state == "committed"}
         assert len(told) <= len(effects) / 2, key
         assert all(committed[saga_id] == (state == "committed") for saga_id, state in answers[key]), key
