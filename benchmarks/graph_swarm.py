@@ -8,7 +8,6 @@ import argparse
 import asyncio
 import json
 import tempfile
-import uuid
 from contextlib import AsyncExitStack
 from pathlib import Path
 from statistics import median
@@ -24,7 +23,7 @@ from countermand.testing import temporal_local
 async def lines_per_second(sagas: Countermand, team: Team, lines: int) -> float:
     async def run() -> None:
         before, texts = BOOKINGS["made"], ["A flight to Oslo"] * lines
-        results = await sagas.arun_batch(texts, batch_id=uuid.uuid4().hex, team=team, concurrency=CONCURRENCY)
+        results = await sagas.arun_batch(texts, team=team, concurrency=CONCURRENCY)
         if BOOKINGS["made"] - before != lines or any(line.ending is not Ending.COMMITTED for line in results):
             raise RuntimeError(f"a line did not book exactly once: {results[0].text}")
 

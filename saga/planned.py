@@ -1,15 +1,17 @@
 """``PlannedSaga``: runs a fixed plan, without a model, as one saga."""
 
 import asyncio
+import json
+import uuid
+from collections.abc import Mapping
 
 from temporalio import workflow
 from temporalio.client import Client
 from temporalio.common import WorkflowIDReusePolicy
-from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.execution.step import Step
-from countermand.saga.history.start_input import read_start_input
+from countermand.saga.history.requests import if_found
 from countermand.saga.model.errors import SagaRolledBack
 from countermand.saga.model.plan import (
     PLANNED_SAGA,
@@ -25,6 +27,8 @@ from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.calls import Caller, Consent
 from countermand.saga.policy.guard import Guard
+from countermand.saga.recovery.sagas import read_saga, read_state
+from countermand.saga.requests import Request, start_once
 from countermand.saga.transaction import current_guard, transaction
 
 
@@ -49,31 +53,42 @@ class PlannedSaga:
         return saga.report()
 
 
-async def execute_plan(client: Client, plan: Plan, *, saga_id: str, task_queue: str) -> SagaReport:
-    """Run a plan once: repeating the call, within Temporal's retention, returns the report of the first.
+async def execute_plan(
+    client: Client, plan: Plan, *, task_queue: str, idempotency_key: str | None = None
+) -> SagaReport:
+    """Run a plan, and return its report.
 
     Args:
         client: Connected with ``CountermandPlugin``.
         plan: The plan.
-        saga_id: Names the business transaction, such as an order. Use another one to try again after a rollback.
         task_queue: The queue of a worker that serves the plan's tools.
+        idempotency_key: A repeat gets the report of the first call, unless that was rolled back completely.
 
     Raises:
-        WorkflowAlreadyStartedError: The id was used for other steps, or for another principal.
+        IdempotencyError: The key was used for other steps.
     """
-    once = WorkflowIDReusePolicy.REJECT_DUPLICATE
-    try:
-        saga = await client.start_workflow(
-            PlannedSaga.run, plan, id=saga_id, task_queue=task_queue, id_reuse_policy=once
+
+    async def start(saga_id: str, memo: Mapping[str, str]) -> None:
+        once = WorkflowIDReusePolicy.REJECT_DUPLICATE
+        await client.start_workflow(
+            PlannedSaga.run, plan, id=saga_id, task_queue=task_queue, id_reuse_policy=once, memo=memo
         )
-    except WorkflowAlreadyStartedError:
-        saga = client.get_workflow_handle_for(PlannedSaga.run, saga_id)
-        if (await saga.describe()).workflow_type != PLANNED_SAGA:
-            raise
-        first = await read_start_input(client, saga_id, Plan)
-        if (first.steps, first.principal) != (plan.steps, plan.principal):
-            raise
-    return await saga.result()
+
+    if idempotency_key is None:
+        saga_id, is_new = f"plan-{uuid.uuid4().hex}", True
+        await start(saga_id, {})
+    else:
+        # Not its policy or its options: a new version of the application may have changed them.
+        content = digest(json.dumps(plan.model_dump(mode="json", include={"steps"}), sort_keys=True))
+        saga_id, is_new = await start_once(client, Request(idempotency_key, task_queue, plan.principal, content), start)
+    result = client.get_workflow_handle_for(PlannedSaga.run, saga_id).result()
+    if is_new:
+        return await result
+    # Only its record may be left; and a saga that was revoked since must not be reported as committed.
+    first = await if_found(result)
+    if first is not None and await read_state(client, saga_id) in {None, first.state}:
+        return first
+    return (await read_saga(client, saga_id)).as_report()
 
 
 async def run_plan(guard: Guard, plan: Plan) -> None:

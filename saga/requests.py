@@ -97,7 +97,7 @@ async def start_once(
                     return Attempt(saga_id, is_new=True)
         if execution := await describe_workflow(client, saga_id):
             request.check_repeats(await execution.memo_value(REQUEST, ""))
-            state = await read_state(client, saga_id) or SagaState.OPEN
+            state = await read_state(client, saga_id) or state or SagaState.OPEN
         # What a person has revoked must not come back with the next delivery.
         if state not in {None, SagaState.COMPENSATED} or revoked or await revocation(client, saga_id):
             return Attempt(saga_id, is_new=False)

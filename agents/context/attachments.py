@@ -4,6 +4,7 @@ As with the pages of a batch, each part of a file is the input of a workflow. So
 encrypted like a saga, and it is deleted when the namespace's retention ends.
 """
 
+import hashlib
 import uuid
 from base64 import b64decode, b64encode
 from collections.abc import Sequence
@@ -38,6 +39,7 @@ class Attachment(Frozen):
     name: str = Field(max_length=255)
     mime_type: str = Field(max_length=255)
     parts: int = Field(ge=1, le=2 * MAX_FILE_BYTES // _PART)
+    sha256: str = Field(max_length=64, description="Of its content: a repeated message has stored its files again.")
 
     def workflow_ids(self, tenant: str) -> list[str]:
         """Where its parts are. The tenant is not part of the reference, so no reference reaches another's file."""
@@ -66,7 +68,8 @@ async def store_file(
         content = masked(content.decode(errors="replace")).encode()
     encoded = b64encode(content).decode()
     parts = [encoded[start : start + _PART] for start in range(0, len(encoded), _PART)]
-    attachment = Attachment(id=uuid.uuid4(), name=name, mime_type=mime_type, parts=len(parts))
+    sha256 = hashlib.sha256(content).hexdigest()
+    attachment = Attachment(id=uuid.uuid4(), name=name, mime_type=mime_type, parts=len(parts), sha256=sha256)
     for workflow_id, part in zip(attachment.workflow_ids(tenant), parts, strict=True):
         await client.start_workflow(FilePart.run, part, id=workflow_id, task_queue=task_queue)
     return attachment

@@ -46,6 +46,7 @@ class Notice(StrEnum):
     ROLLBACK = "rollback"
     SUMMARY = "summary"
     SETTLEMENT = "settlement"
+    EDIT = "edit"
 
 
 _NOTICE = "countermand_notice"

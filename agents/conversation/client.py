@@ -24,23 +24,25 @@ from countermand.agents.context.attachments import (
     store_file,
 )
 from countermand.agents.context.step_feed import TEXT
-from countermand.agents.conversation.state import Say, SessionInput, TurnTicket
-from countermand.agents.conversation.workflow import BUSY, ChatSession
+from countermand.agents.conversation.state import Say, SessionInput, TurnState, TurnTicket
+from countermand.agents.conversation.workflow import BUSY, KEY_REUSED, NOT_EDITABLE, ChatSession
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import TOOL_MISSING
 from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
+from countermand.saga.audit.entries import digest
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.history.start_input import read_start_input
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import CountermandError, IdempotencyError
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.types import Principal, SagaOptions
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.model.workflow_ids import RESERVED
 from countermand.saga.recovery.sagas import read_report
+from countermand.saga.requests import check_key
 
 POLL_INTERVAL = timedelta(milliseconds=100)
 """The time between two queries for the ledger of a running saga."""
@@ -54,6 +56,10 @@ class SessionClosed(CountermandError):
 
 class SessionBusy(CountermandError):
     """Too many messages are waiting: send it again when a turn has ended."""
+
+
+class NotEditable(CountermandError):
+    """The message can't be edited, or not now; the conversation was not cut back."""
 
 
 class TeamNotServed(CountermandError):
@@ -76,7 +82,7 @@ class Chat:
     Example::
 
         chat = Chat(client=client, task_queue="countermand", session="ada", model="openai:gpt-5", team=team)
-        turn = await chat.result(await chat.say(Say(turn_id="1", text="Lend me Dune")))
+        turn = await chat.result(await chat.say(Say(text="Lend me Dune")))
     """
 
     client: Client
@@ -92,14 +98,18 @@ class Chat:
         if self.session in RESERVED:
             raise CountermandError(f"the session name {self.session!r} is reserved: choose another one")
 
-    async def say(self, message: Say) -> TurnTicket:
+    async def say(self, message: Say, idempotency_key: str | None = None) -> TurnTicket:
         """Send a message, and start the session if it does not exist; returns without waiting for the answer.
 
         Raises:
             SessionClosed: The session has ended, or has reached its maximum number of turns.
             SessionBusy: Too many messages are waiting.
             TeamNotServed: The team uses a tool that the worker does not serve.
+            IdempotencyError: Its user has used the key for another message in this session.
+            NotEditable: It is an edit that the session refuses.
         """
+        if idempotency_key is not None:
+            message = message.model_copy(update={"turn_id": digest([message.by, check_key(idempotency_key)])[-32:]})
         start = WithStartWorkflowOperation(
             ChatSession.run,
             SessionInput(
@@ -126,6 +136,10 @@ class Chat:
             with suppress(WorkflowAlreadyStartedError):
                 await start.workflow_handle()
             refused = error.cause if isinstance(error.cause, ApplicationError) else None
+            if refused is not None and refused.type == KEY_REUSED:
+                raise IdempotencyError(idempotency_key or message.turn_id) from None
+            if refused is not None and refused.type == NOT_EDITABLE:
+                raise NotEditable(refused.message) from error
             if refused is not None and refused.type == BUSY:
                 raise SessionBusy(f"session {self.session!r}: {refused.message}") from error
             if refused is not None and refused.type == TOOL_MISSING:
@@ -224,7 +238,7 @@ class Chat:
         """Wait for the turn's result.
 
         Raises:
-            TurnLost: The turn's workflow was terminated, or its session ended before the turn was started.
+            TurnLost: The turn's workflow was terminated, or Temporal has deleted it, or it was never started.
         """
         handle = self.client.get_workflow_handle_for(AgentSaga.run, ticket.saga_id)
         while True:
@@ -233,6 +247,8 @@ class Chat:
             except RPCError as error:
                 if error.status is not RPCStatusCode.NOT_FOUND:
                     raise
+                if ticket.state is TurnState.ENDED:
+                    raise TurnLost(f"{ticket.saga_id} has ended, but its answer is no longer stored") from error
                 # The workflow of a queued turn does not exist yet.
                 session = await self.client.get_workflow_handle(self.session).describe()
                 if session.close_time is not None:

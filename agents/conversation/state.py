@@ -3,6 +3,7 @@
 The field names are part of the histories of running sessions: never rename them.
 """
 
+import uuid
 from enum import StrEnum
 from typing import Annotated
 
@@ -10,9 +11,11 @@ from pydantic import Field
 
 from countermand.agents.context.attachments import Attachments
 from countermand.agents.context.messages import Message
+from countermand.agents.context.withdrawn import Withdrawn
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.request import BudgetUsed, GraphState
 from countermand.cache.values import Fact
+from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Sender
 from countermand.saga.policy.model_budgets import Used
@@ -33,15 +36,37 @@ class TurnState(StrEnum):
     ENDED = "ended"
 
 
-class Say(Frozen):
-    """One user message. ``turn_id`` is chosen by the client: a message that is sent twice is processed once."""
+class Edit(Frozen):
+    """Cuts a conversation back to before a message. The sagas from there on were undone before it is sent.
 
-    turn_id: str = Field(pattern=ID_PATTERN)
+    Attributes:
+        turn: The message that is replaced.
+        newest: The last turn whose effects the user has seen listed; the edit is refused if another has followed.
+        graph_state: As it was before that message.
+    """
+
+    turn: int
+    newest: int
+    withdrawn: Withdrawn
+    graph_state: GraphState = Field(default={})
+
+
+class Say(Frozen):
+    """One user message. One that is sent again with its ``turn_id`` is the same turn, unless that was rolled back."""
+
+    turn_id: str = Field(default_factory=lambda: uuid.uuid4().hex, pattern=ID_PATTERN)
     # Masked first: masking may lengthen the text, whose length is checked again in the workflow.
     text: Annotated[Masked, Field(min_length=1, max_length=MAX_TEXT)]
     attachments: Attachments = ()
     confirmed: bool = False
     by: Sender = None
+    edit: Edit | None = Field(default=None, exclude_if=lambda edit: edit is None)
+
+    @property
+    def content(self) -> str:
+        """A digest of what it asks for; short, because a session keeps thousands."""
+        files = [file.sha256 for file in self.attachments]
+        return digest([self.text, self.confirmed, self.edit and self.edit.turn, *files])[-16:]
 
 
 class TurnTicket(Frozen):
@@ -64,6 +89,10 @@ class SessionInput(Frozen):
     conversation: tuple[Message, ...] = ()
     version: int = 0
     turn_ids: tuple[str, ...] = ()
+    contents: tuple[str, ...] = Field(default=(), description="The ``Say.content`` of each turn.")
+    rolled_back: tuple[int, ...] = Field(default=(), description="The turns whose ids may be tried again.")
+    kept_turns: tuple[int, ...] = Field(default=(), description="The turns of the user's messages in ``conversation``.")
+    asked_tools: tuple[str, ...] = Field(default=(), description="The tools whose effects an edit could not undo.")
     turns_with_effects: tuple[int, ...] = ()
     open_since: int | None = Field(default=None, description="The first turn of the saga that waits for a message.")
     queued: tuple[Say, ...] = ()

@@ -14,11 +14,15 @@ from countermand.agents.context.attachments import (
 from countermand.agents.context.history import (
     drop_oldest_turns,
     instruction_messages,
+    turn_starts,
     with_instruction_digests,
 )
 from countermand.agents.context.ledger_note import TRANSACTIONS
 from countermand.agents.context.messages import Notice, as_json, as_notice
-from countermand.agents.conversation.state import Say, SessionInput, SessionStatus, TurnState, TurnTicket
+from countermand.agents.context.withdrawn import cut_back
+from countermand.agents.conversation.state import Edit, Say, SessionInput, SessionStatus, TurnState, TurnTicket
+from countermand.agents.team.definition import Team
+from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.relay import start_turn
 from countermand.agents.turn.request import Relay, TurnInput
 from countermand.agents.turn.think import TOOL_MISSING
@@ -51,6 +55,8 @@ SHOWN_TURNS = 100
 CLOSED, BUSY = "SessionClosed", "SessionBusy"
 """The errors for a message that is not accepted: the session takes no more messages, or none for now."""
 
+KEY_REUSED, NOT_EDITABLE = "IdempotencyError", "NotEditable"
+
 
 @workflow.defn(name="ChatSession")
 class ChatSession:
@@ -61,7 +67,10 @@ class ChatSession:
         self._start = start
         self._conversation = [*start.conversation]
         self._version = start.version
+        self._turn_ids, self._contents = [*start.turn_ids], [*start.contents]
         self._turns = {turn_id: turn for turn, turn_id in enumerate(start.turn_ids, start=1)}
+        self._rolled_back, self._kept_turns = {*start.rolled_back}, [*start.kept_turns]
+        self._asked_tools = {*start.asked_tools}
         self._turns_with_effects = [*start.turns_with_effects]
         self._open_since = start.open_since
         self._queue = deque(start.queued)
@@ -98,25 +107,47 @@ class ChatSession:
     @workflow.update(name="countermand.say")
     async def say(self, message: Say) -> TurnTicket:
         """Accept a message, and return at once where the turn's result will be."""
-        if message.turn_id not in self._turns:
-            self._turns[message.turn_id] = len(self._turns) + 1
+        if self._is_new(message):
+            self._turn_ids.append(message.turn_id)
+            self._contents.append(message.content)
+            self._turns[message.turn_id] = len(self._turn_ids)
             self._queue.append(message)
-        return self._ticket(message.turn_id)
+        return self._ticket(self._turns[message.turn_id])
+
+    def _is_new(self, message: Say) -> bool:
+        return message.turn_id not in self._turns or self._turns[message.turn_id] in self._rolled_back
 
     @say.validator
     def _check_say(self, message: Say) -> None:
         if self._closed or workflow.cancellation_reason() is not None:
             raise ApplicationError("the session is closed: start another one", type=CLOSED)
-        if message.turn_id in self._turns:
+        if message.turn_id in self._turns and self._contents[self._turns[message.turn_id] - 1] != message.content:
+            raise ApplicationError("its id was used for another message", type=KEY_REUSED)
+        if not self._is_new(message):
             return
+        if message.edit and (problem := self.why_not_editable(message.edit)):
+            raise ApplicationError(problem, type=NOT_EDITABLE)
         if missing := self._team.tools - served_tools().keys():
             raise ApplicationError(str(ToolMissing(*missing)), type=TOOL_MISSING)
-        if len(self._turns) >= MAX_TURNS:
+        if len(self._turn_ids) >= MAX_TURNS:
             raise ApplicationError(f"the session has had its {MAX_TURNS:,} turns: start another one", type=CLOSED)
         if len(self._queue) >= MAX_QUEUED:
             raise ApplicationError(
                 f"{MAX_QUEUED} turns are already waiting: send the message again when one has ended", type=BUSY
             )
+
+    @workflow.query(name="countermand.why_not_editable")
+    def why_not_editable(self, edit: Edit) -> str:
+        """Why an edit would be refused now; empty if it would not. A client asks before it undoes anything."""
+        if self._closed or len(self._turn_ids) >= MAX_TURNS:
+            return "the conversation accepts no more messages: start another one"
+        if edit.newest != len(self._turn_ids):
+            return "the conversation has continued meanwhile: look at it again"
+        if self._ended_turns < edit.newest:
+            return "a message is still being answered: wait for it, or stop it"
+        if edit.turn not in self._kept_turns:
+            return "this message was replaced, summarized or never answered: send a new one"
+        return ""
 
     @workflow.signal(name="countermand.close")
     def close(self) -> None:
@@ -145,7 +176,7 @@ class ChatSession:
     @workflow.query(name="countermand.status")
     def status(self) -> SessionStatus:
         """The status of the session."""
-        newest = tuple(self._ticket(turn_id) for turn_id in [*self._turns][-SHOWN_TURNS:])
+        newest = tuple(map(self._ticket, range(1, len(self._turn_ids) + 1)[-SHOWN_TURNS:]))
         return SessionStatus(session=workflow.info().workflow_id, version=self._version, turns=newest)
 
     @workflow.query(name="countermand.context")
@@ -199,8 +230,8 @@ class ChatSession:
                 type="TooManyFacts",
             )
 
-    def _ticket(self, turn_id: str) -> TurnTicket:
-        turn, state = self._turns[turn_id], TurnState.QUEUED
+    def _ticket(self, turn: int) -> TurnTicket:
+        turn_id, state = self._turn_ids[turn - 1], TurnState.QUEUED
         if turn <= self._ended_turns:
             state = TurnState.ENDED
         elif turn == self._ended_turns + 1 and not self._cancelled:
@@ -218,7 +249,9 @@ class ChatSession:
         return bool(self._queue) or self._closed or workflow.info().is_continue_as_new_suggested()
 
     async def _run_turn(self, message: Say) -> None:
-        turn = self._turns[message.turn_id]
+        turn = self._ended_turns + 1
+        if message.edit:
+            self._cut_back(message.edit)
         saga_id, relay = self._turn_id(turn), None
         if self._team.spans_messages:
             self._open_since = self._open_since or turn
@@ -227,7 +260,7 @@ class ChatSession:
             text=message.text,
             attachments=message.attachments,
             model=self._start.model,
-            team=self._team,
+            team=self._team_of_turn(),
             session=workflow.info().workflow_id,
             turn=turn,
             context=self._ref,
@@ -237,6 +270,7 @@ class ChatSession:
             graph_state=self._graph_state,
             confirmed=message.confirmed,
             relay=relay,
+            withdrawn=message.edit and message.edit.withdrawn,
             options=self._start.options,
         )
         self._in_turn = True
@@ -251,6 +285,20 @@ class ChatSession:
             self._cancelled = True
         self._ended_turns, self._in_turn = turn, False
         self._add_settlements()
+
+    def _cut_back(self, edit: Edit) -> None:
+        place = self._kept_turns.index(edit.turn)
+        self._conversation = cut_back(self._conversation, len(self._kept_turns) - place, edit.withdrawn)
+        del self._kept_turns[place:]
+        self._graph_state, self._open_since = edit.graph_state, None
+        self._asked_tools |= {effect.tool for effect in edit.withdrawn.remains}
+        self._version += 1
+        self._ref = self._context().ref
+
+    def _team_of_turn(self) -> Team:
+        """A model may repeat a call with other words, so every call of a tool whose effect has remained is asked."""
+        approvals = self._team.policy.approvals | dict.fromkeys(sorted(self._asked_tools), "always")
+        return self._team.model_copy(update={"policy": self._team.policy.model_copy(update={"approvals": approvals})})
 
     async def _cancel_child(self, saga_id: str) -> None:
         """Cancel the saga with the session's reason; the caller still waits for its answer."""
@@ -286,6 +334,9 @@ class ChatSession:
         else:
             self._open_since = self._open_since if result.open_until else None
             self._continue_from(request, result)
+            # A later message of a saga, such as "yes", means nothing without the earlier ones.
+            if begins_saga and result.ending is Ending.COMPENSATED:
+                self._rolled_back.add(request.turn)
 
     async def _abandon_open_saga(self, reason: str) -> None:
         if self._open_since is not None:
@@ -300,6 +351,7 @@ class ChatSession:
         said = user_message(request.text, request.attachments if result.usage else ())
         earlier = result.compaction.of_earlier(self._conversation)
         self._conversation = drop_oldest_turns([*earlier, said, *result.conversation])
+        self._kept_turns = [*self._kept_turns, request.turn][-len(turn_starts(self._conversation)) :]
         self._version += 1
         self._ref = self._context().ref
 
@@ -316,7 +368,11 @@ class ChatSession:
             update={
                 "conversation": tuple(self._conversation),
                 "version": self._version,
-                "turn_ids": tuple(self._turns),
+                "turn_ids": tuple(self._turn_ids),
+                "contents": tuple(self._contents),
+                "rolled_back": tuple(sorted(self._rolled_back)),
+                "kept_turns": tuple(self._kept_turns),
+                "asked_tools": tuple(sorted(self._asked_tools)),
                 "turns_with_effects": tuple(self._turns_with_effects),
                 "open_since": self._open_since,
                 "queued": tuple(self._queue),

@@ -32,10 +32,13 @@ from countermand.agents.swarm.status import (
     read_swarm_with_retries,
 )
 from countermand.agents.swarm.workflow import ENDED_PER_QUERY, Swarm
+from countermand.saga.audit.entries import digest
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import owned_by
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import CountermandError, IdempotencyError
+from countermand.saga.model.types import Principal
 from countermand.saga.model.workflow_ids import RESERVED, SWARM
+from countermand.saga.requests import check_key
 
 
 class SwarmConflict(CountermandError):
@@ -65,6 +68,21 @@ def check_batch_id(batch_id: str) -> None:
         raise SwarmConflict(
             f"batch id {batch_id!r} is reserved, as are {', '.join(sorted(RESERVED - {batch_id}))}: choose another one"
         )
+
+
+async def batch_of_request(
+    client: Client, key: str, lines: Sequence[Line], *, application: str, principal: Principal
+) -> str:
+    """The id of the batch that an idempotency key names. Unlike a batch with a name, it can't be corrected.
+
+    Raises:
+        IdempotencyError: The key was used for other lines.
+    """
+    batch_id = f"batch-{digest([application, principal.tenant, principal.user, check_key(key)])[-32:]}"
+    began = await read_start_state(client, batch_id)
+    if began is not None and began.batch != split_into_pages(batch_id, lines)[0]:
+        raise IdempotencyError(key)
+    return batch_id
 
 
 async def start(client: Client, batch_id: str, lines: Sequence[Line], settings: SwarmState, *, task_queue: str) -> bool:

@@ -35,7 +35,7 @@ class LineReport(Frozen):
 
     Example::
 
-        for line in sagas.run_batch(Path("trips.csv"), batch_id="monday"):
+        for line in sagas.run_batch(Path("trips.csv"), idempotency_key="monday"):
             print(line.number, line.ending, line.text)
     """
 

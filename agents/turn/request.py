@@ -7,6 +7,7 @@ from pydantic import Field
 from temporalio import activity
 
 from countermand.agents.context.attachments import Attachments
+from countermand.agents.context.withdrawn import Withdrawn
 from countermand.agents.team.definition import Team
 from countermand.cache.values import ContextRef
 from countermand.saga.history.start_input import read_start_input
@@ -52,6 +53,7 @@ class TurnInput(Frozen):
     graph_state: GraphState = Field(default={})
     options: SagaOptions = SagaOptions()
     relay: Relay | None = Field(default=None, exclude_if=lambda relay: relay is None)
+    withdrawn: Withdrawn | None = Field(default=None, exclude_if=lambda withdrawn: withdrawn is None)
 
 
 _MAX_KEPT = 512

@@ -1,7 +1,6 @@
 """``Conversation``: a chat from Python."""
 
 import asyncio
-import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
@@ -25,11 +24,13 @@ class Conversation:
         print(turn.ending, turn.text)
     """
 
-    def __init__(self, connect: Callable[[], Awaitable[Chat]], session: str, user: str | None) -> None:
-        self.session, self._connect, self._user = session, connect, user
+    def __init__(
+        self, connect: Callable[[], Awaitable[Chat]], session: str, user: str | None, *, is_named: bool
+    ) -> None:
+        self.session, self._connect, self._user, self._is_named = session, connect, user, is_named
 
     async def asay(
-        self, text: str, *, confirmed: bool = False, files: Sequence[Path] = (), turn_id: str | None = None
+        self, text: str, *, confirmed: bool = False, files: Sequence[Path] = (), idempotency_key: str | None = None
     ) -> TurnResult:
         """Send a message, and wait for its turn, which is one saga. A cancel or Ctrl-C stops and undoes the turn.
 
@@ -37,24 +38,28 @@ class Conversation:
             text: The user's message.
             confirmed: Whether a team may act without asking the user again. Approvals still wait for the inbox.
             files: Images and other files to attach.
-            turn_id: A message that is sent again with the same id is the same turn.
+            idempotency_key: A repeat in the same ``session`` is the same turn, unless that was rolled back completely.
 
         Returns:
             The answer, also after a rollback: read its ``ending``.
 
         Raises:
             CountermandError: The session is closed or busy, its tools are not served, or the turn was terminated.
+            IdempotencyError: The key was used for another message.
+            ValueError: There is a key, but the conversation was begun without a ``session``.
 
         Example::
 
-            turn = await conversation.asay("Refund this receipt", files=[Path("receipt.png")], turn_id="request-17")
+            turn = await conversation.asay("Refund this", files=[Path("receipt.png")], idempotency_key="request-17")
         """
+        if idempotency_key is not None and not self._is_named:
+            raise ValueError(
+                "a repeat would begin another conversation: pass session= to chat() to use idempotency_key"
+            )
         chat = await self._connect()
         attachments = tuple([await chat.attach(file.name, file.read_bytes()) for file in files])
-        message = Say(
-            turn_id=turn_id or uuid.uuid4().hex, text=text, attachments=attachments, confirmed=confirmed, by=self._user
-        )
-        saying = asyncio.create_task(chat.say(message))
+        message = Say(text=text, attachments=attachments, confirmed=confirmed, by=self._user)
+        saying = asyncio.create_task(chat.say(message, idempotency_key))
         try:
             return await _result(chat, await asyncio.shield(saying))
         except asyncio.CancelledError:

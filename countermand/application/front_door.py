@@ -301,35 +301,36 @@ class Countermand:
             await chat.check_unchanged(name)
             return chat
 
-        return Conversation(connect, name, principal.user)
+        return Conversation(connect, name, principal.user, is_named=bool(session))
 
-    async def arun_plan(self, plan: Plan, *, saga_id: str | None = None) -> SagaReport:
+    async def arun_plan(self, plan: Plan, *, idempotency_key: str | None = None) -> SagaReport:
         """Run a fixed plan of this object's tools, and return its report, also after a rollback.
 
         Args:
             plan: Options that it does not set come from the settings.
-            saga_id: Names the business transaction: a repeated call returns the report of the first.
+            idempotency_key: A repeat gets the report of the first call, unless that was rolled back completely.
 
         Raises:
-            WorkflowAlreadyStartedError: The id was used for other steps, or for another principal.
+            IdempotencyError: The plan's principal has used the key for other steps.
 
         Example::
 
-            report = sagas.run_plan(Plan(steps=(PlannedStep(tool="lend_book", args={"book_id": 1}),)), saga_id="loan-7")
+            plan = Plan(steps=(PlannedStep(tool="lend_book", args={"book_id": 1}),))
+            report = sagas.run_plan(plan, idempotency_key="loan-7")
         """
         from countermand.runtime.approver import options_of
         from countermand.saga.planned import execute_plan
 
         client = await self.client()
         options = options_of(self.settings).model_copy(update=plan.options.model_dump(exclude_unset=True))
-        plan, saga_id = plan.model_copy(update={"options": options}), saga_id or f"plan-{uuid.uuid4().hex}"
-        return await execute_plan(client, plan, saga_id=saga_id, task_queue=self.task_queue)
+        plan = plan.model_copy(update={"options": options})
+        return await execute_plan(client, plan, task_queue=self.task_queue, idempotency_key=idempotency_key)
 
     async def arun_batch(
         self,
         lines: Iterable[str | JsonObject] | Path,
         *,
-        batch_id: str,
+        idempotency_key: str | None = None,
         team: Team | str | None = None,
         model: str | None = None,
         concurrency: int = 32,
@@ -339,7 +340,7 @@ class Countermand:
 
         Args:
             lines: Requests in plain words, the objects of a JSONL file, or a file.
-            batch_id: Repeating the call resumes the batch: no line takes effect twice.
+            idempotency_key: Repeating the call resumes the batch: no line takes effect twice.
             team: As in ``chat``.
             model: As in ``chat``.
             concurrency: How many sagas run at once.
@@ -347,21 +348,23 @@ class Countermand:
 
         Raises:
             CountermandError: A line is invalid, so that none was run; or the batch was cancelled.
+            IdempotencyError: The principal has used the key for other lines.
 
         Example::
 
-            endings = [line.ending for line in sagas.run_batch(["Lend me Dune", "Lend me Emma"], batch_id="monday")]
+            lines = sagas.run_batch(["Lend me Dune", "Lend me Emma"], idempotency_key="monday")
         """
         from countermand.agents.swarm.batch_store import split_into_pages
-        from countermand.agents.swarm.client import check_batch_id
+        from countermand.agents.swarm.client import batch_of_request
         from countermand.agents.swarm.state import SwarmState
         from countermand.application.batches import read_lines, run_to_end
         from countermand.runtime.approver import options_of
 
         agents, chosen = self._team_and_model(team, model)
         checked = read_lines(lines, self.tools)
-        check_batch_id(checked_id("batch_id", batch_id))
         client = await self._client_for(agents)
+        key = uuid.uuid4().hex if idempotency_key is None else idempotency_key
+        batch_id = await batch_of_request(client, key, checked, application=self.task_queue, principal=principal)
         state = SwarmState(
             batch=split_into_pages(batch_id, checked)[0],
             model=chosen,

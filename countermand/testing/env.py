@@ -159,21 +159,21 @@ class Talk:
 
     chat: Chat
 
-    async def say(self, text: str, *, confirmed: bool = False, turn_id: str | None = None) -> TurnResult:
+    async def say(self, text: str, *, confirmed: bool = False, idempotency_key: str | None = None) -> TurnResult:
         """Send a message and wait for the turn's result.
 
         Args:
             text: The user's message.
             confirmed: Confirm the request in advance, as ``chat --yes`` does.
-            turn_id: A message that is sent again with the same id runs only once.
+            idempotency_key: A message that is sent again with the same key runs only once.
 
         Example::
 
             turn = await saga_env.chat().say("Lend me Dune", confirmed=True)
         """
-        return await self.chat.result(await self.begin(text, confirmed=confirmed, turn_id=turn_id))
+        return await self.chat.result(await self.begin(text, confirmed=confirmed, idempotency_key=idempotency_key))
 
-    async def begin(self, text: str, *, confirmed: bool = False, turn_id: str | None = None) -> TurnTicket:
+    async def begin(self, text: str, *, confirmed: bool = False, idempotency_key: str | None = None) -> TurnTicket:
         """Send a message as ``say`` does, but return a ticket instead of waiting for the result.
 
         Example::
@@ -181,7 +181,7 @@ class Talk:
             ticket = await talk.begin("Lend me Dune")
             turn = await talk.chat.result(ticket)
         """
-        return await self.chat.say(Say(turn_id=turn_id or uuid.uuid4().hex, text=text, confirmed=confirmed))
+        return await self.chat.say(Say(text=text, confirmed=confirmed), idempotency_key)
 
 
 MAX_REPLAYED = 10

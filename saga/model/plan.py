@@ -47,7 +47,7 @@ class Plan(Frozen):
 
         find = PlannedStep(tool="find_book", args={"title": "Dune"})
         plan = Plan(steps=(find, PlannedStep(tool="lend_book", results={"book_id": (1, "book_id")})))
-        report = Countermand(find_book, lend_book).run_plan(plan, saga_id="loan-1")
+        report = Countermand(find_book, lend_book).run_plan(plan, idempotency_key="loan-1")
     """
 
     steps: tuple[PlannedStep | tuple[PlannedStep, ...], ...] = Field(min_length=1)

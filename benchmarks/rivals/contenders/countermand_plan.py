@@ -16,7 +16,6 @@ from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.saga.model.workflow_ids import RECOVER
-from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees
@@ -70,7 +69,7 @@ class CountermandDesk:
         steps = tuple(PlannedStep(tool="call_step", args={"step": step}) for step in providers.STEPS)
         plan = Plan(steps=steps, options=SagaOptions(max_attempts=providers.ATTEMPTS))
         with suppress(WorkflowFailureError):
-            await execute_plan(self._client, plan, saga_id=order, task_queue=QUEUE)
+            await self._client.execute_workflow(PlannedSaga.run, plan, id=order, task_queue=QUEUE)
 
     async def recover(self, order: str) -> None:
         """Wait for the saga and, if it was terminated, recover it as the janitor does."""

@@ -6,7 +6,7 @@ from temporalio.exceptions import TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.errors import AuditError
-from countermand.saga.model.errors import CountermandError, unwrapped
+from countermand.saga.model.errors import CountermandError, IdempotencyError, unwrapped
 from countermand.saga.model.wording import as_one_line
 from countermand.servers.access.quotas import TooManyRequests
 from countermand.servers.access.users import Denied, NotSignedIn
@@ -20,7 +20,7 @@ def describe(error: Exception) -> tuple[int, str]:
     match cause := unwrapped(error):
         case Denied():
             return cause.status, as_one_line(cause)
-        case ValidationError():
+        case ValidationError() | IdempotencyError():
             return 422, as_one_line(cause)
         case AuditError():
             # Its text names the database, and quotes its driver.

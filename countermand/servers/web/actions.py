@@ -6,7 +6,9 @@ from typing import Annotated, Literal
 from pydantic import Field, JsonValue, StrictBool, StringConstraints
 from typing_extensions import override
 
-from countermand.agents.conversation.state import MAX_TEXT
+from countermand.agents.conversation.client import NotEditable
+from countermand.agents.conversation.edits import Editing
+from countermand.agents.conversation.state import MAX_TEXT, Say
 from countermand.agents.swarm import client as swarms
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.model.types import Frozen
@@ -14,12 +16,13 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.revoke import revoke
 from countermand.servers.access.quotas import MESSAGE_COST
-from countermand.servers.access.users import Permission
+from countermand.servers.access.users import GRANTS, Denied, Permission
 from countermand.servers.web import conversations, uploads
-from countermand.servers.web.endpoints import Name, OfBatch, OfSaga, Owned, WorkflowId
+from countermand.servers.web.endpoints import Name, OfBatch, OfSaga, Owned, WorkflowId, key_of
 from countermand.servers.web.sagas import cancel_saga
 from countermand.servers.web.site import Call
 from countermand.servers.web.views import as_json
+from countermand.tools.builtin.revoke_transaction import revoke_transaction
 
 Reason = Annotated[str, StringConstraints(strip_whitespace=True, max_length=1000)]
 
@@ -34,7 +37,19 @@ class Message(UserText):
     """A message to one of the user's conversations, which it starts if there is none."""
 
     session: Name
-    turn_id: Name
+
+
+class OfTurn(Frozen):
+    """One of the user's own messages."""
+
+    session: Name
+    turn: int = Field(strict=True, ge=1, lt=2**31)
+
+
+class Replacement(OfTurn, UserText):
+    """A message in place of an earlier one; ``newest`` is from the preview that the user has confirmed."""
+
+    newest: int = Field(strict=True, ge=1, lt=2**31)
 
 
 class Approval(Owned):
@@ -77,7 +92,33 @@ class SwarmControl(OfBatch):
 
 async def say(call: Call, message: Message) -> JsonValue:
     """Send a message; its turn appears in the session's topic."""
-    return as_json(await conversations.say(call, message.session, message.text, turn_id=message.turn_id))
+    chat = await conversations.chat_of(call, message.session)
+    return as_json(await chat.say(Say(text=message.text, by=call.user.name), key_of(call)))
+
+
+async def preview_edit(call: Call, given: OfTurn) -> JsonValue:
+    """What editing a message would undo, in order, and what it can't. Nothing is done."""
+    editing = await _editing(call, given)
+    if editing.problem:
+        raise NotEditable(editing.problem)
+    return {"newest": editing.edit.newest, "effects": [as_json(effect) for effect in editing.effects]}
+
+
+async def edit(call: Call, given: Replacement) -> JsonValue:
+    """Undo a conversation back to before a message, and send another text, or the same one again."""
+    key, editing = key_of(call), await _editing(call, given, given.newest)
+    actor = f"{call.user.role}:{call.user.name}"
+    return as_json(await editing.send(Say(text=given.text, by=call.user.name), actor=actor, idempotency_key=key))
+
+
+async def _editing(call: Call, given: OfTurn, newest: int | None = None) -> Editing:
+    chat = await conversations.chat_of(call, given.session)
+    editing, policy, tool = await Editing.read(chat, given.turn, newest), chat.team.policy, revoke_transaction.name
+    # Customers may undo only what they could have the agent undo, with no rule in between.
+    offered = tool in chat.team.tools - policy.ruled_tools and (policy.tools is None or tool in policy.tools)
+    if editing.revokes and not (offered or Permission.OPERATE in GRANTS[call.user.role]):
+        raise Denied("this would undo an order that was placed, which only an operator can do here")
+    return editing
 
 
 async def plan(call: Call, given: UserText) -> JsonValue:

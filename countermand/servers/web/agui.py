@@ -34,7 +34,7 @@ from pydantic import BaseModel, StrictBool
 from sse_starlette.sse import EventSourceResponse
 from starlette.responses import Response
 
-from countermand.agents.conversation.state import TurnState, TurnTicket
+from countermand.agents.conversation.state import Say, TurnState, TurnTicket
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import ApprovalRequest
@@ -42,6 +42,7 @@ from countermand.servers.access.failures import EXPECTED, describe
 from countermand.servers.access.users import NotFound, Permission
 from countermand.servers.web import conversations
 from countermand.servers.web.actions import Approval, approve
+from countermand.servers.web.endpoints import key_of
 from countermand.servers.web.events import open_topic
 from countermand.servers.web.site import Call
 from countermand.servers.web.views import SagaView, StepView, as_json
@@ -121,7 +122,8 @@ class Run:
         said = next((message for message in reversed(self.given.messages) if isinstance(message, UserMessage)), None)
         if said is None or not isinstance(said.content, str) or not said.content.strip():
             raise _Invalid("the last user message must be a text")
-        return await conversations.say(self.call, self.given.thread_id, said.content, turn_id=self.given.run_id)
+        message, key = Say(text=said.content, by=self.call.user.name), key_of(self.call, default=self.given.run_id)
+        return await (await conversations.chat_of(self.call, self.given.thread_id)).say(message, key)
 
     async def _resume(self, entries: list[ResumeEntry]) -> TurnTicket:
         decisions = [_decision(entry) for entry in entries]

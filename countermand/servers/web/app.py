@@ -69,6 +69,8 @@ ENDPOINTS = (
     guarded("GET /api/sagas", Permission.VIEW, Search, orders.search),
     guarded("GET /api/audit/{saga:path}", Permission.INSPECT, OfSaga, audit.receipts),
     guarded("POST /api/say", Permission.CHAT, actions.Message, actions.say),
+    guarded("POST /api/edit/check", Permission.CHAT, actions.OfTurn, actions.preview_edit),
+    guarded("POST /api/edit", Permission.CHAT, actions.Replacement, actions.edit),
     guarded("POST /api/plan", Permission.CHAT, actions.UserText, actions.plan),
     guarded("POST /api/stop", Permission.STOP, OfSaga, actions.stop),
     guarded("POST /api/approvals", Permission.APPROVE, actions.Approval, actions.approve),

@@ -8,7 +8,7 @@ import hashlib
 import re
 from dataclasses import replace
 
-from countermand.agents.conversation.state import Say, TurnTicket
+from countermand.agents.conversation.client import Chat
 from countermand.cache.values import NAME
 from countermand.servers.access.owners import owner_of_session
 from countermand.servers.access.quotas import MESSAGE_COST
@@ -42,18 +42,17 @@ def name_of(session: str, user: User) -> str:
     return session.removesuffix(_suffix(user))
 
 
-async def say(call: Call, name: str, text: str, *, turn_id: str) -> TurnTicket:
-    """Send a message; one that is sent again with the same ``turn_id`` is the same turn.
+async def chat_of(call: Call, name: str) -> Chat:
+    """A user's own conversation, to write in; this counts as a message.
 
     Raises:
         Denied: The conversation is another user's, or the user has sent too many messages.
-        CountermandError: It accepts no more messages, or its team can't run.
+        SessionClosed: It began with another team.
     """
-    message = Say(turn_id=turn_id, text=text, by=call.user.name)
     chat = replace(call.site.template, session=await find(call, name, Permission.CHAT), tenant=call.user.tenant)
     call.site.door.quotas.spend(call.user, MESSAGE_COST)
     await chat.check_unchanged(name)
-    return await chat.say(message)
+    return chat
 
 
 def _suffix(user: User) -> str:

@@ -5,13 +5,14 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Annotated, TypeVar
 
-from pydantic import BaseModel, Field, JsonValue
+from pydantic import AfterValidator, BaseModel, Field, JsonValue, TypeAdapter
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 from typing_extensions import override
 
 from countermand.saga.model.types import ID_PATTERN, Frozen
+from countermand.saga.requests import check_key
 from countermand.servers.access.failures import EXPECTED, response_to
 from countermand.servers.access.owners import owner_of_batch, owner_of_saga
 from countermand.servers.access.users import Denied, Permission
@@ -25,6 +26,8 @@ MAX_BYTES = 2**20
 
 Name = Annotated[str, Field(pattern=ID_PATTERN)]
 WorkflowId = Annotated[str, Field(min_length=1, max_length=240, pattern=r"^[^\x00-\x1f]+$")]
+
+_KEY: TypeAdapter[str | None] = TypeAdapter(Annotated[str, AfterValidator(check_key)] | None)
 
 
 class NotJson(Denied):
@@ -126,6 +129,11 @@ def guarded(
         return response
 
     return Endpoint(address, permission, respond, max_bytes)
+
+
+def key_of(call: Call, default: str | None = None) -> str | None:
+    """A request's ``Idempotency-Key``. Raises ``ValidationError``."""
+    return _KEY.validate_python(call.request.headers.get("idempotency-key", default))
 
 
 async def _read(request: Request, model: type[InputT]) -> InputT:

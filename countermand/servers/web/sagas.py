@@ -10,6 +10,7 @@ from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
+from countermand.agents.context.withdrawn import Withdrawn
 from countermand.agents.turn.graph_turn import GraphTurn
 from countermand.agents.turn.relay import RelayedTurn
 from countermand.agents.turn.request import Relay
@@ -44,6 +45,7 @@ class Said(BaseModel):
     text: str = ""
     principal: Principal = Principal()
     relay: Relay | None = None
+    withdrawn: Withdrawn | None = None
 
 
 async def changes(client: Client, workflow_id: str) -> AsyncGenerator[list[HistoryEvent]]:
@@ -202,6 +204,7 @@ async def _view(client: Client, saga_id: str, events: Sequence[HistoryEvent]) ->
         ended=None if running else last.event_time.ToDatetime(UTC),
         summary=contents_of(saga_id, state, [step for step in steps if step.no not in reads], tools_of(client)).summary,
         said=said.text,
+        withdrawn=said.withdrawn,
         by=(steps[0].call if steps else said).principal.user,
         text=result.text if result else "",
         answer=tuple(as_elements(result.text)) if result else (),

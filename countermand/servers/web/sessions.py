@@ -130,6 +130,10 @@ class SessionReader:
             state: SagaState | None = None
             try:
                 async for view in follow_saga(self.client, self._saga_id(turn)):
+                    if state is None and view.withdrawn and (before := view.withdrawn.first - 1) in self._transactions:
+                        # The edit has undone that turn too, if its saga spans several messages.
+                        with suppress(SagaNotFound):
+                            self._put(before, await read_view(self.client, self._saga_id(before)))
                     state, seen_running = view.state, seen_running or view.running
                     self._put(turn, view)
             except RPCError as error:

@@ -1,7 +1,7 @@
 """Batch files from the page: checked first, then started.
 
 A tenant's batch is identified by its file's name. So a file that is uploaded again, also with corrections or by a
-colleague, runs only the lines that have not had their effects.
+colleague, runs only the lines that have not had their effects. With an ``Idempotency-Key``, that identifies it.
 """
 
 import asyncio
@@ -22,6 +22,7 @@ from countermand.saga.model.types import Frozen
 from countermand.servers.access.owners import owner_of_batch
 from countermand.servers.access.quotas import MESSAGE_COST
 from countermand.servers.access.users import Permission
+from countermand.servers.web.endpoints import key_of
 from countermand.servers.web.site import Call
 from countermand.servers.web.views import as_json
 
@@ -38,7 +39,8 @@ class Upload(Frozen):
 
 async def check(call: Call, upload: Upload) -> JsonValue:
     """What the file would run, and what is wrong with it. Nothing is started."""
-    batch, batch_id = await _read(call, upload), _batch_id(call, upload)
+    batch = await _read(call, upload)
+    batch_id = await _batch_id(call, upload, batch)
     return {
         "batch": batch_id,
         "known": await owner_of_batch(call.site.client, batch_id) is not None,
@@ -51,10 +53,11 @@ async def check(call: Call, upload: Upload) -> JsonValue:
 
 async def start(call: Call, upload: Upload) -> JsonValue:
     """Run the file with the server's team and model, unless any of its lines is invalid."""
-    batch, batch_id, chat = await _read(call, upload), _batch_id(call, upload), call.site.template
+    batch, chat = await _read(call, upload), call.site.template
     if batch.bad:
         first = batch.bad[0]
         raise BatchInvalid(f"{upload.name}:{first.number}: {first.field}: {first.reason}; nothing was started")
+    batch_id = await _batch_id(call, upload, batch)
     owner = await owner_of_batch(chat.client, batch_id) or call.user.principal
     call.user.check(Permission.OPERATE, owner, f"batch {batch_id!r}")
     await check_policy(call, batch_id)
@@ -99,6 +102,9 @@ async def _read(call: Call, upload: Upload) -> Batch:
     return Batch(lines=batch.lines, bad=tuple(sorted([*batch.bad, *widening], key=lambda line: line.number)))
 
 
-def _batch_id(call: Call, upload: Upload) -> str:
+async def _batch_id(call: Call, upload: Upload, batch: Batch) -> str:
+    if key := key_of(call):
+        chat, user = call.site.template, call.user.principal
+        return await swarms.batch_of_request(chat.client, key, batch.lines, application=chat.task_queue, principal=user)
     stem = re.sub(r"[^A-Za-z0-9_-]+", "-", PurePath(upload.name).stem)[:39]
     return f"{stem}-{hashlib.sha256(f'{call.user.tenant}/{upload.name}'.encode()).hexdigest()[:24]}"

@@ -6,6 +6,7 @@ from functools import reduce
 
 from pydantic import BaseModel, Field, JsonValue
 
+from countermand.agents.context.withdrawn import Withdrawn
 from countermand.agents.models.usage import Usage
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.idempotency_keys import without_execution
@@ -88,6 +89,7 @@ class SagaView(Frozen):
     summary: str = ""
     transaction: str = Field(default="", description="The id of the turn's saga, if that can span several turns.")
     said: str = ""
+    withdrawn: Withdrawn | None = None
     by: str | None = None
     text: str = ""
     answer: tuple[JsonValue, ...] = ()

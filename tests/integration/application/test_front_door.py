@@ -47,8 +47,8 @@ async def test_a_team_and_a_plan_run_and_are_revoked_inside_a_running_loop(sagas
     plan = Plan(steps=(PlannedStep(tool="lend_title", args={"title": "Emma"}),))
 
     with Countermand(lend_title, settings=sagas.settings) as library:
-        turn, loan = library.chat(team).say("Dune, please"), library.run_plan(plan)
-        assert library.run_plan(plan, saga_id=loan.id) == loan == library.lookup(loan.id)
+        turn, loan = library.chat(team).say("Dune, please"), library.run_plan(plan, idempotency_key="loan")
+        assert library.run_plan(plan, idempotency_key="loan") == loan == library.lookup(loan.id)
         assert (turn.text, LENT) == ("Enjoy.", ["Dune", "Emma"])
 
         library.revoke(turn.saga.id, by="grace", reason="lent twice")

@@ -14,7 +14,7 @@ from langgraph.func import entrypoint, task  # pyright: ignore[reportMissingType
 from langgraph.graph import START, MessagesState, StateGraph  # pyright: ignore[reportMissingTypeStubs]
 from langgraph.types import interrupt
 
-from countermand import Conversation, Countermand, CountermandError, Policy, Principal, Team, Trust
+from countermand import Conversation, Countermand, CountermandError, IdempotencyError, Policy, Principal, Team, Trust
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.servers.web.sagas import read_view
@@ -71,13 +71,52 @@ def test_a_conversation_keeps_its_messages_and_the_state_of_committed_turns(saga
 
 
 async def test_a_batch_books_each_line_once(sagas: Countermand, desk: Desk) -> None:
-    team, batch_id = serve(sagas, literal(desk)), uuid.uuid4().hex
+    team, key = serve(sagas, literal(desk)), uuid.uuid4().hex
 
     for _ in range(2):
-        lines = await sagas.arun_batch(["flight", {"text": "hotel car"}], batch_id=batch_id, team=team)
+        lines = await sagas.arun_batch(["flight", {"text": "hotel car"}], idempotency_key=key, team=team)
 
         assert [line.ending for line in lines] == ["committed", "compensated"]
         assert (sorted(desk.made), desk.booked) == (["flight", "hotel"], ["flight"])
+    with pytest.raises(IdempotencyError):
+        await sagas.arun_batch(["taxi"], idempotency_key=key, team=team)
+
+
+def test_a_message_runs_once_for_its_key_unless_it_was_rolled_back(
+    sagas: Countermand, desk: Desk, tmp_path: Path
+) -> None:
+    team, ticket = serve(sagas, literal(desk)), tmp_path / "ticket.txt"
+    chat = sagas.chat(team, session=uuid.uuid4().hex)
+    ticket.write_text("Oslo")
+
+    assert [chat.say("hotel car", idempotency_key="order 1").turn for _ in range(2)] == [1, 2]
+    assert [chat.say("flight", idempotency_key="order 2").turn for _ in range(2)] == [3, 3]
+    assert desk.booked == ["flight"]
+    for text, files in ("taxi", []), ("flight", [ticket]):
+        with pytest.raises(IdempotencyError, match="order 2"):
+            chat.say(text, files=files, idempotency_key="order 2")
+    with pytest.raises(ValueError, match="pass session="):
+        sagas.chat(team).say("flight", idempotency_key="order 2")
+
+
+async def test_a_repeated_approval_does_not_approve_the_next_call(sagas: Countermand, desk: Desk) -> None:
+    agent = desk.agent("book:flight", "book:flight", middleware=[HumanInTheLoopMiddleware({"book": True})])
+    chat, client = sagas.chat(serve(sagas, agent)), await sagas.client()
+    saying = asyncio.create_task(chat.asay("go"))
+
+    async def asked() -> list[str]:
+        report = await read_report(client, f"{chat.session}/t1")
+        return [request.id for request in report.approvals] if report else []
+
+    await until(asked)
+    (first,) = await asked()
+    await decide_approval(client, first, granted=True, by="grace")
+    await until(asked)
+    await decide_approval(client, first, granted=True, by="grace")
+    await decide(sagas, chat, granted=False)
+
+    await saying
+    assert desk.made == ["flight"]
 
 
 @pytest.mark.parametrize(

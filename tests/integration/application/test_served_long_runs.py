@@ -2,7 +2,6 @@
 """A served graph whose saga waits: for the next message, or for a provider."""
 
 import asyncio
-import uuid
 from datetime import timedelta
 from typing import Any, NotRequired
 
@@ -81,7 +80,7 @@ async def test_the_page_shows_a_pending_call_and_a_cancel_recalls_it(sagas: Coun
 async def test_a_line_neither_blocks_its_batch_nor_stays_open(sagas: Countermand, desk: Desk) -> None:
     bank = Bank(poll_after=timedelta(seconds=0.1))
     team, lines = serve(sagas, desk.book, *bank.tools), ["pay:a commit_transaction:", "book:hotel"]
-    batch = asyncio.create_task(sagas.arun_batch(lines, batch_id=uuid.uuid4().hex, team=team, concurrency=1))
+    batch = asyncio.create_task(sagas.arun_batch(lines, team=team, concurrency=1))
 
     await until(lambda: asyncio.to_thread(lambda: desk.cancelled))
     bank.answer = {"receipt": 7}

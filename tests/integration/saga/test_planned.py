@@ -1,5 +1,6 @@
 """Fixed plans: an invalid one is refused before its first effect, and the report gives the reason."""
 
+import asyncio
 from functools import partial
 
 import pytest
@@ -8,9 +9,11 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from countermand import (
     CauseKind,
     Frozen,
+    IdempotencyError,
     Plan,
     PlannedSaga,
     PlannedStep,
+    Principal,
     SagaReport,
     SagaState,
     StepContext,
@@ -19,6 +22,7 @@ from countermand import (
 )
 from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.revoke import revoke
 from countermand.testing.env import Steps
 from countermand.testing.waiting import until
 from order_desk.testing import DemoEnv
@@ -145,10 +149,27 @@ async def test_a_second_plan_under_the_same_id_can_not_undo_the_first(saga_env: 
     assert len(await saga_env.world.active_effects()) == 1
 
 
-async def test_repeating_a_plan_returns_its_report(saga_env: DemoEnv) -> None:
-    execute = partial(execute_plan, saga_env.client, saga_id=saga_env.new_id(), task_queue=saga_env.task_queue)
+async def test_a_plan_runs_once_for_its_key_and_principal(saga_env: DemoEnv) -> None:
+    execute = partial(execute_plan, saga_env.client, idempotency_key=saga_env.new_id(), task_queue=saga_env.task_queue)
+    plan = Plan(steps=FIRST[:2])
 
-    assert await execute(Plan(steps=FIRST[:2])) == await execute(Plan(steps=FIRST[:2]))
+    first, *others = await asyncio.gather(*(execute(plan) for _ in range(3)))
+
+    assert [*others, await execute(plan)] == [first] * 3
     assert len(await saga_env.world.active_effects()) == 1
-    with pytest.raises(WorkflowAlreadyStartedError):
+    with pytest.raises(IdempotencyError):
         await execute(Plan(steps=FIRST[:1]))
+    assert (await execute(Plan(steps=FIRST[:1], principal=Principal(user="grace")))).id != first.id
+
+
+async def test_a_key_is_tried_again_after_a_rollback_but_not_after_a_revocation(saga_env: DemoEnv) -> None:
+    execute = partial(execute_plan, saga_env.client, idempotency_key=saga_env.new_id(), task_queue=saga_env.task_queue)
+    plan = Plan(steps=FIRST[:2])
+    await saga_env.world.fault("inventory.reserve", "decline", times=1)
+
+    failed, placed = await execute(plan), await execute(plan)
+    await revoke(saga_env.client, placed.id, by="grace", actor="operator:grace", reason="sent back")
+    repeat = await execute(plan)
+
+    assert [failed.state, placed.state, repeat.state] == ["compensated", "committed", "compensated"]
+    assert (repeat.id, await saga_env.world.active_effects()) == (placed.id, [])

@@ -23,12 +23,17 @@ class Shop:
     http: httpx2.AsyncClient
     tenant: str
 
-    async def post(self, path: str, body: JsonValue, caller: str = "customer-own") -> httpx2.Response:
-        return await self.http.post(path, json=body, headers=bearer(caller))
+    async def post(self, path: str, body: JsonValue, caller: str = "customer-own", *, key: str = "") -> httpx2.Response:
+        keyed = {"idempotency-key": key} if key else {}
+        return await self.http.post(path, json=body, headers={**bearer(caller), **keyed})
 
     async def say(self, session: str, text: str, caller: str = "customer-own", *, wait: bool = True) -> str:
         """Returns the turn's saga."""
-        answer = await self.post("/api/say", {"session": session, "turn_id": f"t{len(text)}", "text": text}, caller)
+        answer = await self.post("/api/say", {"session": session, "text": text}, caller, key=f"t{len(text)}")
+        return await self.turn_of(answer, wait=wait)
+
+    async def turn_of(self, answer: httpx2.Response, *, wait: bool = True) -> str:
+        assert answer.is_success, answer.text
         ticket = TurnTicket.model_validate(answer.json())
         if wait:
             await replace(self.served.site.template, session=ticket.saga_id.partition("/")[0]).result(ticket)

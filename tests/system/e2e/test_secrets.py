@@ -256,7 +256,7 @@ async def through_every_entry_point(sagas: Countermand, how: str) -> list[object
         turn = await sagas.chat(responder).asay("an account")
         told += [turn.text, (await read_view(await sagas.client(), turn.saga.id)).shown(with_errors=False)]
     plan = Plan(steps=tuple(PlannedStep(tool=tool, args=args) for tool, args in calls.items()))
-    return [*told, await sagas.arun_plan(plan), await sagas.arun_batch(["an account"], batch_id=how, team=team)]
+    return [*told, await sagas.arun_plan(plan), await sagas.arun_batch(["an account"], idempotency_key=how, team=team)]
 
 
 async def test_no_entry_point_stores_or_shows_a_planted_secret(

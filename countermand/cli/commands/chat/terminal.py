@@ -3,7 +3,6 @@
 import asyncio
 import readline  # noqa: F401 # pyright: ignore[reportUnusedImport] - enables line editing in input()
 import sys
-import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import aclosing, suppress
 from itertools import count
@@ -89,6 +88,7 @@ class Terminal:
         self._stopped = False
         self._rolling_back: list[SagaReport] = []
         self._open: str | None = None
+        self._ticket: TurnTicket | None = None
         self._announced: set[str] = set()
         self._attachments: tuple[Attachment, ...] = ()
 
@@ -170,7 +170,7 @@ class Terminal:
         self._show_settlements()
         files, self._attachments = self._attachments, ()
         try:
-            say = Say(turn_id=uuid.uuid4().hex, text=text, attachments=files, confirmed=self._yes, by=local_user())
+            say = Say(text=text, attachments=files, confirmed=self._yes, by=local_user())
             if say.text != text:
                 self._console.print(_MASKED, style="yellow", soft_wrap=True)
             result = (
@@ -202,6 +202,7 @@ class Terminal:
         return OPEN if self._open else exit_code_of(result.saga.state if self._dry_run else result.ending)
 
     def _run_turn(self, say: Say) -> TurnResult:
+        self._ticket = None
         result = run_in(self._runner, self._answer(say))
         while isinstance(result, ApprovalRequest):
             granted, reason = ask(self._console, result)
@@ -259,7 +260,9 @@ class Terminal:
 
     async def _say(self, say: Say) -> TurnTicket:
         hint = f"No worker has responded on task queue {self._talk.task_queue} yet. Is one running?"
-        return await with_hint(self._console, hint, self._talk.say(say))
+        # After an approval it is not sent again: a turn that was rolled back meanwhile would run a second time.
+        self._ticket = self._ticket or await with_hint(self._console, hint, self._talk.say(say))
+        return self._ticket
 
     async def _watch(self, ticket: TurnTicket, live: LiveSteps) -> TurnResult | ApprovalRequest:
         async with aclosing(self._talk.watch(ticket)) as watched:

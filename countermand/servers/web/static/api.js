@@ -53,11 +53,11 @@ async function refusal(url) {
   }
 }
 
-/** Run an action, and return its result. Throws an Error with the server's message. */
-export async function post(action, body) {
+/** Run an action, once for its idempotency `key` if it has one. Throws an Error with the server's message. */
+export async function post(action, body, key) {
   const response = await fetch(`/api/${action}`, {
     method: "POST",
-    headers: { "content-type": "application/json" },
+    headers: { "content-type": "application/json", ...(key && { "idempotency-key": key }) },
     body: JSON.stringify(body),
   });
   return read(response);

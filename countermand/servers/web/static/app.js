@@ -10,10 +10,10 @@ export function may(permission) {
 }
 
 /** Run an action. An error is shown on the page, and null is returned. */
-export async function act(action, body) {
+export async function act(action, body, key) {
   notice("");
   try {
-    return await post(action, body);
+    return await post(action, body, key);
   } catch (error) {
     notice(error.message);
     return null;

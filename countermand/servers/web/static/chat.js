@@ -3,6 +3,7 @@
 import { data } from "./api.js";
 import { act, app, go, may, newId } from "./app.js";
 import { elements, h, icon } from "./dom.js";
+import { branch, editButton, editForm, isEdited, remains } from "./edit.js";
 import { planned } from "./plan.js";
 import { stopButton } from "./sagas.js";
 import { simulator } from "./simulator.js";
@@ -21,16 +22,18 @@ export const chat = {
 function conversation(id) {
   if (local.session !== (id ?? "")) Object.assign(local, { session: id ?? "", sent: null, plan: null });
   const table = data.get(`session:${id}`) ?? {};
-  const turns = Object.entries(table)
+  const all = Object.entries(table)
     .filter(([key]) => key.startsWith("turn/"))
     .sort(([first], [second]) => first.localeCompare(second, "en", { numeric: true }))
     .map(([, saga]) => saga);
-  if (turns.some((saga) => saga.id === local.sent?.saga)) local.sent = null;
+  const turns = branch(all);
+  if (all.some((saga) => saga.id === local.sent?.saga)) local.sent = null;
   const running = turns.find((saga) => saga.running);
   const newest = running ?? turns.at(-1);
   document.getElementById("status").textContent = newest ? spoken(newest) : "";
   const fresh = !turns.length && !local.sent && !local.plan && !local.planning;
   const own = may("chat") && (!turns.length || turns[0].by === app.me.name);
+  const editable = own && !running && !local.sent && !table.closed;
   return [
     h("h1", { class: fresh ? "" : "unseen" }, fresh ? "What should be done?" : "Chat"),
     fresh
@@ -42,10 +45,10 @@ function conversation(id) {
       : h(
           "div",
           { class: "turns", "data-key": "turns" },
-          turns.map((saga, place) => turnView(saga, table[`words/${saga.id}`], turns[place + 1])),
+          turns.map((saga, place) => turnView(saga, table[`words/${saga.id}`], turns[place + 1], editable && id)),
           local.sent
             ? h("section", { class: "turn-view", "data-key": "sent" }, h("p", { class: "said" }, local.sent.text))
-            : own && newest && !running && suggestedReply(id, newest),
+            : own && newest && !running && !turns.some((saga) => isEdited(saga)) && suggestedReply(id, newest),
         ),
     local.planning && h("p", { class: "soft", "data-key": "planning" }, "Planning …"),
     local.plan && planView(local.plan),
@@ -99,7 +102,8 @@ function recent() {
   );
 }
 
-function turnView(saga, words, next) {
+/** `session` is set if the user can edit the turn now. */
+function turnView(saga, words, next, session) {
   // A saga over several messages is shown once, at the newest.
   const continued = saga.transaction && saga.transaction === next?.transaction;
   const acted = saga.steps.some((step) => step.effect !== "read");
@@ -107,7 +111,9 @@ function turnView(saga, words, next) {
   return h(
     "section",
     { class: "turn-view", "data-key": saga.id },
+    remains("Not undone by this edit", saga.withdrawn?.remains),
     saga.said && h("p", { class: "said" }, saga.said),
+    session && saga.text && (isEdited(saga, "Edit") ? editForm(session, saga) : editButton(session, saga, "Edit")),
     saga.steps.length > 0 && !continued && (acted ? sagaCard(saga) : reads(saga)),
     text
       ? h("div", { class: "answer" }, text)
@@ -120,6 +126,10 @@ function turnView(saga, words, next) {
     ["compensating", "needs_attention"].includes(saga.ending) &&
       saga.state === "compensated" &&
       h("p", { class: "answer" }, "Since then, the rollback has finished."),
+    session &&
+      saga.text &&
+      !next &&
+      (isEdited(saga, "Regenerate") ? editForm(session, saga) : editButton(session, saga, "Regenerate")),
   );
 }
 
@@ -227,7 +237,7 @@ async function say(id, text) {
   if (!id) go(`/chat/${session}`);
   Object.assign(local, { session, plan: null, sent: { text } });
   app.refresh();
-  const ticket = await act("say", { session, turn_id: newId("turn"), text });
+  const ticket = await act("say", { session, text }, newId("turn"));
   if (ticket) local.sent = { text, saga: ticket.saga_id };
   else {
     local.sent = null;

@@ -45,11 +45,11 @@ async def test_an_order_is_quoted_first_and_placed_when_it_is_confirmed(saga_env
     assert await active_kinds(saga_env) == sorted(EFFECTS)
 
 
-async def test_the_same_turn_id_sent_twice_is_one_order(saga_env: DemoEnv) -> None:
+async def test_the_same_key_sent_twice_is_one_order(saga_env: DemoEnv) -> None:
     talk = saga_env.chat(model="cashier")
 
-    first, second = await asyncio.gather(*(talk.say(ORDER, confirmed=True, turn_id="once") for _ in range(2)))
-    third = await talk.say(ORDER, confirmed=True, turn_id="once")
+    first, second = await asyncio.gather(*(talk.say(ORDER, confirmed=True, idempotency_key="once") for _ in range(2)))
+    third = await talk.say(ORDER, confirmed=True, idempotency_key="once")
 
     assert first == second == third
     assert await active_kinds(saga_env) == ["payment"]

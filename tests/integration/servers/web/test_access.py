@@ -17,11 +17,13 @@ from countermand.cache.feed import Feed
 from countermand.cache.mcp_server import create_server
 from countermand.runtime.http_server import listen, serve_app, url_of
 from countermand.saga.model.types import JsonObject
+from countermand.saga.planned import execute_plan
 from countermand.servers.access.mcp import http_config
 from countermand.servers.sessions import TOOL_RULES, TemporalSessions
 from countermand.servers.web.app import PAGES, create_app
 from countermand.servers.web.events import TOPICS
 from countermand.testing.waiting import until
+from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.servers.callers import EVERYONE, bearer, callers, door_of
 from tests.support.servers.redis_servers import PATIENT, RedisServer
 from tests.support.servers.web_servers import Served, with_policy
@@ -49,15 +51,18 @@ async def test_every_route_admits_exactly_its_callers(shop: Shop) -> None:
     session = saga.partition("/")[0]
     file: JsonObject = {"name": "orders.jsonl", "content": '{"text": "hello"}'}
     batch = (await shop.post("/api/batches", file, "operator-own")).json()["batch"]
-    # The messages repeat the first turn's id, so that those who are admitted start nothing new.
-    run: JsonObject = {"threadId": session, "runId": "t5", "messages": [{"id": "1", "role": "user", "content": "hi"}]}
+    # It repeats the first turn's key, so that those who are admitted start nothing new.
+    said: JsonObject = {"id": "1", "role": "user", "content": "hello"}
+    run: JsonObject = {"threadId": session, "runId": "t5", "messages": [said]}
     resume: JsonObject = {"interruptId": f"{saga}:1@digest", "status": "resolved", "payload": {"approved": True}}
     cases: list[tuple[str, JsonValue, frozenset[str]]] = [
         ("GET /api/me", None, EVERYONE),
         ("GET /api/sagas", None, EVERYONE),
         ("GET /api/live", None, EVERYONE),
         ("GET /api/audit/{saga:path}", None, STAFF),
-        ("POST /api/say", {"session": session, "turn_id": "t5", "text": "hi"}, OWNER),
+        ("POST /api/say", {"session": session, "text": "hi"}, OWNER),
+        ("POST /api/edit/check", {"session": session, "turn": 1}, OWNER),
+        ("POST /api/edit", {"session": session, "turn": 1, "newest": 1, "text": "hi"}, OWNER),
         ("POST /api/plan", {"text": "hello"}, callers("customer operator", "own other foreign")),
         ("POST /api/stop", {"saga": saga}, OWNER | OPERATORS),
         ("POST /api/stop", {"saga": session}, frozenset()),
@@ -153,8 +158,45 @@ async def test_users_who_choose_the_same_name_have_separate_conversations(shop: 
     assert await shop.served.world.ledger() == []
 
 
+async def test_a_key_is_its_users_own(shop: Shop) -> None:
+    message: JsonObject = {"session": "keyed", "text": "hello"}
+    file: JsonObject = {"name": "keyed.jsonl", "content": '{"text": "hello"}'}
+    cases: list[tuple[str, JsonObject, JsonObject, str]] = [
+        ("/api/say", message, {**message, "text": "hi"}, "saga_id"),
+        ("/api/batches", file, {**file, "content": '{"text": "hi"}'}, "batch"),
+    ]
+    for path, body, other, field in cases:
+        # Guessing the key in advance blocks nothing; guessing it afterwards reveals nothing.
+        early = await shop.post(path, other, "operator-other", key="event 1")
+        first, repeat = [await shop.post(path, body, "operator-own", key="event 1") for _ in range(2)]
+        late = await shop.post(path, other, "operator-foreign", key="event 1")
+
+        assert first.json()[field] == repeat.json()[field]
+        assert len({answer.json()[field] for answer in (early, first, late)}) == 3
+        reused = await shop.post(path, other, "operator-own", key="event 1")
+        assert (reused.status_code, "'event 1' was used" in reused.text) == (422, True)
+        assert (await shop.post(path, body, "operator-own", key="k" * 256)).status_code == 422
+    session = (await shop.turn_of(await shop.post("/api/say", message, key="event 1"))).partition("/")[0]
+    for text in "hello", "hi":
+        guess = await shop.post("/api/say", {"session": session, "text": text}, "operator-other", key="event 1")
+        assert guess.status_code == 404
+
+
+async def test_the_saga_of_a_key_is_shown_and_revoked_like_any_other(shop: Shop) -> None:
+    served, owner = shop.served, Principal(tenant=shop.tenant, user="ada")
+    plan, queue = Plan(steps=ORDER_PLAN[:2], principal=owner), served.site.template.task_queue
+    saga = (await execute_plan(served.client, plan, task_queue=queue, idempotency_key="order-7")).id
+
+    assert saga.startswith("request/")
+    assert {caller for caller in EVERYONE if await shop.sees(caller, f"saga:{saga}", "")} == OWNER | STAFF
+    await until(lambda: shop.sees("customer-own", "sagas:", saga))
+    assert await shop.admitted(f"GET /api/audit/{saga}", None) == STAFF
+    assert await shop.admitted("POST /api/revoke", {"saga": saga}) == OPERATORS
+    assert await served.world.active_effects() == []
+
+
 async def test_no_field_widens_what_the_server_was_started_with(shop: Shop, served: Served) -> None:
-    message: JsonObject = {"session": "wide", "turn_id": "1", "text": served.order()}
+    message: JsonObject = {"session": "wide", "text": served.order()}
     wider: JsonObject = {"team": "four", "model": "stub", "policy": {}, "tenant": "a", "confirmed": True, "by": "bob"}
     for field, value in wider.items():
         assert (await shop.post("/api/say", {**message, field: value})).status_code == 422, field
@@ -163,7 +205,7 @@ async def test_no_field_widens_what_the_server_was_started_with(shop: Shop, serv
 
     async with with_policy(served, Policy(), shop.served.site.door) as earlier:
         (await shop.post(f"{earlier.url}/api/say", message)).raise_for_status()
-    assert "start a new one" in (await shop.post("/api/say", {**message, "turn_id": "2", "text": "yes"})).text
+    assert "start a new one" in (await shop.post("/api/say", {**message, "text": "yes"})).text
     assert await served.world.ledger() == []
 
 

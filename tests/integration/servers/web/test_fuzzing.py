@@ -33,10 +33,16 @@ async def test_damaged_requests(shop: Shop, full: bool) -> None:
     saga = await shop.say("fuzz", "hello")
     session = saga.partition("/")[0]
     await shop.say(session, shop.served.order())
-    thread: JsonValue = {"threadId": session, "runId": "t5", "messages": [{"id": "1", "role": "user", "content": "hi"}]}
+    thread: JsonValue = {
+        "threadId": session,
+        "runId": "t5",
+        "messages": [{"id": "1", "role": "user", "content": "hello"}],
+    }
     resume: JsonValue = {"interruptId": f"{saga}:1@d", "status": "resolved", "payload": {"approved": True}}
     valid: dict[str, list[JsonValue]] = {
-        "/api/say": [{"session": session, "turn_id": "new", "text": "hi"}],
+        "/api/say": [{"session": session, "text": "hi"}],
+        "/api/edit/check": [{"session": session, "turn": 1}],
+        "/api/edit": [{"session": session, "turn": 1, "newest": 1, "text": "hi"}],
         "/api/plan": [{"text": "hi"}],
         "/api/stop": [{"saga": saga}],
         "/api/approvals": [{"id": f"{saga}:1", "digest": "d", "granted": True, "reason": ""}],

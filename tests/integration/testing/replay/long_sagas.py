@@ -15,13 +15,16 @@ from countermand import (
     Countermand,
     KeepOpenMiddleware,
     Plan,
+    PlannedSaga,
     PlannedStep,
+    SagaReport,
     SagaRolledBack,
     Team,
     Toolset,
     compensable,
 )
 from countermand.operations import Completion, complete
+from countermand.runtime.approver import options_of
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
 from tests.support.own_graphs import THREAD, Obedient
@@ -53,6 +56,11 @@ def _plan(*calls: str) -> Plan:
     )
 
 
+async def _run(sagas: Countermand, plan: Plan, saga_id: str) -> SagaReport:
+    plan, client = plan.model_copy(update={"options": options_of(sagas.settings)}), await sagas.client()
+    return await client.execute_workflow(PlannedSaga.run, plan, id=saga_id, task_queue=sagas.task_queue)
+
+
 async def own_graph(sagas: Countermand, _name: str) -> list[str]:
     """Two messages; a refusal in the second undoes the first."""
     agent = _agent(sagas)
@@ -63,7 +71,7 @@ async def own_graph(sagas: Countermand, _name: str) -> list[str]:
 
 
 async def outbox_revoked(sagas: Countermand, name: str) -> list[str]:
-    await sagas.arun_plan(_plan("mail_later:receipt", "book_item:room"), saga_id=name)
+    await _run(sagas, _plan("mail_later:receipt", "book_item:room"), name)
     assert (await sagas.arevoke(name, by="golden", reason="sent back")).state == "partly_compensated"
     return [name]
 
@@ -71,7 +79,7 @@ async def outbox_revoked(sagas: Countermand, name: str) -> list[str]:
 async def pending(sagas: Countermand, name: str) -> list[str]:
     """A call that its probe ends after a hint, and an undo that a completion ends."""
     client, transfer = await sagas.client(), PlannedStep(tool="slow_transfer", args={"refund_within": "P1D"})
-    running = asyncio.create_task(sagas.arun_plan(Plan(steps=(transfer, *_plan("book_item:car").steps)), saga_id=name))
+    running = asyncio.create_task(_run(sagas, Plan(steps=(transfer, *_plan("book_item:car").steps)), name))
     call = await awaited(client, name)
     BOOKS[name].transfer = "paid"
     await complete(client, Completion(key=call.key, status="changed"))
@@ -89,7 +97,7 @@ async def locks(sagas: Countermand, name: str) -> list[str]:
 
     async with sagas.transaction() as holder:
         await take_seat.ainvoke({"what": "1A"})
-        waiter = asyncio.create_task(sagas.arun_plan(_plan("take_seat:1A"), saga_id=name))
+        waiter = asyncio.create_task(_run(sagas, _plan("take_seat:1A"), name))
         await until(waits)
     assert (await waiter).state == "committed"
     return [name, holder.id, "countermand/locks"]

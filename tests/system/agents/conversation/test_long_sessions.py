@@ -52,11 +52,13 @@ async def test_a_long_conversation_continues_as_new_with_bounded_histories(saga_
     turns, per_run = (1_001, 200) if full else (5, 2)
     talk = await started(saga_env, turns_per_run=per_run)
 
-    first = await talk.say(f"hello, number 1 {WORDS}", turn_id="turn-1")
-    results = [await talk.say(f"hello, number {turn} {WORDS}", turn_id=f"turn-{turn}") for turn in range(2, turns + 1)]
+    first = await talk.say(f"hello, number 1 {WORDS}", idempotency_key="turn-1")
+    results = [
+        await talk.say(f"hello, number {turn} {WORDS}", idempotency_key=f"turn-{turn}") for turn in range(2, turns + 1)
+    ]
 
     assert [result.turn for result in results] == [*range(2, turns + 1)]
-    assert await talk.say("something else", turn_id="turn-1") == first
+    assert await talk.say(f"hello, number 1 {WORDS}", idempotency_key="turn-1") == first
     sizes = await sizes_of_runs(talk)
     assert len(sizes) == turns // per_run + 1
     assert max(sizes) < MAX_RUN_BYTES
@@ -69,9 +71,9 @@ async def test_a_long_conversation_continues_as_new_with_bounded_histories(saga_
 async def test_queued_turns_run_once_when_the_session_continues_as_new(saga_env: DemoEnv) -> None:
     talk = await started(saga_env, turns_per_run=1)
 
-    said = await asyncio.gather(*(talk.begin(f"hello, number {n}", turn_id=f"turn-{n}") for n in range(4)))
+    said = await asyncio.gather(*(talk.begin(f"hello, number {n}", idempotency_key=f"turn-{n}") for n in range(4)))
     results = [await talk.chat.result(ticket) for ticket in said]
-    again = [await talk.say("something else", turn_id=f"turn-{n}") for n in range(4)]
+    again = [await talk.say(f"hello, number {n}", idempotency_key=f"turn-{n}") for n in range(4)]
 
     assert sorted(ticket.turn for ticket in said) == [1, 2, 3, 4]
     assert results == again
@@ -99,18 +101,18 @@ async def test_a_session_with_a_full_queue_refuses_a_message_and_accepts_it_late
     for n in range(MAX_QUEUED):
         await talk.begin(f"hello, number {n}")
     with pytest.raises(SessionBusy, match=f"{MAX_QUEUED} turns are already waiting"):
-        await talk.begin("hello", turn_id="one-too-many")
+        await talk.begin("hello", idempotency_key="one-too-many")
     await talk.chat.result(running)
 
     async def taken() -> bool:
         try:
-            await talk.begin("hello", turn_id="one-too-many")
+            await talk.begin("hello", idempotency_key="one-too-many")
         except SessionBusy:
             return False
         return True
 
     await until(taken)
-    assert (await talk.say("hello", turn_id="one-too-many")).turn == MAX_QUEUED + 2
+    assert (await talk.say("hello", idempotency_key="one-too-many")).turn == MAX_QUEUED + 2
 
 
 async def test_histories_grow_with_the_conversation_and_stay_under_six_times_its_bytes(saga_env: DemoEnv) -> None:

@@ -33,7 +33,7 @@ async def test_inc_01_a_purchase_confirmed_three_times_is_charged_once(saga_env:
     talk = saga_env.chat()
 
     text = "a small environment in eu-west at one.example.dev for ada@example.com"
-    await asyncio.gather(*(talk.say(text, confirmed=True, turn_id="the-purchase") for _ in range(3)))
+    await asyncio.gather(*(talk.say(text, confirmed=True, idempotency_key="the-purchase") for _ in range(3)))
 
     assert (await saga_env.world.operations()).count("payments.authorize") == INCIDENTS["inc-01"]["charges_for_o1"]
     assert (await saga_env.world.operations()).count("payments.capture") == 1

@@ -4,6 +4,7 @@ import asyncio
 import json
 import uuid
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 from axe_playwright_python.async_playwright import Axe  # pyright: ignore[reportMissingTypeStubs]
@@ -20,7 +21,7 @@ from countermand.testing.waiting import until
 from order_desk.teams import ORDER_TEAM
 from order_desk.testing import WorldUnderTest
 from tests.support.servers.redis_servers import RedisServer
-from tests.support.servers.web_servers import DEADLINE, HEADERS, TOKEN, Served, serve, with_policy
+from tests.support.servers.web_servers import DEADLINE, HEADERS, ORDER, TOKEN, Served, serve, with_policy
 
 expect.set_options(timeout=DEADLINE)
 
@@ -63,6 +64,52 @@ async def test_an_order_is_placed_step_by_step(page: Page, served: Served) -> No
     await expect(page.locator(".step .node.finished")).to_have_count(8)
     await expect(page.locator(".pivot")).to_have_text("Point of no return")
     assert len(await served.world.active_effects()) > 0
+
+
+async def test_an_edit_undoes_the_order_and_sends_no_second_mail_unasked(
+    page: Page, served: Served, tmp_path: Path
+) -> None:
+    async def photograph(name: str) -> None:
+        for width in 1200, 360:
+            await page.set_viewport_size({"width": width, "height": 900})
+            assert await page.evaluate("document.documentElement.scrollWidth") == width
+            await page.screenshot(path=tmp_path / f"{name}-{width}.png", full_page=True)
+
+    async def hosts() -> list[str]:
+        return [host for host in ("rome", "paris") if host in str((await served.world.state()).dns.records)]
+
+    await page.goto("/")
+    await page.get_by_label("Your message").fill(ORDER.format("rome"))
+    await page.keyboard.press("Enter")
+    await page.get_by_role("button", name="Yes, place it").click()
+    await expect(page.locator(".track .end")).to_have_text("Committed")
+
+    await page.get_by_role("button", name="Edit").first.click()
+    await expect(page.locator(".editing ol li").first).to_contain_text("Capture payment")
+    await expect(page.locator(".editing .remains li")).to_contain_text("Send confirmation")
+    await page.get_by_label("Edited message").fill(ORDER.format("paris"))
+    await photograph("edit")
+    assert await hosts() == ["rome"]
+    await page.get_by_role("button", name="Undo and send").click()
+    await expect(page.locator(".said")).to_have_text([ORDER.format("paris")])
+    assert [effect.provider for effect in await served.world.active_effects() if effect.provider != "mail"] == []
+
+    await page.get_by_role("button", name="Yes, place it").click()
+    await expect(page.locator(".approval")).to_contain_text("send_confirmation")
+    assert (await served.world.operations()).count("mail.send") == 1
+    await page.get_by_role("button", name="Approve").click()
+    await expect(page.locator(".track .end")).to_have_text("Committed")
+    assert await hosts() == ["paris"]
+
+    await served.world.fault("dns.unregister", "decline")
+    await page.get_by_role("button", name="Regenerate").click()
+    await expect(page.locator(".editing")).to_be_visible()
+    await photograph("regenerate")
+    await page.get_by_role("button", name="Undo and send").click()
+    await expect(page.locator(".turn-view > .remains").last).to_contain_text("Register domain route")
+    await expect(page.locator(".approval, .turn-view:last-of-type .answer:not(.thinking)").first).to_be_visible()
+    await photograph("remains")
+    assert await hosts() == ["paris"]
 
 
 async def test_three_clicks_lead_to_a_rollback(page: Page, served: Served) -> None:

@@ -1,0 +1,99 @@
+"""Editing a message of a conversation, with a served graph and with a team whose saga spans messages."""
+
+import operator
+import uuid
+from collections.abc import AsyncGenerator
+from datetime import timedelta
+from typing import Annotated
+
+import pytest
+from langchain_core.messages import AIMessage
+from langgraph.graph import START, MessagesState, StateGraph  # pyright: ignore[reportMissingTypeStubs]
+
+from countermand import Agent, Countermand, Team, TurnResult, irreversible
+from countermand.agents.conversation.client import Chat, NotEditable
+from countermand.agents.conversation.edits import Editing
+from countermand.agents.conversation.state import Say
+from countermand.agents.conversation.workflow import ChatSession
+from countermand.saga.policy.approvals import decide_approval
+from countermand.testing import until
+from tests.support.own_graphs import Desk, Obedient
+
+
+class Trip(MessagesState):
+    wishes: Annotated[list[str], operator.add]
+
+
+MAILS: list[str] = []
+
+
+@irreversible(approval="never")
+def mail(what: str) -> None:
+    """Send a mail."""
+    MAILS.append(what)
+
+
+@pytest.fixture
+async def own(sagas: Countermand, desk: Desk) -> AsyncGenerator[Countermand]:
+    """A tool that a function has declared must be listed to be revoked."""
+    async with Countermand(desk.book, mail, name=uuid.uuid4().hex, settings=sagas.settings) as own:
+        yield own
+
+
+async def chat_with(sagas: Countermand, team: Team, *texts: str) -> Chat:
+    session = uuid.uuid4().hex
+    for text in texts:
+        await sagas.chat(team, session=session).asay(text)
+    return Chat(client=await sagas.client(), task_queue=sagas.task_queue, session=session, model="", team=team)
+
+
+async def edit(chat: Chat, turn: int, text: str, newest: int | None = None, key: str | None = None) -> TurnResult:
+    editing = await Editing.read(chat, turn, newest)
+    return await chat.result(await editing.send(Say(text=text), actor="user", idempotency_key=key))
+
+
+async def test_an_edit_undoes_later_turns_and_asks_before_it_repeats_what_remains(own: Countermand, desk: Desk) -> None:
+    def act(state: Trip) -> dict[str, object]:
+        wish = state["messages"][-1].text
+        (mail if wish.startswith("Dear") else desk.book)(wish)
+        earlier = " | ".join(message.text for message in state["messages"][:-1:2])
+        return {"messages": [AIMessage(f"{state['wishes']} {earlier}")], "wishes": [wish]}
+
+    team = own.serve(StateGraph(Trip).add_node(act).add_edge(START, "act").compile(), name="travel")
+    chat = await chat_with(own, team, "flight", "Rome", "Dear Ada", "taxi")
+
+    shown = [(effect.tool, bool(effect.undo)) for effect in (await Editing.read(chat, 2)).effects]
+    assert shown == [("book", True), ("mail", False), ("book", True)]
+    with pytest.raises(NotEditable, match="has continued"):
+        await edit(chat, 2, "Paris", newest=3)
+    assert desk.cancelled == []
+
+    first, repeat = [await edit(chat, 2, "Paris", newest=4, key="once") for _ in range(2)]
+
+    assert (first, desk.booked, desk.cancelled) == (repeat, ["Paris", "flight"], [2, 1])
+    assert first.text == "['flight'] flight | I have withdrawn some messages. What is left of them?"
+    assert "Dear Ada" in str(await chat.client.get_workflow_handle(chat.session).query(ChatSession.context))
+    with pytest.raises(NotEditable, match="was replaced"):
+        await edit(chat, 3, "Dear Bob")
+
+    ticket = await (await Editing.read(chat, 5)).send(Say(text="Dear Ada!"), actor="user")
+
+    async def asked() -> list[str]:
+        return [request.id for request in report.approvals] if (report := await chat.report(ticket)) else []
+
+    await until(asked)
+    await decide_approval(chat.client, (await asked())[0], granted=False, by="grace")
+    await chat.result(ticket)
+    assert (MAILS, desk.booked) == (["Dear Ada"], ["flight"])
+
+
+async def test_an_edit_rolls_back_the_open_saga_and_says_so(own: Countermand, desk: Desk) -> None:
+    clerk = Agent(name="clerk", instructions="Book.", tools=("book",), model=Obedient(script=()))
+    team = Team(agents=(clerk,), keep_open=timedelta(hours=1))
+    chat = await chat_with(own, team, "book:flight", "book:Rome")
+
+    assert (await edit(chat, 2, "book:Paris commit:")).ending == "committed"
+
+    context = str(await chat.client.get_workflow_handle(chat.session).query(ChatSession.context))
+    assert desk.booked == ["Paris"]
+    assert ("book:flight" in context, "book:Rome" in context, "Undone, in this order" in context) == (True, False, True)

@@ -1,0 +1,28 @@
+"""Who may undo an order by editing its message."""
+
+from dataclasses import replace
+
+import httpx2
+
+from countermand import JsonObject, Policy
+from tests.support.servers.web_servers import with_policy
+from tests.support.servers.web_shop import Shop
+
+
+async def test_a_customer_undoes_only_what_the_agent_would_undo_unasked(shop: Shop) -> None:
+    policy = Policy(approvals={"revoke_transaction": "always"})
+    async with (
+        with_policy(shop.served, policy) as served,
+        httpx2.AsyncClient(base_url=served.url, timeout=120) as http,
+    ):
+        desk = replace(shop, served=served, http=http)
+        await desk.say("order", served.order())
+        await desk.say("order", "yes")
+        placed = await served.world.active_effects()
+        edit: JsonObject = {"session": "order", "turn": 1, "newest": 2, "text": "hello"}
+
+        assert (await desk.post("/api/edit", edit)).status_code == 403
+        assert await served.world.active_effects() == placed != []
+
+        await desk.turn_of(await desk.post("/api/edit", edit, "operator-own"))
+    assert {effect.provider for effect in await served.world.active_effects()} <= {"mail"}
