@@ -27,7 +27,7 @@ MAX_BYTES = 2**20
 Name = Annotated[str, Field(pattern=ID_PATTERN)]
 WorkflowId = Annotated[str, Field(min_length=1, max_length=240, pattern=r"^[^\x00-\x1f]+$")]
 
-_KEY: TypeAdapter[str | None] = TypeAdapter(Annotated[str, AfterValidator(check_key)] | None)
+_KEY: TypeAdapter[str] = TypeAdapter(Annotated[str, AfterValidator(check_key)])
 
 
 class NotJson(Denied):
@@ -133,7 +133,8 @@ def guarded(
 
 def key_of(call: Call, default: str | None = None) -> str | None:
     """A request's ``Idempotency-Key``. Raises ``ValidationError``."""
-    return _KEY.validate_python(call.request.headers.get("idempotency-key", default))
+    key = call.request.headers.get("idempotency-key", default)
+    return None if key is None else _KEY.validate_python(key)
 
 
 async def _read(request: Request, model: type[InputT]) -> InputT:

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncGenerator
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -10,12 +11,13 @@ from temporalio.api.common.v1 import WorkflowExecution
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client
 
-from countermand import PlannedStep, SagaState, StepContext, Toolset, compensable
+from countermand import IdempotencyError, Plan, PlannedStep, SagaState, StepContext, Toolset, compensable
 from countermand.runtime.audit_log import open_records
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.model.serving import ToolsetInterceptor, tools_of
+from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.reconcile import reconcile
 from countermand.saga.recovery.revoke import NotRevocable, revoke
@@ -80,6 +82,22 @@ async def test_an_order_outlives_its_history(env: DemoEnv, tmp_path: Path) -> No
     assert await active_kinds(env) == ["message"]
     assert (await env.world.operations()).count("payments.refund") == 1
     assert (await reconcile(client)).findings == ()
+
+
+async def test_a_key_outlives_the_histories_of_its_attempts(env: DemoEnv, tmp_path: Path) -> None:
+    execute = partial(execute_plan, env.client, idempotency_key="order-7", task_queue=env.task_queue)
+    plan = Plan(steps=ORDER_PLAN[:2])
+    await env.world.fault("inventory.quote", "decline", times=1)
+    failed, placed = await execute(plan), await execute(plan)
+    for report in failed, placed:
+        await in_the_log(tmp_path, report.id, report.state)
+        await delete_history(env.client, report.id)
+
+    repeat = await execute(plan)
+
+    assert (repeat.id, repeat.state, len(await env.world.active_effects())) == (placed.id, SagaState.COMMITTED, 1)
+    with pytest.raises(IdempotencyError):
+        await execute(Plan(steps=ORDER_PLAN[:1]))
 
 
 class Note(BaseModel):

@@ -90,7 +90,7 @@ function line(effect) {
     "li",
     null,
     h("a", { href: sagaLink(effect.saga) }, title(effect.tool)),
-    h("small", null, ` ${effect.undo}`),
+    h("small", null, effect.undo),
     h("code", null, effect.args),
   );
 }

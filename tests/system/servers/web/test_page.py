@@ -69,11 +69,12 @@ async def test_an_order_is_placed_step_by_step(page: Page, served: Served) -> No
 async def test_an_edit_undoes_the_order_and_sends_no_second_mail_unasked(
     page: Page, served: Served, tmp_path: Path
 ) -> None:
-    async def photograph(name: str) -> None:
+    async def photograph(name: str, part: str) -> None:
         for width in 1200, 360:
             await page.set_viewport_size({"width": width, "height": 900})
             assert await page.evaluate("document.documentElement.scrollWidth") == width
-            await page.screenshot(path=tmp_path / f"{name}-{width}.png", full_page=True)
+            await page.locator(part).last.scroll_into_view_if_needed()
+            await page.screenshot(path=tmp_path / f"{name}-{width}.png")
 
     async def hosts() -> list[str]:
         return [host for host in ("rome", "paris") if host in str((await served.world.state()).dns.records)]
@@ -88,7 +89,7 @@ async def test_an_edit_undoes_the_order_and_sends_no_second_mail_unasked(
     await expect(page.locator(".editing ol li").first).to_contain_text("Capture payment")
     await expect(page.locator(".editing .remains li")).to_contain_text("Send confirmation")
     await page.get_by_label("Edited message").fill(ORDER.format("paris"))
-    await photograph("edit")
+    await photograph("edit", ".editing")
     assert await hosts() == ["rome"]
     await page.get_by_role("button", name="Undo and send").click()
     await expect(page.locator(".said")).to_have_text([ORDER.format("paris")])
@@ -104,12 +105,12 @@ async def test_an_edit_undoes_the_order_and_sends_no_second_mail_unasked(
     await served.world.fault("dns.unregister", "decline")
     await page.get_by_role("button", name="Regenerate").click()
     await expect(page.locator(".editing")).to_be_visible()
-    await photograph("regenerate")
+    await photograph("regenerate", ".editing")
     await page.get_by_role("button", name="Undo and send").click()
     await expect(page.locator(".turn-view > .remains").last).to_contain_text("Register domain route")
-    await expect(page.locator(".approval, .turn-view:last-of-type .answer:not(.thinking)").first).to_be_visible()
-    await photograph("remains")
-    assert await hosts() == ["paris"]
+    await expect(page.locator(".approval")).to_contain_text("reserve_stock")
+    await photograph("remains", ".remains")
+    assert (await hosts(), (await served.world.operations()).count("inventory.reserve")) == (["paris"], 2)
 
 
 async def test_three_clicks_lead_to_a_rollback(page: Page, served: Served) -> None:
