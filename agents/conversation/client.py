@@ -33,6 +33,7 @@ from countermand.agents.turn.workflow import AgentSaga, TurnResult
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
+from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.history.start_input import read_start_input
@@ -110,6 +111,16 @@ class Chat:
         """
         if idempotency_key is not None:
             message = message.model_copy(update={"turn_id": digest([message.by, check_key(idempotency_key)])[-32:]})
+        while True:
+            ticket = await self._send(message, idempotency_key)
+            is_running = ticket.is_repeat and ticket.state is TurnState.RUNNING
+            turn = await describe_workflow(self.client, ticket.saga_id) if is_running else None
+            if turn is None or turn.close_time is None:
+                return ticket
+            # Its caller may know of a rollback, after which it runs again, a moment before the session does.
+            await asyncio.sleep(POLL_INTERVAL.total_seconds())
+
+    async def _send(self, message: Say, idempotency_key: str | None) -> TurnTicket:
         start = WithStartWorkflowOperation(
             ChatSession.run,
             SessionInput(

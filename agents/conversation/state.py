@@ -76,6 +76,7 @@ class TurnTicket(Frozen):
     saga_id: str
     turn_id: str
     state: TurnState
+    is_repeat: bool = Field(default=False, exclude_if=lambda is_repeat: not is_repeat)
 
 
 class SessionInput(Frozen):

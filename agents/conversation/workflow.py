@@ -107,12 +107,12 @@ class ChatSession:
     @workflow.update(name="countermand.say")
     async def say(self, message: Say) -> TurnTicket:
         """Accept a message, and return at once where the turn's result will be."""
-        if self._is_new(message):
+        if is_new := self._is_new(message):
             self._turn_ids.append(message.turn_id)
             self._contents.append(message.content)
             self._turns[message.turn_id] = len(self._turn_ids)
             self._queue.append(message)
-        return self._ticket(self._turns[message.turn_id])
+        return self._ticket(self._turns[message.turn_id]).model_copy(update={"is_repeat": not is_new})
 
     def _is_new(self, message: Say) -> bool:
         return message.turn_id not in self._turns or self._turns[message.turn_id] in self._rolled_back
