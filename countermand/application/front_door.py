@@ -142,7 +142,7 @@ class Countermand:
             reads: The names of undeclared tools that have no effect, or patterns such as ``get_*``.
             undeclared: A rollback names any other undeclared tool that has run; with ``refuse``, none can run.
             on_fork: What happens to the committed sagas that an edited message or a regenerated answer leaves behind:
-                the new branch is told of them (``tell``), or they are revoked first (``undo``).
+                the new branch gets a message about them (``tell``), or they are revoked first (``undo``).
             check: Gets the final state and the report of a run with steps, before its commit and its queued calls. If
                 it returns False, raises, or takes longer than the ``lease``, the saga is rolled back. It may be async.
 

@@ -231,9 +231,7 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
         if step.left_out is not None:
             stored, result = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
         args, call, again = _recorded_args(tool, stored), _this_attempt(step.call), step.second_check
-        if step.only_probe:
-            undo = None
-        elif result is None:
+        if result is None:
             undo = partial(undo_on_evidence, tool, tool.undo, call, args, second_check=again)
         else:
             undo = partial(tool.undo, call, args, _readable_result(tool, result))

@@ -138,7 +138,6 @@ def _undo_input(step: Step, attempt: int) -> UndoInput:
         result=given.result,
         left_out=given.left_out,
         second_check=second_check,
-        only_probe=step.evidence == "unconfirmed",
     )
 
 

@@ -6,20 +6,17 @@ from contextlib import suppress
 from functools import partial
 
 from pydantic import BaseModel
-from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
-from countermand.saga.model.activity_inputs import UNCONFIRMED, UndoOutput
+from countermand.saga.model.activity_inputs import UndoOutput
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import StillPending
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import ProbeAnswer, Probed, StepContext, Undone
-from countermand.saga.model.wording import as_one_line
 
 _Undo = Callable[[StepContext, BaseModel, BaseModel | None], Awaitable[Undone]]
 
 _NEVER_LANDED = Undone(effective=False, detail="the call never landed")
 _STILL_PENDING = "the call is still pending at its provider"
-_STILL_FOUND = "the undo has returned, but the probe does not show that the effect is gone"
 
 _FIRST_PAUSE = 0.1
 """Seconds between looks at an effect that is undone, but still visible."""
@@ -27,7 +24,7 @@ _FIRST_PAUSE = 0.1
 
 async def verified_undo(
     tool: AnyTool,
-    undo: Callable[[], Awaitable[Undone]] | None,
+    undo: Callable[[], Awaitable[Undone]],
     call: StepContext,
     args: BaseModel,
     *,
@@ -38,7 +35,7 @@ async def verified_undo(
 
     Args:
         tool: The call's tool.
-        undo: Runs its undo; None if that has already reported its effect.
+        undo: Runs its undo.
         call: The undo's context.
         args: The call's arguments.
         answered: Whether the call has returned, and so is known to have had its effect.
@@ -46,7 +43,6 @@ async def verified_undo(
 
     Raises:
         ToolUnavailable: The probe still finds the effect.
-        ApplicationError: The same, or the probe has failed, and the undo must not run again.
     """
     may_be_hidden = (answered or tool.undoes_by_key) and not (tool.fenced or second_check)
     # A probe that lags finds nothing afterwards either. Its failure must not hold up the undo.
@@ -54,40 +50,25 @@ async def verified_undo(
     with suppress(Exception):
         async with asyncio.timeout(patience / 2):
             was_visible = may_be_hidden and await _finds(tool, call, args)
-    undone = await undo() if undo else Undone(effective=True)
+    undone = await undo()
     output = UndoOutput(effective=undone.effective, detail=undone.detail)
     doubtful = output.model_copy(update={"evidence": "doubtful"})
     if not (answered or undone.effective or tool.fenced or second_check):
         # Not repeated now: the second check has a new key for an effect that has arrived meanwhile.
         # A call with a reference is no presumed refusal: its provider has said how it ended, or it gets that check.
         return doubtful if was_visible or (may_be_hidden and tool.probe and call.reference is None) else output
+    found, pause = await _finds(tool, call, args), _FIRST_PAUSE
     # Not repeated at once: the provider may only be slow to show that the undo has worked.
-    within = min(tool.late_window.total_seconds(), patience) if undone.effective and call.attempt == 1 else 0
-    # Without a key, another undo could refund twice.
-    only_once = undo and undone.effective and not (tool.undoes_by_key or call.undo_reference)
-    try:
-        async with asyncio.timeout(patience if only_once else None):
-            found = await _still_finds(tool, call, args, within)
-        if found or (found is None and undo is None):
-            raise ToolUnavailable(_STILL_FOUND)  # noqa: TRY301
-    except Exception as error:
-        if not only_once:
-            raise
-        message, benign = as_one_line(str(error) or _STILL_FOUND), ApplicationErrorCategory.BENIGN
-        raise ApplicationError(message, type=UNCONFIRMED, non_retryable=True, category=benign) from None
+    left = min(tool.late_window.total_seconds(), patience)
+    while found and undone.effective and call.attempt == 1 and left > 0:
+        await asyncio.sleep(min(pause, left))
+        found, left, pause = await _finds(tool, call, args), left - pause, 2 * pause
+    if found:
+        raise ToolUnavailable("the undo has returned, but the probe still finds the effect")
     cannot_tell = was_visible is None and found is None
     if may_be_hidden and not (undone.effective and (was_visible or cannot_tell)):
         return doubtful
     return output if found is None else output.model_copy(update={"evidence": "verified"})
-
-
-async def _still_finds(tool: AnyTool, call: StepContext, args: BaseModel, within: float) -> bool | None:
-    """As ``_finds``, after the effect has had ``within`` seconds to disappear."""
-    found, pause = await _finds(tool, call, args), _FIRST_PAUSE
-    while found and within > 0:
-        await asyncio.sleep(min(pause, within))
-        found, within, pause = await _finds(tool, call, args), within - pause, 2 * pause
-    return found
 
 
 async def _finds(tool: AnyTool, call: StepContext, args: BaseModel) -> bool | None:

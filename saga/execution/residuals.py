@@ -258,8 +258,6 @@ class ResidualsWorkflow:
         match choice:
             case Choice.RETRY:
                 if step.may_be_in_effect:
-                    # A person may repeat an undo that the probe has not confirmed.
-                    step.evidence = "returned"
                     await undo_step(self._ledger, step, actor=actor)
                 if step.compensation is Compensation.PENDING:
                     # It may need a person once more.

@@ -14,7 +14,7 @@ from countermand.saga.execution.healing import Healing
 from countermand.saga.execution.ledger import Ledger
 from countermand.saga.execution.metrics import count_undo
 from countermand.saga.execution.step import Step
-from countermand.saga.model.activity_inputs import UNCONFIRMED, UndoOutput
+from countermand.saga.model.activity_inputs import UndoOutput
 from countermand.saga.model.errors import ToolBusy
 from countermand.saga.model.pending import Completion
 from countermand.saga.model.reports import Compensation, Residual, SagaState
@@ -40,8 +40,7 @@ async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor:
         _finish_attempt(ledger, step, f"operator:{delivery.completion.by}")
         return
     step.caller_gone = any(other.caller_gone for other in ledger.steps if other.call.queue == step.call.queue)
-    if step.evidence != "unconfirmed":
-        step.evidence = "returned"
+    step.evidence = "returned"
     try:
         await _lock_again(ledger, step, heal_for if healing else timedelta())
         await _find_result(step)
@@ -133,8 +132,6 @@ def _record_failure(step: Step, error: ActivityError, *, may_heal: bool) -> None
         may_heal = not step.healing.is_over
         step.healing.retry_after = reason.next_retry_delay if isinstance(reason, ApplicationError) else None
     refused = step.in_doubt or (isinstance(reason, ApplicationError) and reason.non_retryable)
-    if isinstance(reason, ApplicationError) and reason.type == UNCONFIRMED:
-        step.evidence, refused = "unconfirmed", False
     step.compensation = Compensation.PENDING if may_heal and not refused else Compensation.FAILED
     step.undo_error = truncated(str(reason))
 

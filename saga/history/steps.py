@@ -16,7 +16,6 @@ from temporalio.exceptions import FailureError
 from countermand.saga.model.activity_inputs import (
     REFUSED,
     STEP_ID,
-    UNCONFIRMED,
     Evidence,
     ProbeOutput,
     StepInput,
@@ -215,8 +214,7 @@ def _start_undo(steps: Mapping[int, RecordedStep], given: UndoInput, when: datet
     if given.call.undo_reference is None:
         step = _change(step, pending=None)
     undo_no = step.undo_no or 1 + max((other.undo_no or 0 for other in steps.values()), default=0)
-    evidence = "unconfirmed" if given.only_probe else "returned"
-    return _change(step, compensation=Compensation.PENDING, evidence=evidence, undo_no=undo_no, undo_started=when)
+    return _change(step, compensation=Compensation.PENDING, undo_no=undo_no, undo_started=when)
 
 
 def _has_result(given: UndoInput) -> bool:
@@ -317,8 +315,6 @@ async def _close_undo(
     if event.event_type != EventType.EVENT_TYPE_ACTIVITY_TASK_COMPLETED:
         failed = event.activity_task_failed_event_attributes.failure
         message = truncated(await failure_message(converter, failed)) if failed.message else "timed out or cancelled"
-        if failed.application_failure_info.type == UNCONFIRMED:
-            return _change(step, evidence="unconfirmed", undo_ended=when, message=message)
         final = failed.application_failure_info.non_retryable
         compensation = Compensation.FAILED if final else Compensation.PENDING
         return _change(step, compensation=compensation, undo_ended=when, message=message)

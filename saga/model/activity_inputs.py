@@ -28,13 +28,11 @@ STEP_ID = re.compile(rf"^{STEP}(?P<no>\d+)(?P<undo>:undo(?P<check>:check)?)?$")
 
 REFUSED = "ToolRefused"
 UNAVAILABLE = "ToolUnavailable"
-UNCONFIRMED = "UndoUnconfirmed"
 
-Evidence = Literal["returned", "verified", "doubtful", "unconfirmed"]
+Evidence = Literal["returned", "verified", "doubtful"]
 """What shows that an effect is gone: only that its undo has ``returned``, or also its probe.
 
 ``doubtful``: the call was done, but the undo or the probe did not find it. The provider may not show it yet.
-``unconfirmed``: an undo without a key has reported its effect, but the probe disagrees. Only the probe is repeated.
 """
 
 _Unfinished = Annotated[Pending | None, Field(exclude_if=lambda pending: pending is None)]
@@ -83,8 +81,7 @@ class StepOutput(Frozen):
 class UndoInput(Frozen):
     """The input of a compensation; ``result`` is None when the forward call's outcome is unknown.
 
-    Where ``left_out`` is set, the compensation reads arguments and result from the saga's histories. With
-    ``only_probe``, it has already returned, and is only verified.
+    Where ``left_out`` is set, the compensation reads arguments and result from the saga's histories.
     """
 
     tool: str
@@ -93,7 +90,6 @@ class UndoInput(Frozen):
     result: JsonObject | None
     left_out: Reference = None
     second_check: bool = Field(default=False, exclude_if=lambda second: not second)
-    only_probe: bool = Field(default=False, exclude_if=lambda only: not only)
 
 
 class UndoOutput(Undone):

@@ -79,7 +79,6 @@ def landed(step: RecordedStep, tool: AnyTool, result: JsonObject) -> RecordedSte
         "result": result,
         "compensation": Compensation.PENDING if tool.undo else Compensation.NONE,
         "first_undo": None,
-        "evidence": "returned",
         "failed_undo": step.undo_ended if step.compensation is Compensation.NOOP else None,
         "message": "",
     }

@@ -112,17 +112,11 @@ ALL = {
         Change("saga/execution/rollback.py", "failing.append(step)", "pass")
     ),
     "simulation that undoes without evidence": _simulated(
-        Change("saga/execution/activities.py", "elif result is None:", "elif False:")
+        Change("saga/execution/activities.py", "if result is None:", "if False:")
     ),
     "simulation without the check after an undo": Mutation(
         _RETURNED,
-        (
-            Change(
-                "saga/execution/evidence.py",
-                "    undone = await undo() if undo else Undone(effective=True)\n",
-                _UNCHECKED,
-            ),
-        ),
+        (Change("saga/execution/evidence.py", "    undone = await undo()\n", _UNCHECKED),),
         "compensated, but still in effect",
     ),
     "simulation that trusts a probe which lags": Mutation(

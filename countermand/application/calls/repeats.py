@@ -9,7 +9,7 @@ from temporalio.client import Client
 from countermand.application.engine.caller import Caller, CallerLeft
 from countermand.application.engine.engine import Engine
 from countermand.application.engine.remote import RemoteSaga
-from countermand.saga.driven.messages import Ended, OpenTransaction, Reply
+from countermand.saga.driven.messages import OpenTransaction, Reply
 from countermand.saga.history.closed import read_closed
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import IdempotencyError, SagaRolledBack
@@ -21,9 +21,6 @@ from countermand.saga.requests import Request, start_once
 
 REPEAT = "repeat"
 """The rule by which a call is refused, or needs an approval, because of an effect that its thread has left."""
-
-_LOOK_EVERY = 1.0
-"""Seconds between looks at whether the run that a repeat waits for was interrupted."""
 
 
 @dataclass
@@ -85,24 +82,15 @@ async def claim(
 
 async def first_outcome(engine: Engine, remote: RemoteSaga, key: str, caller: Caller) -> FirstOutcome:
     """Wait until another run's saga commits or is paused. Raises ``SagaRolledBack`` if it ends otherwise."""
-    client, ended = await engine.client(), None
-    with suppress(SagaNotFound):  # Only its record is left.
-        ended = await _end_or_pause(remote, caller)
+    client, ended = await engine.client(), await remote.end_or_pause(lambda: not caller.left)
+    if caller.left:
+        raise CallerLeft
     saga = await read_saga(client, remote.id)
     report = ended.report if ended and saga.state is SagaState.OPEN else saga.as_report()
     if report.state not in {SagaState.OPEN, SagaState.COMMITTED}:
         raise SagaRolledBack(report)
     kept = ended or await read_closed(client, remote.id)
     return FirstOutcome(key, report, kept.answer if kept else {}, [*saga.steps])
-
-
-async def _end_or_pause(remote: RemoteSaga, caller: Caller) -> Ended | None:
-    while (ended := await remote.outcome(_LOOK_EVERY)) is None:
-        if caller.left:
-            raise CallerLeft
-        if (progress := await remote.progress()) and progress.paused:
-            break
-    return ended
 
 
 @dataclass

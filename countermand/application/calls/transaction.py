@@ -11,6 +11,7 @@ from typing import Any, Literal, Protocol, TypeVar
 
 from langgraph.runtime import Runtime, get_runtime
 from temporalio.exceptions import WorkflowAlreadyStartedError
+from temporalio.service import RPCError
 
 from countermand.application.calls.ledger import Decision, Ledger
 from countermand.application.calls.reads import Reads
@@ -25,6 +26,7 @@ from countermand.saga.model.errors import (
     CountermandError,
     NoTransaction,
     SagaRolledBack,
+    TemporalUnreachable,
     ToolDeclarationError,
     ToolRefused,
 )
@@ -193,7 +195,10 @@ class Transaction:
             raise ValueError("a saga with keep_open takes several requests, so it can't have an idempotency_key")
         start = OpenTransaction(lease=self._lease, policy=self.terms.policy or Policy(), principal=principal)
         request = Request(key, self.engine.task_queue, principal, content)
-        self.remote, self.first = await claim(self.engine, request, start, caller)
+        try:
+            self.remote, self.first = await claim(self.engine, request, start, caller)
+        except RPCError as error:
+            raise TemporalUnreachable(f"request {key!r} was not run, as Temporal does not answer ({error})") from error
         self.key, self._principal = key, principal
         if self.first is None and not self.is_finished:  # If the run was cancelled meanwhile, the lease runs out.
             await self.remote.hold()

@@ -26,7 +26,6 @@ from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.residuals import settled
-from countermand.saga.recovery.sagas import SagaNotFound
 
 T = TypeVar("T")
 
@@ -34,6 +33,7 @@ _CHECK_EVERY, _SILENT_CHECKS = 10.0, 2
 """Seconds between checks that a saga still answers, and how many may fail. Temporal itself would wait forever."""
 
 _APPROVAL_POLL = 0.5
+_ASK_WITHIN = timedelta(seconds=5)
 
 
 class RemoteSaga:
@@ -93,18 +93,24 @@ class RemoteSaga:
         """How far the saga is, without taking it over; None if it does not exist."""
         return await self._request(lambda driven: if_found(driven.handle.query(ApplicationSaga.progress)))
 
-    async def outcome(self, within: float) -> Ended | None:
-        """How the saga has ended, if it does so ``within`` some seconds. Raises ``SagaNotFound``."""
+    async def end_or_pause(self, is_awaited: Callable[[], bool]) -> Ended | None:
+        """Wait for a saga that another run drives. None if it is paused, is not awaited any more, or has no history."""
+        handle = (await self._engine.client()).get_workflow_handle_for(ApplicationSaga.run, self.id)
+        result = asyncio.create_task(if_found(handle.result()))
         try:
-            async with asyncio.timeout(within):
-                ended = await self._request(lambda driven: if_found(driven.handle.result()))
-        except TimeoutError:
-            return None
+            while not (await asyncio.wait([result], timeout=_APPROVAL_POLL))[0]:
+                # The worker that is asked may have died with the other run.
+                with suppress(RPCError, WorkflowQueryFailedError):
+                    if (
+                        not is_awaited()
+                        or (await handle.query(ApplicationSaga.progress, rpc_timeout=_ASK_WITHIN)).paused
+                    ):
+                        return None
+            return result.result()
         except WorkflowFailureError:
             return self._terminated()
-        if ended is None:
-            raise SagaNotFound(f"Temporal no longer has saga {self.id}")
-        return ended
+        finally:
+            result.cancel()
 
     async def finish_by(self, saga_id: str) -> SagaReport | None:
         """Commit a saga that has stopped after its pivot, since another one has taken its run to the end."""

@@ -151,13 +151,10 @@ class Fork:
                 await self._check_revocable(saga, lost)
         for saga, lost in left:
             report = await self._undo(saga.as_report(), lost)
-            if report.state is not saga.state:
-                self.undone.append(report)
-            if (
-                report.state not in {SagaState.OPEN, SagaState.COMMITTED}
-                and lost == "all"
-                and self._is_origins(saga.id)
-            ):
+            self.undone += [report] if report.state is not saga.state else []
+            is_undone = report.state not in {SagaState.OPEN, SagaState.COMMITTED}
+            # By default, a run that an operator has revoked is not replayed.
+            if is_undone and lost == "all" and self._is_origins(saga.id) and (self.undo_for or report in self.undone):
                 self.starts_over = True
             if report.state not in {SagaState.OPEN, SagaState.COMPENSATED}:
                 await self._name(report)

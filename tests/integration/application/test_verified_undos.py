@@ -30,12 +30,11 @@ from countermand import (
     Undone,
     compensable,
 )
-from countermand.operations import Choice, Decision, decide, settled
+from countermand.operations import settled
 from countermand.runtime.audit_log import log_location
 from countermand.saga.audit.entries import UndoEntry
 from countermand.saga.audit.leaf_checks import read_leaf
 from countermand.saga.audit.reader import read_log
-from countermand.saga.history.ledgers import all_steps
 from tests.support.own_graphs import GO, THREAD, Desk
 
 PROMPT = Guarantees(late_calls_within=timedelta(milliseconds=300))
@@ -85,7 +84,7 @@ NOT_FOUND = Undone(effective=False)
         pytest.param([NOT_FOUND], [], 2, id="an early 404"),
         pytest.param([{"Errors": [{"Code": "SlowDown"}]}], [], 2, id="200 with errors"),
         pytest.param([], [True, True], 1, id="still visible"),
-        pytest.param([], 8 * [True], 1, id="visible for longer"),
+        pytest.param([None], [], 2, id="a success without effect"),
         pytest.param([None], [False, False], 2, id="not visible yet"),
     ],
 )
@@ -99,43 +98,6 @@ async def test_an_undo_counts_once_the_probe_no_longer_finds_the_effect(
 
     assert (report.state, cloud.servers, cloud.deletes) == (SagaState.COMPENSATED, set(), deletes)
     assert [step.verified for step in report.steps] == [True]
-
-
-async def test_a_success_without_effect_is_repeated_if_the_undo_has_a_key(sagas: Countermand) -> None:
-    cloud = Cloud([None], [])
-
-    @compensable(undo=lambda key: cloud.delete(key), probe=lambda key: cloud.find(key), guarantees=PROMPT_BY_KEY)
-    def start(idempotency_key: str) -> str:
-        return cloud.start(idempotency_key)
-
-    assert (roll_back(sagas, start).state, cloud.servers, cloud.deletes) == (SagaState.COMPENSATED, set(), 2)
-
-
-async def test_without_a_key_only_a_person_repeats_it(sagas: Countermand) -> None:
-    cloud, client = Cloud([None], []), await sagas.client()
-    start = compensable(undo=cloud.delete, probe=cloud.find, guarantees=PROMPT)(cloud.start)
-
-    report = roll_back(sagas, lambda: start("web"))
-
-    assert (report.state, cloud.deletes) == (SagaState.COMPENSATING, 1)
-    assert [step.evidence for step in await all_steps(client, report.id)] == ["unconfirmed"]
-    await decide(client, report.id, Decision(step_no=1, choice=Choice.RETRY, by="grace"))
-    assert ((await settled(client, report)).state, cloud.servers, cloud.deletes) == (SagaState.COMPENSATED, set(), 2)
-
-
-async def test_a_probe_that_fails_does_not_repeat_an_undo_without_a_key(sagas: Countermand) -> None:
-    cloud, outages = Cloud([], []), [ConnectionError()]
-
-    def find(name: str) -> bool:
-        if cloud.deletes and outages:
-            raise outages.pop()
-        return cloud.find(name)
-
-    start = compensable(undo=cloud.delete, probe=find, guarantees=PROMPT)(cloud.start)
-
-    report = await settled(await sagas.client(), roll_back(sagas, lambda: start("web")))
-
-    assert (report.state, cloud.servers, cloud.deletes) == (SagaState.COMPENSATED, set(), 1)
 
 
 async def test_a_lagging_probe_does_not_hide_the_effect_of_a_presumed_refusal(sagas: Countermand) -> None:

@@ -32,7 +32,6 @@ class Providers:
         self._gone_at: dict[str, float] = {}
         self._undo_answers: dict[str, bool] = {}
         self.unordered: set[str] = set()
-        self.empty_successes: set[str] = set()
         self.jobs: dict[str, Job] = {}
         self.harmed: list[str] = []
         self._ledger: list[LedgerEntry] = []
@@ -82,8 +81,6 @@ class Providers:
         if hidden:
             # Only the second check can notice it, and no undo waits for that.
             self.unordered.add(key)
-        if fault == "empty success":
-            self.empty_successes.add(key)
         return fault == "empty success"
 
     def accept(self, key: str, work: Callable[[], object], *, within: float, fails: float = 0) -> Job:

@@ -92,13 +92,7 @@ async def _run_and_check(plan: Plan, faults: Faults, cancelled_after: float | No
         remaining = {step.no for step in judge.report.steps if step.verified} & judge.active_steps
         assert not remaining, f"verified, but still in effect: {remaining}"
         judge.check(script)
-        # Without a key, only a person repeats an undo that has claimed an effect; until then, the probe is repeated.
-        waits = any(
-            step.key in providers.get().empty_successes and not TOOLS[step.tool].undoes_by_key
-            for step in judge.report.steps
-            if step.no in judge.active_steps
-        )
-        assert waits or judge.report.state is not SagaState.COMPENSATING, "the rollback never ends"
+        assert judge.report.state is not SagaState.COMPENSATING, "the rollback never ends"
         for tool in map(TOOLS.named, left_to_a_person(judge.report)):
             decidable = tool.undo and (tool.probe or tool.idempotent) and tool.name != REFUSES_UNDOS
             assert not decidable, f"{tool.name} needs a person, although its provider is back"
