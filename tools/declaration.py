@@ -36,6 +36,7 @@ def with_options(
         parallel=execution.parallel,
         after=execution.after,
         locks=_lock_templates(tool, options.get("locks", ())),
+        once_per=_once_per(tool, options["once_per"]) if "once_per" in options else (),
         lock_timeout=execution.lock_timeout,
         provider=execution.provider,
         max_bytes=execution.max_bytes,
@@ -86,6 +87,26 @@ def _lock_templates(tool: AnyTool, locks: str | Sequence[str]) -> tuple[str, ...
         if problem := _lock_problem(template, schema):
             raise ToolDeclarationError(f"{name}: {problem}")
     return templates
+
+
+def _once_per(tool: AnyTool, given: str | Sequence[str]) -> tuple[str, ...]:
+    name = f"tool {tool.name!r}"
+    if tool.effect is Effect.READ:
+        raise ToolDeclarationError(f"{name} only reads, so it has no effect to repeat: remove once_per=")
+    if callable(given) or not given:
+        raise ToolDeclarationError(f'{name}: once_per takes the names of arguments, such as ["order_id"]')
+    names = (given,) if isinstance(given, str) else tuple(given)
+    arguments = tool.args.model_json_schema(by_alias=False).get("properties", {})
+    for argument in names:
+        if argument not in arguments:
+            raise ToolDeclarationError(f"{name}: once_per names {argument!r}, which is not one of its arguments")
+        schema: JsonObject = arguments[argument] if isinstance(arguments[argument], dict) else {}
+        if schema.get("type") in ("array", "object"):
+            raise ToolDeclarationError(f"{name}: once_per names {argument!r}, which is not a single value")
+        # Only a model's fields are recorded with their defaults.
+        if argument not in tool.args.model_fields and schema.get("default") is not None:
+            raise ToolDeclarationError(f"{name}: once_per names {argument!r}: remove its default from the JSON schema")
+    return names
 
 
 def _lock_problem(template: str, schema: JsonObject) -> str:

@@ -175,6 +175,8 @@ class ToolOptions(TypedDict, total=False):
         approval: When a person must approve a call: ``always``, ``never``, or by default if it is ``irreversible``.
         locks: Business keys that no other saga may change until this one has committed or the step is undone, as
             templates over the arguments: ``["account:{source}", "sku:{items.sku}"]``.
+        once_per: The arguments that identify a business action: ``["order_id"]``. A call with the same values, in any
+            saga of the application and tenant, gets the first one's result and is not made, unless that was undone.
         outbox: For an irreversible tool: its call is queued, and runs only if the saga commits.
         execution: Timeouts, retries and concurrency.
         trust: Ids, their owners, and untrusted text.
@@ -188,6 +190,7 @@ class ToolOptions(TypedDict, total=False):
 
     approval: Approval
     locks: str | Sequence[str]
+    once_per: str | Sequence[str]
     outbox: bool
     execution: Execution
     trust: Trust

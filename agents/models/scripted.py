@@ -34,6 +34,7 @@ from countermand.agents.context.messages import Notice, is_notice
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.offline import OfflineModel
 from countermand.saga.model.ijson import map_texts
+from countermand.saga.model.once import ALREADY_DONE
 from countermand.saga.model.types import Frozen, JsonObject
 
 _REFERENCE = re.compile(r"\{\{\s*([\w-]+)(?:\[(\d+)\])?((?:\.\w+)+)(?: or (.+?))?\s*\}\}")
@@ -273,7 +274,7 @@ def _look_up(where: str, reference: re.Match[str], messages: Sequence[BaseMessag
     at = int(index) if index else len(results) - 1
     if not 0 <= at < len(results):
         raise ScriptMismatch(f"{where}: expected a result for {reference[0]}, got {len(results)} results of {tool}")
-    value: JsonValue = json.loads(results[at])
+    value: JsonValue = json.loads(results[at].removesuffix(ALREADY_DONE))
     for name in path.removeprefix(".").split("."):
         if isinstance(value, list):
             value = {str(place): item for place, item in enumerate(value)}

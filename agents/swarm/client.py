@@ -35,7 +35,7 @@ from countermand.agents.swarm.workflow import ENDED_PER_QUERY, Swarm
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.workflow_ids import RESERVED, SWARM
+from countermand.saga.model.workflow_ids import RESERVED, SWARM, SWARM_QUEUE
 
 
 class SwarmConflict(CountermandError):
@@ -52,7 +52,7 @@ class AlreadyPlaced(SwarmConflict):
 
 def queue_of_swarms(task_queue: str) -> str:
     """The task queue for swarms, which a worker serves in addition to its own, with separate slots."""
-    return f"{task_queue}-swarm"
+    return f"{task_queue}{SWARM_QUEUE}"
 
 
 def check_batch_id(batch_id: str) -> None:

@@ -60,7 +60,7 @@ def money_moved(result: TurnResult, tools: Toolset) -> tuple[Amounts, Amounts]:
         move = moves.get(step.tool)
         undone = step.compensation is Compensation.DONE
         done = step.outcome is Outcome.DONE
-        if move is None or move == "hold":
+        if move is None or move == "hold" or step.repeated:
             continue
         amount = amounts[step.tool].popleft() if done and amounts[step.tool] else None
         if move == "refund":

@@ -25,6 +25,7 @@ from countermand.agents.team.definition import Agent
 from countermand.agents.turn.dry_run import DryRun
 from countermand.agents.turn.script import ScriptRunner
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolError
+from countermand.saga.model.once import ALREADY_DONE
 from countermand.saga.model.reports import Cause, CauseKind, SagaState
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Effect
@@ -143,7 +144,10 @@ class MessageCalls:
                 case ToolMessage():
                     return action
                 case Admitted():
-                    return result_message(call, await self.guard.run(action))
+                    message = result_message(call, await self.guard.run(action))
+                    if action.step.repeated:
+                        message.content = message.text + ALREADY_DONE
+                    return message
                 case Call():
                     return result_message(call, await ScriptRunner(self.guard, self.dry_run).run(action))
                 case Transfer():

@@ -33,6 +33,7 @@ from countermand.runtime.blocked_loop import BlockedLoopWatch
 from countermand.runtime.deployment import upgrading_runner
 from countermand.runtime.empty_requests import EmptyRequests
 from countermand.runtime.initial_state import InitialState
+from countermand.saga.actions import find_action
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.driven.application import ApplicationSaga
 from countermand.saga.execution.activities import activities_of
@@ -138,6 +139,7 @@ class CountermandPlugin(SimplePlugin):
                 sweep_activity,
                 steps_of_all_runs,
                 newest_run,
+                find_action,
                 self._locks.request,
                 hold_late_result,
                 deliver_completion,

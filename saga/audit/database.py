@@ -140,6 +140,17 @@ class TermRow(LogTables):
     started: Mapped[int] = mapped_column(BigInteger)
 
 
+class ClaimRow(LogTables):
+    """The step that has last set out to do a business action (``once_per``). It is deleted with its saga's record."""
+
+    __tablename__ = "saga_claims"
+
+    action: Mapped[str] = mapped_column(String(128), primary_key=True)
+    saga: Mapped[str] = mapped_column(String(256), index=True)
+    execution: Mapped[str] = mapped_column(String(64))
+    step_no: Mapped[int]
+
+
 class CountRow(LogTables):
     """How many records started in an hour since 1970, so that an overview need not count them."""
 

@@ -126,13 +126,14 @@ class StepEntry(EntryBase):
 
 
 class OutcomeEntry(EntryBase):
-    """The outcome of a step's forward call."""
+    """The outcome of a step's forward call. ``repeated``: it was not made, and got the result of an earlier one."""
 
     kind: Literal["outcome"] = "outcome"
     step_no: int = Field(ge=1)
     key: str
     outcome: Outcome
     result: Salted | None = None
+    repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)
 
 
 class UndoEntry(EntryBase):

@@ -115,7 +115,12 @@ class ApplicationSaga(DrivenSaga):
             await asyncio.sleep(0)  # lets a new question's task register it
             pending = (approval for approval in self._guard.approvals.pending if approval.id == question[0])
             return reply.model_copy(update={"approval": next(pending, None)})
-        return reply
+        step = self._identities.get(str(request.details["identity"]))
+        return (
+            reply.model_copy(update={"repeated": True})
+            if step and step.repeated and reply.result is not None
+            else reply
+        )
 
     @workflow.signal(name="countermand.pause")
     def pause(self, pause: Pause) -> None:
@@ -152,7 +157,8 @@ class ApplicationSaga(DrivenSaga):
     @workflow.query(name="countermand.result")
     def result(self, identity: str) -> Reply:
         """The result of a call that is done."""
-        return Reply(result=result_of(self._identities[identity]))
+        step = self._identities[identity]
+        return Reply(result=result_of(step), repeated=step.repeated)
 
     @override
     async def _wait_for_end(self) -> None:

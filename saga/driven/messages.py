@@ -60,10 +60,11 @@ class Ended(Frozen):
 
 
 class Reply(Frozen):
-    """The result of a request, or why there is none."""
+    """The result of a request, or why there is none. ``repeated``: it is that of an earlier call (``once_per``)."""
 
     result: JsonObject | None = None
     error: str = ""
     approval: ApprovalRequest | None = None
     pending: PendingStep | None = None
+    repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)
     ended: Ended | None = None

@@ -98,7 +98,14 @@ class Executor:
         self._ledger.undeclared = tools
 
     def register(
-        self, tool: AnyTool, args: JsonObject, *, agent: str | None = None, rule: str, needs_approval: bool = False
+        self,
+        tool: AnyTool,
+        args: JsonObject,
+        *,
+        agent: str | None = None,
+        rule: str,
+        needs_approval: bool = False,
+        action: str = "",
     ) -> Step:
         """Give the next call its number and its row in the ledger; ``launch`` runs it.
 
@@ -110,6 +117,7 @@ class Executor:
             agent: The agent that chose the call, if any.
             rule: The guard's rule that allowed the call.
             needs_approval: Whether a person must approve the call first.
+            action: The name of its business action, if the tool has ``once_per``.
 
         Raises:
             SagaFailed: The saga takes no further steps: it failed, was cancelled, is closed, or is full.
@@ -128,9 +136,9 @@ class Executor:
             session=self._session,
             agent=agent,
             rule=rule,
-            locks=lock_names(tool.locks, args),
+            locks=lock_names(tool.locks, args) + ((action,) if action else ()),
         )
-        step = Step(tool=tool, call=call, args=args)
+        step = Step(tool=tool, call=call, args=args, action=action)
         self.steps.append(step)
         self.journal.record_step(step, needs_approval=needs_approval)
         return step

@@ -89,8 +89,8 @@ class Journal:
         """A forward call has an outcome. Recorded once per step."""
         if self._enabled and step not in self._with_outcome:
             self._with_outcome.add(step)
-            outcome = step.outcome or Outcome.UNKNOWN
-            self._add(OutcomeEntry, step.completed_by, step, outcome=outcome, result=result_digest(step))
+            ended = {"outcome": step.outcome or Outcome.UNKNOWN, "repeated": step.was_done_before}
+            self._add(OutcomeEntry, step.completed_by, step, result=result_digest(step), **ended)
 
     def record_undo(self, step: Step, actor: str = "executor") -> None:
         """A compensation finished or failed."""

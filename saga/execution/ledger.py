@@ -91,9 +91,9 @@ class Ledger:
         await self.journal.close(report, partial(self._record, report))
 
     def _record(self, report: SagaReport) -> ClosedSaga | None:
-        """None if the saga only read, or committed no effect."""
-        effects = [step for step in self.steps if step.tool.effect is not Effect.READ]
-        if not any(report.state is not SagaState.COMMITTED or step.may_be_in_effect for step in effects):
+        """None if the saga only read, or committed no effect. A claim needs a record, and is deleted with it."""
+        effects = [step for step in self.steps if step.tool.effect is not Effect.READ and not step.repeated]
+        if not any(report.state is not SagaState.COMMITTED or step.may_be_in_effect or step.claims for step in effects):
             return None
         return ClosedSaga(
             id=self.saga_id,

@@ -14,7 +14,7 @@ from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.undo import await_undo, check_again, rollback_state, undo_step, waiting_undos
 from countermand.saga.model.reports import CauseKind, Compensation, SagaState
-from countermand.saga.model.types import Outcome
+from countermand.saga.model.types import Effect, Outcome
 from countermand.saga.model.workflow_ids import RESIDUALS
 
 
@@ -92,7 +92,8 @@ async def undo_steps_after(ledger: Ledger, step_no: int, *, stop_at_failure: boo
 
 async def hold_residuals(ledger: Ledger) -> None:
     """Hand what is not undone yet to a workflow that outlives this one, so that the saga's caller gets its answer."""
-    steps, workflow_id = slim(step.recorded() for step in ledger.steps), f"{RESIDUALS}{ledger.saga_id}"
+    steps = slim(step.recorded() for step in ledger.steps if not step.repeated)
+    workflow_id = f"{RESIDUALS}{ledger.saga_id}"
     while True:
         with suppress(WorkflowAlreadyStartedError):
             await workflow.start_child_workflow(
@@ -129,6 +130,6 @@ def _incomplete(ledger: Ledger) -> bool:
     failed = cause is not None and any(s.no == cause.step_no and s.outcome is not Outcome.DONE for s in ledger.steps)
     unknown = any(not step.settled and step.outcome is Outcome.UNKNOWN for step in ledger.steps)
     unwanted = cause is not None and cause.kind in {CauseKind.POLICY, CauseKind.ABORTED, CauseKind.ERROR}
-    made = sum(step.irreversible and step.outcome is Outcome.DONE for step in ledger.steps)
+    made = sum(step.tool.effect is Effect.IRREVERSIBLE and step.outcome is Outcome.DONE for step in ledger.steps)
     missing = ledger.planned_irreversible is None or made < ledger.planned_irreversible
     return missing or bug or unwanted or failed or unknown

@@ -42,6 +42,9 @@ class Step:
         wait: Set while the call or its undo is pending.
         completed_by: Who reported the call's outcome, for the audit log.
         queued: The call is in the outbox, or was when the saga ended.
+        action: With ``once_per``, the name of its business action.
+        claims: It has asked for the right to do that action.
+        repeated: The action was done before, so its call is never made: it has no effect, and is no pivot.
         task: The task that runs the call; None before it is launched.
     """
 
@@ -70,6 +73,9 @@ class Step:
     wait: Wait | None = None
     completed_by: str = "executor"
     queued: bool = False
+    action: str = ""
+    claims: bool = False
+    repeated: bool = False
     task: asyncio.Task[None] | None = field(default=None, repr=False)
 
     @classmethod
@@ -138,13 +144,19 @@ class Step:
     @property
     def irreversible(self) -> bool:
         """Whether the step can't be undone."""
-        return self.tool.effect is Effect.IRREVERSIBLE
+        return self.tool.effect is Effect.IRREVERSIBLE and not self.repeated
+
+    @property
+    def was_done_before(self) -> bool:
+        """Whether it has got the result of an earlier call."""
+        return self.repeated and self.outcome is Outcome.DONE
 
     @property
     def may_be_in_effect(self) -> bool:
         """True if the call may have taken effect and has not been undone."""
         return (
             self.tool.effect is not Effect.READ
+            and not self.repeated
             and self.outcome is not Outcome.REFUSED
             and self.compensation not in {Compensation.DONE, Compensation.NOOP}
         )
@@ -227,6 +239,7 @@ class Step:
             undo_no=self.undo_no,
             queued=self.queued and self.outcome is None,
             verified=self.verified,
+            repeated=self.was_done_before,
         )
 
     def residual(self, waits_for: "Step | None" = None) -> Residual:

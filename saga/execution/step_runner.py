@@ -9,13 +9,14 @@ from temporalio.exceptions import ActivityError
 
 from countermand.saga.execution.activity_calls import call_forward
 from countermand.saga.execution.ledger import Ledger
+from countermand.saga.execution.once import claim_or_repeat
 from countermand.saga.execution.outcomes import await_outcome, find_outcome, record_answer
 from countermand.saga.execution.resets import first_reached_after_reset, reset_conflict
 from countermand.saga.execution.size_limits import InFlight, too_large
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.undo import await_undo, check_again, undo_step
 from countermand.saga.model.activity_inputs import StepOutput
-from countermand.saga.model.errors import ToolBusy
+from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.lock_names import MAX_LOCKS
 from countermand.saga.model.reports import Cause, CauseKind, Compensation
 from countermand.saga.model.retries import BUSY_ATTEMPTS
@@ -69,7 +70,7 @@ class StepRunner:
         return True
 
     async def _lock(self, step: Step) -> bool:
-        """Wait for a step's locks; whether it may run."""
+        """Wait for a step's locks; whether it may run. With ``once_per``, it may get an earlier result instead."""
         if len(step.call.locks) > MAX_LOCKS:
             step.refuse(f"not run: it needs more than {MAX_LOCKS} locks: divide it into several calls")
             return False
@@ -83,8 +84,10 @@ class StepRunner:
         try:
             await workflow.wait_condition(lambda: all(other.outcome for other in sharing))
             await self._ledger.locks.acquire([step], step.tool.lock_timeout)
-        except ToolBusy as busy:
-            step.refuse(str(busy))
+            if step.tool.once_per:
+                await claim_or_repeat(step, self._ledger.steps)
+        except ToolRefused as refusal:
+            step.refuse(str(refusal))
         except asyncio.CancelledError:
             step.fail(Outcome.REFUSED, CauseKind.CANCELLED, "not run")
         else:

@@ -38,8 +38,8 @@ class ClosedSagas(Interceptor, ABC):
     """Attaches the record to a client, as ``ToolsetInterceptor`` does tools. It intercepts no call."""
 
     @abstractmethod
-    async def find(self, client: Client, saga_id: str) -> ClosedSaga | None:
-        """The newest execution of a saga; the client decrypts it."""
+    async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
+        """One execution of a saga until it is deleted, or the newest until it expires; the client decrypts it."""
 
     @abstractmethod
     async def why_gone(self, saga_id: str) -> str | None:

@@ -38,7 +38,12 @@ def _values(value: JsonValue, path: Sequence[str]) -> Iterator[str]:
         # Without a field, a mapping such as quantities by item stands for its keys.
         yield from _values(value.get(path[0]), path[1:]) if path else value
     elif value is not None and not path:
-        yield str(int(value) if isinstance(value, float) and value.is_integer() else value)
+        yield lock_text(value)
+
+
+def lock_text(value: str | float) -> str:
+    """A value in a name: 1, 1.0 and "1" are the same."""
+    return str(int(value) if isinstance(value, float) and value.is_integer() else value)
 
 
 def _shortened(name: str) -> str:

@@ -159,6 +159,7 @@ class StepReport(Frozen):
         undo_no: Its place in the order of undos, from 1.
         queued: Whether the call waits in the outbox for the commit.
         verified: Whether the tool's probe no longer finds the effect. Otherwise the undo has only returned.
+        repeated: Whether it got the result of an earlier call by ``once_per``, so that it has no effect and no undo.
 
     Example::
 
@@ -175,6 +176,7 @@ class StepReport(Frozen):
     undo_no: int | None
     queued: bool = Field(default=False, exclude_if=lambda queued: not queued)
     verified: bool = False
+    repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)
 
 
 class PendingStep(Frozen):

@@ -85,6 +85,7 @@ class Tool(Generic[ArgsT, ResultT]):
     after: tuple[str, ...] = ()
     locks: tuple[str, ...] = ()
     lock_timeout: timedelta = LOCK_TIMEOUT
+    once_per: tuple[str, ...] = ()
     idempotent: bool = False
     undoes_by_key: bool = False
     undoes_by_reference: bool = False

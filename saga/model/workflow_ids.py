@@ -30,6 +30,9 @@ LIMITS = "limits/"
 REQUEST = "request/"
 """``request/<digest>-<attempt>`` is the saga of a request with an idempotency key; also the name of its memo."""
 
+SWARM_QUEUE = "-swarm"
+"""Ends the name of the task queue on which an application runs its batches."""
+
 
 RESERVED = frozenset(
     {"countermand", "page", *(prefix[:-1] for prefix in (RECOVER, REVOKE, RESIDUALS, AUDIT, SWARM, REQUEST))}

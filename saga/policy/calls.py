@@ -22,12 +22,17 @@ class Caller:
 
 @dataclass(frozen=True)
 class Call:
-    """A call with valid arguments. It has a ``price`` only if a rule depends on that."""
+    """A call with valid arguments. It has a ``price`` only if a rule depends on that.
+
+    With ``once_per``, it has the name of its ``action``, and is ``repeated`` if that is known to be done.
+    """
 
     tool: AnyTool
     args: JsonObject
     caller: Caller
     price: Money | None = None
+    action: str = ""
+    repeated: bool = False
 
 
 class Verdict(Frozen):

@@ -20,6 +20,7 @@ from temporalio import workflow
 from countermand.saga.audit.entries import Ruling, digest
 from countermand.saga.execution.activity_calls import call_price
 from countermand.saga.execution.executor import Executor
+from countermand.saga.execution.once import find_earlier
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_runner import PARALLEL_FAILED
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused
@@ -102,10 +103,13 @@ class Guard:
             if self.policy.check_ownership:
                 self._check_ownership(call)
                 await check_owner(call, self.saga, self.seen.owned, dry_run=self.simulated is not None)
-            return await self._priced(call)
+            call = await self._with_action(call)
+            return call if call.repeated else await self._priced(call)
 
     def judge(self, call: Call) -> str | None:
         """The rule by which a prepared call needs an approval now, if any. Raises ``PolicyRefused``."""
+        if call.repeated:
+            return None
         with self.recording_refusal(call.tool, call.args, call.caller):
             self._check_paid(call)
             self.spending.check(call)
@@ -134,11 +138,17 @@ class Guard:
         asks = ask or judged
         # The audit log shows where the policy has lifted the approval that a tool declares.
         lifted = call.tool.name in self.policy.approvals and approval_rule(call.tool, Policy(), None, tainted=False)
-        rule = asks or ("approval.lifted" if lifted else "allowlist")
+        rule = asks or ("once_per" if call.repeated else "approval.lifted" if lifted else "allowlist")
         reservation = self._day.reservation_for(call)
         step = self.saga.register(
-            call.tool, call.args, agent=call.caller.agent, rule=rule, needs_approval=asks is not None
+            call.tool,
+            call.args,
+            agent=call.caller.agent,
+            rule=rule,
+            needs_approval=asks is not None,
+            action=call.action,
         )
+        step.repeated = call.repeated
         self.spending.add(call, step)
         if reservation is not None:
             self._day.assign(reservation, step)
@@ -312,6 +322,17 @@ class Guard:
         tainted = self.seen.taints(call.tool, call.args, self.policy)
         return approval_rule(call.tool, self.policy, call.price, tainted=tainted)
 
+    async def _with_action(self, call: Call) -> Call:
+        """Find out early whether a call is a repeat, which needs no approval or budget. Its step checks that again."""
+        if not call.tool.once_per or self.simulated is not None:
+            return call
+        try:
+            earlier = await find_earlier(call.tool, call.args, self.saga.principal.tenant, self.saga.steps)
+        except ToolRefused as error:
+            self.saga.check_open()
+            raise PolicyRefused("once_per", str(error)) from error
+        return replace(call, action=earlier.name, repeated=earlier.state == "done")
+
     async def _priced(self, call: Call) -> Call:
         # Without a price, a rule by amount asks too. Whoever is asked sees the price.
         if not self._approval_rule(call) and not self.spending.needs_price(call):
@@ -332,7 +353,7 @@ class Guard:
 
     def _check_paid(self, call: Call, *, done: bool = False) -> None:
         tool = call.tool
-        if tool.paid_by is None:
+        if tool.paid_by is None or call.repeated:
             return
         paid = any(step.outcome is Outcome.DONE or not done for step in self._payments(call))
         if not paid and not any(_pays(planned, call) for planned in self.simulated or ()):

@@ -120,7 +120,8 @@ def _expense(call: Call, price: Money, key: str = "") -> Expense:
 
 
 def _counts(step: Step) -> bool:
-    return step.outcome is not Outcome.REFUSED and step.compensation not in {Compensation.DONE, Compensation.NOOP}
+    undone = step.compensation in {Compensation.DONE, Compensation.NOOP}
+    return step.outcome is not Outcome.REFUSED and not undone and not step.repeated
 
 
 def _total(expenses: list[Expense]) -> tuple[int, int]:

@@ -112,7 +112,7 @@ class Reservations:
 
     def _is_unused(self, reservation: Step) -> bool:
         held = reservation.outcome is Outcome.DONE and reservation.compensation is Compensation.NONE
-        return held and all(step.outcome is Outcome.REFUSED for step in self._covered[reservation])
+        return held and all(step.outcome is Outcome.REFUSED or step.repeated for step in self._covered[reservation])
 
     async def take(self, reservation: Step) -> None:
         """Run a reservation, unless it has run. Raises ``PolicyRefused`` if the limit is reached."""

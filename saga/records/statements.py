@@ -9,9 +9,10 @@ from sqlalchemy import ColumnElement, Connection, Select, delete, exists, func, 
 from sqlalchemy.orm import aliased
 
 from countermand.saga.audit.chain import RecordSeal
-from countermand.saga.audit.database import ClosingRow, CountRow, RecordRow, TermRow
+from countermand.saga.audit.database import ClaimRow, ClosingRow, CountRow, RecordRow, TermRow
 from countermand.saga.audit.record_checks import StoredClosing
 from countermand.saga.history.closed import ClosedSaga
+from countermand.saga.model.idempotency_keys import StepKey
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import Principal
 from countermand.saga.records.lines import Search
@@ -78,9 +79,28 @@ def remove(records: Collection[int], connection: Connection) -> None:
     """Delete records with everything that refers to them."""
     for tenant, started, state, tool in connection.execute(select(*_COUNTED).where(RecordRow.id.in_(records))).all():
         _count(connection, (tenant, started, state, tool), -1)
+    for saga, execution in connection.execute(
+        select(RecordRow.saga, RecordRow.execution).where(RecordRow.id.in_(records))
+    ).all():
+        connection.execute(delete(ClaimRow).filter_by(saga=saga, execution=execution))
     connection.execute(delete(TermRow).where(TermRow.record.in_(records)))
     connection.execute(delete(ClosingRow).where(ClosingRow.record.in_(records)))
     connection.execute(delete(RecordRow).where(RecordRow.id.in_(records)))
+
+
+def claimant(action: str) -> Select[str, str, int]:
+    """The parts of the key of the step that has claimed an action."""
+    return select(ClaimRow.saga, ClaimRow.execution, ClaimRow.step_no).filter_by(action=action)
+
+
+def claim(action: str, key: StepKey, replacing: StepKey | None, connection: Connection) -> bool:
+    """Give an action to a step, unless another one than ``replacing`` has it by now; returns whether it did."""
+    if connection.execute(claimant(action)).first() != replacing:
+        return False
+    connection.execute(delete(ClaimRow).filter_by(action=action))
+    row = {"action": action, "saga": key.saga_id, "execution": key.execution, "step_no": key.step_no}
+    connection.execute(insert(ClaimRow), row)
+    return True
 
 
 def _count(connection: Connection, counted: tuple[str, int, str, str], change: int) -> None:

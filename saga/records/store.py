@@ -17,6 +17,7 @@ from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.record_checks import StoredClosing, closings_of, record_fault
 from countermand.saga.history.closed import ClosedSaga, ClosedSagas, closed_sagas_of
+from countermand.saga.model.idempotency_keys import StepKey
 from countermand.saga.model.reports import SagaState
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import Principal
@@ -57,8 +58,8 @@ class Records(ClosedSagas):
         self._retention = retention
 
     @override
-    async def find(self, client: Client, saga_id: str) -> ClosedSaga | None:
-        stored = await asyncio.to_thread(self._verified, saga_id)
+    async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
+        stored = await asyncio.to_thread(self._verified, saga_id, execution)
         closings = [await _unsealed(client, closing.body, ClosedSaga) for closing in stored]
         if not closings:
             return None
@@ -83,6 +84,21 @@ class Records(ClosedSagas):
     @override
     async def delete_expired(self) -> None:
         await self._delete(select(RecordRow.id).where(RecordRow.decided < self._horizon()).limit(25 * _DELETED_AT_ONCE))
+
+    async def claimant(self, action: str) -> StepKey | None:
+        """The step that has last claimed a business action."""
+        return next(map(StepKey._make, await self._rows(statements.claimant(action))), None)
+
+    async def claim(self, action: str, key: StepKey, *, replacing: StepKey | None) -> bool:
+        """Give an action to a step; False if its claimant is no longer ``replacing``."""
+
+        def write() -> bool:
+            if (engine := self._database()) is None:
+                raise AuditError("there is no database for the claims of once_per")
+            with writing(engine) as connection:
+                return statements.claim(action, key, replacing, connection)
+
+        return await asyncio.to_thread(write)
 
     async def search(
         self, client: Client, scope: Principal, search: Search, without: Collection[str] = ()
@@ -115,8 +131,8 @@ class Records(ClosedSagas):
         if engine := await asyncio.to_thread(self._database):
             await asyncio.to_thread(truncate_journal, engine)
 
-    def _verified(self, saga_id: str) -> list[StoredClosing]:
-        """The closings of a saga's newest execution. All executions are checked: an edit could hide the newest."""
+    def _verified(self, saga_id: str, execution: str | None) -> list[StoredClosing]:
+        """The closings of one execution, or of the newest. All are checked: an edit could hide the newest."""
         if (engine := self._database()) is None:
             return []
         newest: list[StoredClosing] = []
@@ -126,7 +142,7 @@ class Records(ClosedSagas):
                 closings = closings_of(connection, record)
                 if fault := record_fault(connection, record, closings, self._keys()):
                     raise AuditError(f"saga {saga_id!r}: {fault}, so it is not used: run `countermand audit verify`")
-                if closings[-1].decided >= self._horizon():
+                if closings[-1].execution == execution if execution else closings[-1].decided >= self._horizon():
                     newest = closings
         return newest
 

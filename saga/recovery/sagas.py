@@ -3,6 +3,7 @@
 from collections.abc import Collection
 from contextlib import suppress
 from datetime import datetime, timedelta
+from operator import not_
 
 from pydantic import Field
 from temporalio.client import (
@@ -73,6 +74,7 @@ class SagaDetail(Frozen):
     lock_waits: tuple[LockWait, ...] = ()
     pending: tuple[PendingStep, ...] = ()
     steps: tuple[RecordedStep, ...]
+    repeated: tuple[StepReport, ...] = Field(default=(), exclude_if=not_, description="Steps that made no call.")
 
     def as_report(self) -> SagaReport:
         """The saga without its arguments and results. Raises ``SagaNotFound`` for a workflow that is no saga."""
@@ -92,7 +94,7 @@ class SagaDetail(Frozen):
             for step in self.steps
         ]
         shared = {name: value for name, value in self if name in SagaReport.model_fields}
-        return SagaReport.model_validate(shared | {"steps": steps})
+        return SagaReport.model_validate(shared | {"steps": sorted([*steps, *self.repeated], key=lambda step: step.no)})
 
 
 class RecordedSaga(Frozen):
@@ -170,7 +172,7 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
     Raises:
         SagaNotFound: No saga has this id.
     """
-    executions = await _workflows_of(client, saga_id)
+    executions = await workflows_of(client, saga_id)
     if not executions:
         return await _from_record(client, saga_id)
     last = executions[-1]
@@ -206,12 +208,13 @@ async def read_saga(client: Client, saga_id: str) -> SagaDetail:
         approvals=report.approvals if report else (),
         lock_waits=report.lock_waits if report else (),
         steps=tuple(steps),
+        repeated=tuple(step for step in report.steps if step.repeated) if report else (),
     )
 
 
 async def read_state(client: Client, saga_id: str) -> SagaState | None:
     """A saga's current state, which needs no worker; None if Temporal does not have it."""
-    executions = await _workflows_of(client, saga_id)
+    executions = await workflows_of(client, saga_id)
     state = executions[-1].typed_search_attributes.get(SAGA_STATE) if executions else None
     return SagaState(state) if state else None
 
@@ -242,7 +245,7 @@ async def _from_record(client: Client, saga_id: str) -> SagaDetail:
 
 async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | None:
     """Read a saga from its histories, or else its record; None if it has neither."""
-    executions = await _workflows_of(client, saga_id)
+    executions = await workflows_of(client, saga_id)
     has_history = any(not execution.id.startswith(RESIDUALS) for execution in executions)
     closed = None if has_history else await read_closed(client, saga_id)
     if not executions and closed is None:
@@ -286,7 +289,7 @@ def final_state(saga: WorkflowExecutionDescription, recovery: WorkflowExecutionD
     return SagaState(state) if state else None
 
 
-async def _workflows_of(client: Client, saga_id: str) -> list[WorkflowExecutionDescription]:
+async def workflows_of(client: Client, saga_id: str) -> list[WorkflowExecutionDescription]:
     """A saga's workflows, in the order of their start, without a recovery that left it alone because it was reset."""
     executions = [await describe_workflow(client, name) for name in workflow_ids_of(saga_id)]
     return [

@@ -52,7 +52,7 @@ class Entry(BaseModel):
         after: The refused calls of its tool to which it can be a reaction.
         interrupts: How many answers the tool's own code has used.
         pivots: It is irreversible, and not queued.
-        superseded: It does not count at the end: it is a read, or was refused and then tried again.
+        superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
         excused: Its refusal is left to the agent or block that made it.
         committed_in: The earlier saga that has committed it, if the run is replayed.
         questions: Its requests for approval, by their place among those of its task.

@@ -12,6 +12,7 @@ from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
 from pydantic import JsonValue
 
 from countermand.saga.driven.described import DescribedTool
+from countermand.saga.model.once import ALREADY_DONE
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.ownership import id_fields, needed_by_owns, owned_ids, used_ids
@@ -109,7 +110,7 @@ class Reads:
     def _add_message(self, message: ToolMessage, earlier: Sequence[object]) -> None:
         result: JsonValue = message.text
         with suppress(ValueError):
-            result = json.loads(message.text) if message.status == "success" else result
+            result = json.loads(message.text.removesuffix(ALREADY_DONE)) if message.status == "success" else result
         calls = (call for answer in reversed(earlier) if isinstance(answer, AIMessage) for call in answer.tool_calls)
         args = next((call["args"] for call in calls if call["id"] == message.tool_call_id), None)
         tools = catalog.namesakes(message.name or "") or [replace(_UNDECLARED, name=message.name or "a tool")]

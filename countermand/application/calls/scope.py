@@ -70,7 +70,7 @@ class CallScope:
                 return returned(invocation.run(None))
             with step.entered():
                 SyncCaller(self.transaction.engine.submit, step.run).wait(show_in_stream)
-            return returned(step.result())
+            return step.for_caller(returned(step.result()))
 
     async def acall(self, invocation: Invocation) -> object:
         """See ``Scope``."""
@@ -79,7 +79,7 @@ class CallScope:
                 return returned(await invocation.arun(None))
             with step.entered():
                 await AsyncCaller(self.transaction.engine.submit, step.run).wait(show_in_stream)
-            return returned(step.result())
+            return step.for_caller(returned(step.result()))
 
     def note_invalid(self, name: str, call_id: str | None) -> None:
         """See ``Scope``. The call counts as refused."""

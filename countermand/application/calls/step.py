@@ -38,6 +38,7 @@ from countermand.saga.model.errors import (
     ToolUnavailable,
 )
 from countermand.saga.model.masking import masked_refusal
+from countermand.saga.model.once import ALREADY_DONE
 from countermand.saga.model.pending import Failed, Queued
 from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
 from countermand.saga.model.scope import bound
@@ -144,7 +145,7 @@ class StepCall:
             raise
         finally:
             entry.running = False
-            entry.superseded |= self._tool.effect is Effect.READ
+            entry.superseded |= self._tool.effect is Effect.READ or self._reply.repeated
 
     async def run(self, caller: Caller) -> None:
         """On the engine's loop: send the call until it no longer waits for an approval, or for its provider."""
@@ -195,6 +196,17 @@ class StepCall:
             # The call had its effect. A graph that handles this error would take it for failed, and make another.
             transaction.fail(error)
             raise
+
+    def for_caller(self, result: object) -> object:
+        """The ``result``, in which a model also reads if it is that of an earlier call."""
+        tool, call_id = self._invocation.tool, self._invocation.call_id
+        if not self._reply.repeated or call_id is None:
+            return result
+        text = text_of(result) + ALREADY_DONE
+        if message := message_in(result):
+            message.content = text
+            return result
+        return (text, cast("Sequence[object]", result)[1]) if tool.response_format == "content_and_artifact" else text
 
     async def _send(self, answers: list[Answer | Edit], caller: Caller) -> Reply:
         transaction, entry, invocation = self._transaction, self._entry, self._invocation

@@ -235,7 +235,7 @@ def _ending(entries: Iterable[Entry]) -> Ending | None:
                 decided = True
             case StepEntry() if entry.effect is not Effect.READ:
                 effects.add(entry.step_no)
-            case OutcomeEntry() if entry.outcome is not Outcome.REFUSED:
+            case OutcomeEntry() if entry.outcome is not Outcome.REFUSED and not entry.repeated:
                 in_effect.add(entry.step_no)
             case UndoEntry() if entry.compensation in {Compensation.DONE, Compensation.NOOP}:
                 in_effect.discard(entry.step_no)

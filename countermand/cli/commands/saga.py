@@ -96,9 +96,10 @@ async def show(saga_id: SagaId, /, *, json_output: Json = False) -> int:
         for step in detail.steps:
             table.add_row(*_row(step, began, tools))
         console.print(table)
-        for step in detail.steps:
-            if step.call.locks:
-                console.print(f"locks of step {step.no}: {one_line(', '.join(step.call.locks))}")
+        for step in (step for step in detail.steps if step.call.locks):
+            console.print(f"locks of step {step.no}: {one_line(', '.join(step.call.locks))}")
+        for repeat in detail.repeated:
+            console.print(f"step {repeat.no}: {repeat.tool} was done before, and was not repeated")
         for wait in detail.lock_waits:
             console.print(one_line(str(wait)), style="yellow")
         for pending in detail.pending:

@@ -6,15 +6,12 @@ from pathlib import Path
 
 import pytest
 from pydantic import BaseModel
-from temporalio.api.common.v1 import WorkflowExecution
-from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client
 
 from countermand import PlannedStep, SagaState, StepContext, Toolset, compensable
 from countermand.runtime.audit_log import open_records
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.audit.keys import create_development_key
-from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.model.serving import ToolsetInterceptor, tools_of
 from countermand.saga.recovery.namespace import register_search_attributes
 from countermand.saga.recovery.reconcile import reconcile
@@ -22,9 +19,9 @@ from countermand.saga.recovery.revoke import NotRevocable, revoke
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.servers.web.sagas import read_view
 from countermand.settings import Settings
-from countermand.testing.waiting import until
 from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.support.audit.audited_sagas import audited_sagas, in_the_log
+from tests.support.deleted_histories import delete_history
 from tests.support.sagas.planned_orders import ORDER_PLAN, active_kinds
 from tests.support.servers.namespaces import new_namespace
 
@@ -37,16 +34,6 @@ async def env(temporal_local: Client, world: WorldUnderTest, tmp_path: Path) -> 
     create_development_key(tmp_path)
     async with audited_sagas(client, world, tmp_path) as env:
         yield env
-
-
-async def delete_history(client: Client, workflow_id: str) -> None:
-    async def deleted() -> bool:
-        return await describe_workflow(client, workflow_id) is None
-
-    run = WorkflowExecution(workflow_id=workflow_id)
-    request = DeleteWorkflowExecutionRequest(namespace=client.namespace, workflow_execution=run)
-    await client.workflow_service.delete_workflow_execution(request)
-    await until(deleted)
 
 
 async def test_an_order_outlives_its_history(env: DemoEnv, tmp_path: Path) -> None:

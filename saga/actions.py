@@ -1,0 +1,111 @@
+"""Once per business action: finds the step that has last claimed an action, and what remains of its call.
+
+A step writes its claim to the record's database before it makes its call, so no effect is without one, however its
+saga ends. The claim only points to the step. Its outcome is read from the saga's record, or from its workflows as long
+as the record is behind them.
+"""
+
+import asyncio
+
+from temporalio import activity
+from temporalio.client import Client, WorkflowExecutionDescription, WorkflowExecutionStatus
+from temporalio.exceptions import ApplicationError
+
+from countermand.saga.audit.entries import digest
+from countermand.saga.execution.activities import heartbeats
+from countermand.saga.history.closed import ClosedSaga, closed_sagas_of
+from countermand.saga.history.ledgers import all_steps, read_execution
+from countermand.saga.history.search_attributes import SAGA_STATE
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.idempotency_keys import StepKey
+from countermand.saga.model.once import FIND_ACTION, Action, Earlier
+from countermand.saga.model.reports import Compensation, SagaReport, SagaState, StepReport
+from countermand.saga.model.types import Outcome
+from countermand.saga.model.workflow_ids import RESIDUALS, SWARM_QUEUE
+from countermand.saga.records.store import Records
+from countermand.saga.recovery.sagas import read_report, read_residuals, workflows_of
+
+_PAUSES = (0.1, 0.2, 0.4, 0.8, 1.6)
+"""Seconds between looks at a saga that has released the lock, and is about to close."""
+
+
+@activity.defn(name=FIND_ACTION)
+async def find_action(action: Action) -> Earlier:
+    """What is known of an action. If it is free, the step that asks with a ``claim`` has it afterwards."""
+    client = activity.client()
+    records = closed_sagas_of(client)
+    if not isinstance(records, Records):
+        raise ApplicationError("once_per needs the record: pass audit= to CountermandPlugin", non_retryable=True)
+    # Each application has its own actions. Not in the workflow: a replay does not know its queue.
+    application = activity.info().task_queue.removesuffix(SWARM_QUEUE)
+    scope = [client.namespace, application, action.tenant, action.tool, action.values]
+    name, pauses = f"once:{action.tool[:64]}:{digest([*scope])[-32:]}", [*_PAUSES]
+    async with heartbeats():
+        while True:
+            last = await records.claimant(name)
+            if last is None or last == action.claim:
+                earlier = Earlier(name=name, state="free")
+            else:
+                earlier = await _left_by(client, records, last, name)
+            if action.claim is None:
+                return earlier
+            if earlier.state == "undecided" and pauses:
+                await asyncio.sleep(pauses.pop(0))
+            elif earlier.state != "free" or await records.claim(name, action.claim, replacing=last):
+                return earlier
+
+
+async def _left_by(client: Client, records: Records, key: StepKey, name: str) -> Earlier:
+    """What a step has left of its action."""
+    newest = await read_execution(client, key.saga_id)
+    workflows = await workflows_of(client, key.saga_id) if newest in {None, key.execution} else []
+    last = max(workflows, key=lambda workflow: workflow.start_time, default=None)
+    closed = await records.find(client, key.saga_id, key.execution)
+    if closed and (last is None or _is_recorded(last, closed)):
+        step = next((step for step in closed.steps if name in step.call.locks and step.no == key.step_no), None)
+        if step or last is None:
+            return _ended_with(step, name)
+    if last is None:
+        return Earlier(name=name, state="undecided")
+    # Only a report shows what an operator has done by hand.
+    report = await _report_of(client, last.id)
+    if report and any(step.key == str(key) and _has_no_effect(step) for step in report.steps):
+        return Earlier(name=name, state="free")
+    committed = last.typed_search_attributes.get(SAGA_STATE) == SagaState.COMMITTED
+    if committed or last.status is not WorkflowExecutionStatus.RUNNING:
+        steps = await all_steps(client, key.saga_id, key.execution)
+        step = next((step for step in steps if name in step.call.locks and step.no == key.step_no), None)
+        # Without a step, its saga was stopped between the claim and the call.
+        if committed or step is None:
+            return _ended_with(step, name)
+    return Earlier(name=name, state="undecided")
+
+
+def _is_recorded(workflow: WorkflowExecutionDescription, closed: ClosedSaga) -> bool:
+    """Whether a workflow has ended, and the record has its closing."""
+    return (
+        workflow.status is not WorkflowExecutionStatus.RUNNING
+        and workflow.start_time <= closed.decided
+        and workflow.typed_search_attributes.get(SAGA_STATE) in {None, closed.state}
+    )
+
+
+async def _report_of(client: Client, workflow_id: str) -> SagaReport | None:
+    if workflow_id.startswith(RESIDUALS):
+        held = await read_residuals(client, workflow_id)
+        return held.saga if held else None
+    return await read_report(client, workflow_id)
+
+
+def _ended_with(step: RecordedStep | None, name: str) -> Earlier:
+    if step is None or _has_no_effect(step):
+        return Earlier(name=name, state="free")
+    if step.compensation is Compensation.PENDING:
+        return Earlier(name=name, state="undecided")
+    if step.outcome is Outcome.DONE and step.result is not None:
+        return Earlier(name=name, state="done", result=step.result)
+    return Earlier(name=name, state="in_doubt")
+
+
+def _has_no_effect(step: RecordedStep | StepReport) -> bool:
+    return step.outcome is Outcome.REFUSED or step.compensation in {Compensation.DONE, Compensation.NOOP}
