@@ -138,7 +138,7 @@ def _points(whole: SagaReport, tools: Toolset) -> list[FaultPoint]:
     points: list[FaultPoint] = []
     for step in whole.steps:
         effect = tools.named(step.tool).effect
-        if step.outcome is not Outcome.DONE or effect is Effect.READ or step.repeated:
+        if step.outcome is not Outcome.DONE or effect is Effect.READ:
             continue
         # After an irreversible step nothing is rolled back, so it can only fail before its effect.
         moments = [Moment.BEFORE] if effect is Effect.IRREVERSIBLE else [*Moment]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from temporalio.client import Client
 
-from countermand import Countermand, SagaReport, SagaState
+from countermand import Countermand, SagaState
 from countermand.operations import settled
 from countermand.saga.driven.messages import Ended
 from countermand.saga.history.requests import if_found
@@ -31,10 +31,10 @@ def _files(folder: Path, order: int, kind: str) -> list[Path]:
 
 
 async def _judge(client: Client, folder: Path, order: int) -> str:
-    reports: list[SagaReport] = []
-    for saga in _files(folder, order, "saga"):
-        if ended := await if_found(client.get_workflow_handle(saga.name.split(".")[1], result_type=Ended).result()):
-            reports.append(await settled(client, ended.report))
+    sagas = [
+        client.get_workflow_handle(saga.name.split(".")[1], result_type=Ended) for saga in _files(folder, order, "saga")
+    ]
+    reports = [await settled(client, ended.report) for saga in sagas if (ended := await if_found(saga.result()))]
     refunds, states = _files(folder, order, "refunded"), {report.state for report in reports}
     committed = [step for report in reports if report.state is SagaState.COMMITTED for step in report.steps]
     assert len(refunds) <= 1, order
