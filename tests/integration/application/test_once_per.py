@@ -10,6 +10,7 @@ from datetime import timedelta
 from typing import Any
 
 import pytest
+from langchain_core.tools import tool as as_tool
 from langgraph.checkpoint.memory import InMemorySaver
 from temporalio import workflow
 from temporalio.worker import UnsandboxedWorkflowRunner, Worker
@@ -174,6 +175,19 @@ def test_parallel_calls_of_one_saga_have_one_effect(sagas: Countermand, desk: De
     assert (_repeats(report), desk.made, desk.cancelled) == ([False, True, True], ["seat"], [0])
 
 
+def test_parallel_irreversible_calls_keep_their_artifact(sagas: Countermand, desk: Desk, ada: Principal) -> None:
+    @irreversible(once_per=["what"], approval="never")
+    @as_tool(response_format="content_and_artifact")
+    def ship(what: str) -> tuple[str, int]:
+        """Ship something."""
+        return "shipped", desk.reserve(what)["number"]
+
+    messages = sagas.wrap(desk.agent("ship:box ship:box", tools=[ship]), principal=ada).invoke(GO)["messages"]
+
+    answers = sorted((message.text, message.artifact) for message in messages[2:4])
+    assert (answers, desk.made) == ([("shipped", 0), ("shipped" + ALREADY_DONE, 0)], ["box"])
+
+
 @pytest.mark.parametrize("commits", [True, False])
 async def test_a_call_waits_for_the_first_ones_end(sagas: Countermand, ada: Principal, commits: bool) -> None:
     desk, booked, decided = Desk(once_per=["what"]), asyncio.Event(), asyncio.Event()
@@ -234,7 +248,8 @@ async def test_a_repeat_never_undoes_the_first_effect(owner: Countermand, desk: 
     assert "Undone: book(what='bed')." in str(raised.value.__notes__)
 
     async with owner.transaction(principal=ada) as revoked:
-        desk.book("seat"), desk.book("meal")
+        desk.book("seat")
+        desk.book("meal")
     await owner.arevoke(revoked.id, by="grace", reason="a mistake")
 
     agent = owner.wrap(desk.agent("book:seat book:taxi", checkpointer=InMemorySaver()))
@@ -315,7 +330,8 @@ def test_it_is_right_while_the_record_is_behind(owner: Countermand, desk: Desk, 
         _commit(owner, ada, desk.book, "seat")
         owner.revoke(recorded.id, by="grace", reason="a mistake")
         with owner.transaction(principal=ada):
-            desk.book("seat"), desk.book("bed")
+            desk.book("seat")
+            desk.book("bed")
     assert (desk.made, desk.booked) == (["bed", "seat", "bed"], ["bed", "seat"])
 
 
