@@ -227,7 +227,7 @@ class ApplicationSaga(DrivenSaga):
         details = CallDetails.model_validate(request.details)
         call = await self._guard.prepare(details.tool.as_tool(), AnyObject(request.args), self._caller)
         rule = self._guard.judge(call)
-        rule = details.ask or rule or ("user" if request.approved is False else None)
+        rule = (None if call.repeated else details.ask) or rule or ("user" if request.approved is False else None)
         consent = self._consent(request, details, call)
         # Without a known user, the guard refuses a call that needs four eyes.
         if rule and consent is None and (self._start.principal.user or not self._start.policy.four_eyes):

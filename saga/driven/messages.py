@@ -5,6 +5,7 @@ from operator import not_
 
 from pydantic import Field
 
+from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, SagaReport
 from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, SagaOptions
@@ -60,6 +61,7 @@ class Ended(Frozen):
     report: SagaReport
     session: SessionState
     answer: JsonObject = Field(default={}, exclude_if=not_)
+    repeated: tuple[RecordedStep, ...] = Field(default=(), exclude_if=not_)
 
 
 class Reply(Frozen):

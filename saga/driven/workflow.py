@@ -10,6 +10,7 @@ from temporalio import workflow
 
 from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
 from countermand.saga.execution.executor import Executor
+from countermand.saga.execution.slim_steps import repeated_steps
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError
@@ -128,7 +129,8 @@ class DrivenSaga(ABC):
     async def _answer_requests(self) -> None:
         await workflow.wait_condition(lambda: not self._requests_running)
         answer = self._end.answer if self._end else {}
-        self._ended.set_result(Ended(report=self._saga.report(), session=self._guard.session_state(), answer=answer))
+        report, session, repeated = self._saga.report(), self._guard.session_state(), repeated_steps(self._saga.steps)
+        self._ended.set_result(Ended(report=report, session=session, answer=answer, repeated=repeated))
         await workflow.wait_condition(workflow.all_handlers_finished)
 
 

@@ -8,7 +8,7 @@ from temporalio import workflow
 from countermand.saga.execution.completion_handler import CompletionHandler
 from countermand.saga.execution.journal import Journal
 from countermand.saga.execution.metrics import measure_ending
-from countermand.saga.execution.slim_steps import slim
+from countermand.saga.execution.slim_steps import repeated_steps, slim
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_locks import StepLocks
 from countermand.saga.history.closed import ClosedSaga
@@ -108,6 +108,7 @@ class Ledger:
             options=self.options,
             request=workflow.memo_value(REQUEST, ""),
             answer=self.answer,
+            repeated=repeated_steps(self.steps),
         )
 
     def _failed_tool(self, cause: Cause) -> str | None:

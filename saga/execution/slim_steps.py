@@ -8,6 +8,8 @@ from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.sizes import CARRIED_BYTES, json_bytes
 from countermand.saga.model.types import LeftOut
 
+_REPEATED_BYTES = 128_000
+
 
 def slim(steps: Iterable[RecordedStep], budget: int = CARRIED_BYTES) -> tuple[RecordedStep, ...]:
     """The steps, in order. Those that exceed the budget lose arguments and result, which the saga's histories have.
@@ -26,6 +28,11 @@ def slim(steps: Iterable[RecordedStep], budget: int = CARRIED_BYTES) -> tuple[Re
             budget -= size
             carried.append(step)
     return tuple(carried)
+
+
+def repeated_steps(steps: Iterable[Step]) -> tuple[RecordedStep, ...]:
+    """The steps that got an earlier result by ``once_per``. No history has them, but a repeated request needs them."""
+    return slim((step.recorded() for step in steps if step.was_done_before), _REPEATED_BYTES)
 
 
 def same_call(step: Step, other: Step) -> bool:

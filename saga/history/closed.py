@@ -27,6 +27,7 @@ class ClosedSaga(Frozen):
     options: SagaOptions = SagaOptions()
     request: str = Field(default="", exclude_if=not_, description="With an idempotency key, the digest of its input.")
     answer: JsonObject = Field(default={}, exclude_if=not_, description="What a repeat of that request gets.")
+    repeated: tuple[RecordedStep, ...] = Field(default=(), exclude_if=not_, description="Done before: never undone.")
 
     @property
     def principal(self) -> Principal:

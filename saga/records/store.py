@@ -65,7 +65,8 @@ class Records(ClosedSagas):
             return None
         # A later workflow may have taken over only some of the steps.
         steps = {(step.no, step.tool): step for closing in closings for step in closing.steps}
-        own = {name: getattr(closings[0], name) for name in ("started", "task_queue", "options", "request", "answer")}
+        of_first = ("started", "task_queue", "options", "request", "answer", "repeated")
+        own = {name: getattr(closings[0], name) for name in of_first}
         return closings[-1].model_copy(update={**own, "steps": tuple(steps[name] for name in sorted(steps))})
 
     @override

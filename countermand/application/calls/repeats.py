@@ -93,7 +93,8 @@ async def first_outcome(engine: Engine, remote: RemoteSaga, key: str, caller: Ca
     if report.state not in {SagaState.OPEN, SagaState.COMMITTED}:
         raise SagaRolledBack(report)
     kept = ended or await read_closed(client, remote.id)
-    return FirstOutcome(key, report, kept.answer if kept else {}, [*saga.steps])
+    steps = sorted([*saga.steps, *(kept.repeated if kept else ())], key=lambda step: step.no)
+    return FirstOutcome(key, report, kept.answer if kept else {}, steps)
 
 
 async def _end_or_pause(remote: RemoteSaga, caller: Caller) -> Ended | None:

@@ -155,6 +155,14 @@ def test_other_values_tenants_and_applications_have_their_own(sagas: Countermand
     assert desk.booked == ["bed", "seat", "seat", "seat"]
 
 
+def test_a_redelivered_request_gets_its_repeats_again(sagas: Countermand, desk: Desk, ada: Principal) -> None:
+    _commit(sagas, ada, desk.book, "seat")
+    for _ in range(2):
+        with sagas.transaction(principal=ada, idempotency_key="event-1"):
+            assert [desk.book(what)["number"] for what in ("seat", "bed", "bed")] == [0, 1, 1]
+    assert desk.made == ["seat", "bed"]
+
+
 def test_values_are_compared_with_their_defaults(sagas: Countermand, ada: Principal) -> None:
     refunded: list[object] = []
 
