@@ -372,7 +372,7 @@ async def test_plans_teams_batches_and_own_workflows_share_it(sagas: Countermand
         turn = maker.chat(team).say("A hat, please")
         assert _repeats(turn.saga) == [True]
         assert any(message.text.endswith(ALREADY_DONE) for message in turn.messages)
-        await maker.arun_batch(["A hat, please"], batch_id=uuid.uuid4().hex, team=team)
+        await maker.arun_batch(["A hat, please"], team=team)
         _commit(maker, Principal(), make_once, "hat")
 
         client = await maker.client()
