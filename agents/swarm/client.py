@@ -37,7 +37,7 @@ from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.model.errors import CountermandError, IdempotencyError
 from countermand.saga.model.types import Principal
-from countermand.saga.model.workflow_ids import RESERVED, SWARM
+from countermand.saga.model.workflow_ids import RESERVED, SWARM, SWARM_QUEUE
 from countermand.saga.requests import check_key
 
 
@@ -55,7 +55,7 @@ class AlreadyPlaced(SwarmConflict):
 
 def queue_of_swarms(task_queue: str) -> str:
     """The task queue for swarms, which a worker serves in addition to its own, with separate slots."""
-    return f"{task_queue}-swarm"
+    return f"{task_queue}{SWARM_QUEUE}"
 
 
 def check_batch_id(batch_id: str) -> None:

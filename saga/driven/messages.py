@@ -5,6 +5,7 @@ from operator import not_
 
 from pydantic import Field
 
+from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, SagaReport
 from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, SagaOptions
@@ -60,13 +61,15 @@ class Ended(Frozen):
     report: SagaReport
     session: SessionState
     answer: JsonObject = Field(default={}, exclude_if=not_)
+    repeated: tuple[RecordedStep, ...] = Field(default=(), exclude_if=not_)
 
 
 class Reply(Frozen):
-    """The result of a request, or why there is none."""
+    """The result of a request, or why there is none. ``repeated``: it is that of an earlier call (``once_per``)."""
 
     result: JsonObject | None = None
     error: str = ""
     approval: ApprovalRequest | None = None
     pending: PendingStep | None = None
+    repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)
     ended: Ended | None = None

@@ -8,7 +8,7 @@ from temporalio import workflow
 from countermand.saga.execution.completion_handler import CompletionHandler
 from countermand.saga.execution.journal import Journal
 from countermand.saga.execution.metrics import measure_ending
-from countermand.saga.execution.slim_steps import slim
+from countermand.saga.execution.slim_steps import repeated_steps, slim
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.step_locks import StepLocks
 from countermand.saga.history.closed import ClosedSaga
@@ -91,9 +91,9 @@ class Ledger:
         await self.journal.close(report, partial(self._record, report))
 
     def _record(self, report: SagaReport) -> ClosedSaga | None:
-        """None if the saga only read, or committed no effect."""
-        effects = [step for step in self.steps if step.tool.effect is not Effect.READ]
-        if not any(report.state is not SagaState.COMMITTED or step.may_be_in_effect for step in effects):
+        """None if the saga only read, or committed no effect. A claim needs a record, and is deleted with it."""
+        effects = [step for step in self.steps if step.tool.effect is not Effect.READ and not step.repeated]
+        if not any(report.state is not SagaState.COMMITTED or step.may_be_in_effect or step.claims for step in effects):
             return None
         return ClosedSaga(
             id=self.saga_id,
@@ -108,6 +108,7 @@ class Ledger:
             options=self.options,
             request=workflow.memo_value(REQUEST, ""),
             answer=self.answer,
+            repeated=repeated_steps(self.steps),
         )
 
     def _failed_tool(self, cause: Cause) -> str | None:

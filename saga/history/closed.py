@@ -27,6 +27,7 @@ class ClosedSaga(Frozen):
     options: SagaOptions = SagaOptions()
     request: str = Field(default="", exclude_if=not_, description="With an idempotency key, the digest of its input.")
     answer: JsonObject = Field(default={}, exclude_if=not_, description="What a repeat of that request gets.")
+    repeated: tuple[RecordedStep, ...] = Field(default=(), exclude_if=not_, description="Done before: never undone.")
 
     @property
     def principal(self) -> Principal:
@@ -38,8 +39,8 @@ class ClosedSagas(Interceptor, ABC):
     """Attaches the record to a client, as ``ToolsetInterceptor`` does tools. It intercepts no call."""
 
     @abstractmethod
-    async def find(self, client: Client, saga_id: str) -> ClosedSaga | None:
-        """The newest execution of a saga; the client decrypts it."""
+    async def find(self, client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
+        """One execution of a saga until it is deleted, or the newest until it expires; the client decrypts it."""
 
     @abstractmethod
     async def why_gone(self, saga_id: str) -> str | None:
