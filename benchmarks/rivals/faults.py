@@ -164,6 +164,16 @@ async def _started_again(trial: Trial) -> None:
     await trial.ask("place")
 
 
+async def _redelivered(trial: Trial) -> None:
+    placing = await trial.place_until_held()
+    await trial.ask("place")
+    await placing
+
+
+async def _edited(trial: Trial) -> None:
+    await trial.ask("edit")
+
+
 FAULTS = (
     Fault("none", _none),
     Fault("the last step is refused", _refused),
@@ -179,4 +189,6 @@ FAULTS = (
     Fault("a retry overtakes its first attempt", _overtaken),
     Fault("an outage of 20 s during the rollback", _outage_in_rollback),
     Fault("a complete order is started again, and fails", _started_again, must_complete=True),
+    Fault("a request is delivered again during a call", _redelivered, must_complete=True),
+    Fault("the message that placed an order is edited", _edited, needs="edit", must_complete=True),
 )

@@ -126,6 +126,12 @@ def with_inherited(graph: Graph, config: RunnableConfig) -> RunnableConfig:
     }
 
 
+def as_output(graph: Graph, values: object) -> object:
+    """A state as ``version="v2"`` returns it: in the graph's output class, if that is a model or a dataclass."""
+    mapper = getattr(graph, "_output_mapper", None)
+    return mapper(values) if mapper else values
+
+
 def configured(graph: Graph, config: RunnableConfig, name: str) -> object:
     """An entry of a run's ``configurable``, which may also come from its graph or from the runnable around it."""
     return ensure_config(graph.config, config).get("configurable", {}).get(name)

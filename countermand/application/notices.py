@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 
-from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
 from temporalio.exceptions import TemporalError
 
 from countermand.agents.context.messages import Notice, as_notice
@@ -49,6 +49,11 @@ async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False
         uncovered,
     )
     return " ".join(filter(None, sentences))
+
+
+def last_turn(messages: Sequence[object]) -> int:
+    """The place of the user's last message; 0 if there is none."""
+    return max((place for place, message in enumerate(messages) if isinstance(message, HumanMessage)), default=0)
 
 
 def unanswered_calls(messages: Sequence[object]) -> dict[str, str]:

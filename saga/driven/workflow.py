@@ -136,6 +136,6 @@ class DrivenSaga(ABC):
 
 def result_of(step: Step) -> JsonObject | None:
     """What a client gets for a call; None unless it is done or queued."""
-    if step.tool.outbox and (step.queued or step.outcome is Outcome.DONE):
+    if step.tool.outbox and ((step.queued and step.outcome is None) or step.outcome is Outcome.DONE):
         return Queued().model_dump()
     return step.result if step.outcome is Outcome.DONE else None

@@ -390,5 +390,5 @@ def can_go_forward(report: SagaReport) -> bool:
         and report.cause is not None
         and report.cause.kind not in {CauseKind.REVOKED, CauseKind.TERMINATED}
         and all(residual.status is ResidualStatus.IN_EFFECT for residual in report.residuals)
-        and all(step.compensation is Compensation.NONE and not step.queued for step in report.steps)
+        and all(step.compensation is Compensation.NONE for step in report.steps)
     )

@@ -136,8 +136,8 @@ def test_no_public_signature_takes_seconds_as_a_float() -> None:
     assert [place for place, hint in signatures() if hint in (float, float | None)] == []
 
 
-SENT_TO_MODELS = {"Money"}
-"""Part of tools' arguments: their docstrings go into every prompt, so they stay short."""
+SENT_TO_MODELS = {"Money", "abort_transaction"}
+"""A tool, or part of tools' arguments: their docstrings go into every prompt, so they stay short."""
 
 DESCRIBED_ELSEWHERE = {"Rule", "Tool"}
 """A rule's value is its description, and most fields of a tool are its options."""

@@ -1,22 +1,46 @@
-"""Countermand: a planned saga whose tool makes a step's call, undoes it, and asks the provider whether it landed."""
+"""Countermand: a planned saga whose tool makes a step's call, undoes it, and asks the provider whether it landed.
+
+For an edited message, a wrapped agent with a scripted model calls the same tool.
+"""
 
 import asyncio
 import os
 from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import providers
-from temporalio.client import Client, WorkflowFailureError
+from langchain.agents import create_agent
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.memory import InMemorySaver
+from temporalio.client import Client, WorkflowFailureError, WorkflowHandle
 
-from countermand import Plan, PlannedSaga, PlannedStep, SagaOptions, StepContext, ToolRefused, ToolUnavailable
+from countermand import (
+    Countermand,
+    Plan,
+    PlannedSaga,
+    PlannedStep,
+    Principal,
+    SagaOptions,
+    SagaReport,
+    Settings,
+    StepContext,
+    ToolRefused,
+    ToolUnavailable,
+)
 from countermand.operations import settled
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
+from countermand.saga.audit.keys import create_development_key
+from countermand.saga.history.requests import if_found
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Frozen, ProbeAnswer, Probed, Undone
 from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga.planned import execute_plan
 from countermand.saga.recovery.recover import recover
+from countermand.saga.requests import Request
+from countermand.testing import ScriptedModel
 from countermand.tools.decorator import compensable
 from countermand.tools.options import Guarantees
 
@@ -27,17 +51,18 @@ class Step(Frozen):
     """The step to make."""
 
     step: str
+    order: str
 
 
-async def undo_step(call: StepContext, args: Step, _result: Step | None) -> Undone:
+async def undo_step(_call: StepContext, args: Step, _result: Step | None) -> Undone:
     """Undo the call."""
-    await asyncio.to_thread(providers.undo, args.step, call.saga_id)
+    await asyncio.to_thread(providers.undo, args.step, args.order)
     return Undone(effective=True)
 
 
-async def find_step(call: StepContext, args: Step) -> Probed[Step]:
+async def find_step(_call: StepContext, args: Step) -> Probed[Step]:
     """Ask whether the call landed."""
-    answer = ProbeAnswer(await asyncio.to_thread(providers.probe, args.step, call.saga_id))
+    answer = ProbeAnswer(await asyncio.to_thread(providers.probe, args.step, args.order))
     return Probed(answer, args if answer is ProbeAnswer.LANDED else None)
 
 
@@ -47,10 +72,10 @@ async def find_step(call: StepContext, args: Step) -> Probed[Step]:
     guarantees=Guarantees(idempotent=True, rejects_late_calls=True),
     cost="free",
 )
-async def call_step(call: StepContext, args: Step) -> Step:
+async def call_step(_call: StepContext, args: Step) -> Step:
     """Make a step's call."""
     try:
-        await asyncio.to_thread(providers.call, args.step, call.saga_id)
+        await asyncio.to_thread(providers.call, args.step, args.order)
     except providers.Refused as refused:
         raise ToolRefused(str(refused)) from None
     except providers.Unavailable as unavailable:
@@ -59,37 +84,56 @@ async def call_step(call: StepContext, args: Step) -> Step:
 
 
 class CountermandDesk:
-    """Starts planned sagas."""
+    """Starts planned sagas, with the order as their idempotency key."""
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
+    def __init__(self, client: Client, folder: Path) -> None:
+        self._client, self._folder = client, folder
 
     async def place(self, order: str) -> None:
         """Run the plan."""
-        steps = tuple(PlannedStep(tool="call_step", args={"step": step}) for step in providers.STEPS)
+        steps = tuple(PlannedStep(tool="call_step", args={"step": step, "order": order}) for step in providers.STEPS)
         plan = Plan(steps=steps, options=SagaOptions(max_attempts=providers.ATTEMPTS))
         with suppress(WorkflowFailureError):
-            await self._client.execute_workflow(PlannedSaga.run, plan, id=order, task_queue=QUEUE)
+            await execute_plan(self._client, plan, task_queue=QUEUE, idempotency_key=order)
+
+    async def edit(self, order: str) -> None:
+        """Order in a chat, and then edit that message."""
+        create_development_key(self._folder)
+        settings = Settings(temporal_host=os.environ["TEMPORAL_HOST"], state_folder=self._folder)
+        saver, thread = InMemorySaver(), RunnableConfig(configurable={"thread_id": order})
+        async with Countermand(call_step, name="rivals", settings=settings) as sagas:
+            for said in (order, f"{order}-edited"):
+                model = ScriptedModel.calling("call_step", *({"step": step, "order": said} for step in providers.STEPS))
+                agent: Any = sagas.wrap(create_agent(model, [call_step], checkpointer=saver), on_fork="undo")
+                await agent.ainvoke({"messages": [said]}, thread)
+                *_, first = agent.get_state_history({"configurable": {"thread_id": order}})
+                thread = first.config
 
     async def recover(self, order: str) -> None:
         """Wait for the saga and, if it was terminated, recover it as the janitor does."""
+        saga = self._saga_of(order)
         with suppress(WorkflowFailureError):
-            await settled(self._client, await self._client.get_workflow_handle_for(PlannedSaga.run, order).result())
-        if await recover(self._client, order):
-            await self._client.get_workflow_handle(f"{RECOVER}{order}").result()
+            if (report := await if_found(saga.result())) is None:
+                return
+            await settled(self._client, report)
+        if await recover(self._client, saga.id):
+            await self._client.get_workflow_handle(f"{RECOVER}{saga.id}").result()
 
     async def cancel(self, order: str) -> None:
         """Cancel the workflow."""
-        await self._client.get_workflow_handle(order).cancel()
+        await self._saga_of(order).cancel()
 
     async def terminate(self, order: str) -> None:
         """Terminate the workflow."""
-        await self._client.get_workflow_handle(order).terminate()
+        await self._saga_of(order).terminate()
+
+    def _saga_of(self, order: str) -> WorkflowHandle[PlannedSaga, SagaReport]:
+        return self._client.get_workflow_handle_for(PlannedSaga.run, f"{Request(order, QUEUE, Principal(), '').name}1")
 
 
 @asynccontextmanager
-async def open_desk(_folder: Path) -> AsyncGenerator[CountermandDesk]:
+async def open_desk(folder: Path) -> AsyncGenerator[CountermandDesk]:
     """Run a worker."""
     client = await Client.connect(os.environ["TEMPORAL_HOST"], plugins=[CountermandPlugin(Toolset(call_step))])
     async with build_worker(client, task_queue=QUEUE):
-        yield CountermandDesk(client)
+        yield CountermandDesk(client, folder)

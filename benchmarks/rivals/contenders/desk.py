@@ -15,7 +15,8 @@ from typing import Protocol
 class Desk(Protocol):
     """A contender that places orders.
 
-    It may also have ``cancel`` and ``terminate``, with the same signature, if its library has the concept.
+    It may also have ``cancel`` and ``terminate``, with the same signature, if its library has the concept; and if it
+    has conversations, ``edit``, which places an order by a message and then replaces that message with another order.
     """
 
     async def place(self, order: str) -> None:
@@ -47,7 +48,7 @@ async def serve(open_desk: Callable[[Path], AbstractAsyncContextManager[Desk]]) 
             else:
                 respond(number=number)
 
-        respond(verbs=[verb for verb in ("place", "recover", "cancel", "terminate") if hasattr(desk, verb)])
+        respond(verbs=[verb for verb in ("place", "recover", "cancel", "terminate", "edit") if hasattr(desk, verb)])
         running: set[asyncio.Task[None]] = set()
         while line := await asyncio.to_thread(sys.stdin.readline):
             running.add(asyncio.create_task(handle(**json.loads(line))))

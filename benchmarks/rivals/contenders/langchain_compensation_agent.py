@@ -73,6 +73,13 @@ class AgentDesk:
                 self._agent(CompensationLog()).invoke, {"messages": [("user", order)]}, _thread(order)
             )
 
+    async def edit(self, order: str) -> None:
+        """Run the agent, and then again from the thread's first checkpoint, as LangGraph's documentation does."""
+        await self.place(order)
+        agent = self._agent(CompensationLog())
+        *_, first = agent.get_state_history(_thread(order))  # pyright: ignore[reportAttributeAccessIssue]
+        await asyncio.to_thread(agent.invoke, {"messages": [("user", f"{order}-edited")]}, first.config)
+
     async def recover(self, order: str) -> None:
         """Restore the compensation log, as the documentation does, and continue the agent from its checkpoint."""
         restored = CheckpointMiddleware(checkpointer=self._checkpointer).restore_from_failure({"thread_id": order})

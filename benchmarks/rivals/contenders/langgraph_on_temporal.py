@@ -19,7 +19,7 @@ from typing import Any, TypedDict
 
 from temporalio import workflow
 from temporalio.client import Client, WorkflowFailureError
-from temporalio.common import RetryPolicy
+from temporalio.common import RetryPolicy, WorkflowIDConflictPolicy
 from temporalio.exceptions import ActivityError
 from temporalio.langgraph import LangGraphPlugin, graph
 from temporalio.worker import Worker
@@ -83,7 +83,13 @@ class LangGraphDesk:
     async def place(self, order: str) -> None:
         """Run the workflow."""
         with suppress(WorkflowFailureError):
-            await self._client.execute_workflow(PlaceOrder.run, order, id=order, task_queue=QUEUE)
+            await self._client.execute_workflow(
+                PlaceOrder.run,
+                order,
+                id=order,
+                task_queue=QUEUE,
+                id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
+            )
 
     async def recover(self, order: str) -> None:
         """Wait: a running worker continues the workflow."""

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from temporalio import activity, workflow
 from temporalio.client import Client, WorkflowFailureError
-from temporalio.common import RetryPolicy
+from temporalio.common import RetryPolicy, WorkflowIDConflictPolicy
 from temporalio.exceptions import ActivityError
 from temporalio.worker import Worker
 
@@ -77,7 +77,13 @@ class TemporalDesk:
     async def place(self, order: str) -> None:
         """Run the workflow."""
         with suppress(WorkflowFailureError):
-            await self._client.execute_workflow(PlaceOrder.run, order, id=order, task_queue=QUEUE)
+            await self._client.execute_workflow(
+                PlaceOrder.run,
+                order,
+                id=order,
+                task_queue=QUEUE,
+                id_conflict_policy=WorkflowIDConflictPolicy.USE_EXISTING,
+            )
 
     async def recover(self, order: str) -> None:
         """Wait: a running worker continues the workflow."""

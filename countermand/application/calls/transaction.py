@@ -314,7 +314,8 @@ class Transaction:
             except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
                 logger.info("the thread of saga %s learns of its end in its next run: %r", remote.id, problem)
         if self.ledger.finishes and (report is None or report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}):
-            self.state = await self._finished(await self._resumed_saga(reached_end=not (cause or finished.notice)))
+            report = await self._resumed_saga(cause or (report and report.cause))
+            self.state = await self._finished(report)
         return self.state
 
     async def _finished(self, report: SagaReport | None) -> Finished:
@@ -324,11 +325,12 @@ class Transaction:
             logger.warning("saga %s committed without a call that was refused: %s", report and report.id, refusal)
         return Finished(self.state.failure, report)
 
-    async def _resumed_saga(self, *, reached_end: bool) -> SagaReport:
-        """The report of the saga that this one ``finishes``, which commits if its run has now reached its end."""
+    async def _resumed_saga(self, cause: Cause | None) -> SagaReport:
+        """The report of the saga that this one ``finishes``. It commits, unless its run has failed again."""
         stopped = self.saga(self.ledger.finishes)
-        report = await stopped.finish_by(self.remote.id) if reached_end else None
-        return report or (await read_saga(await self.engine.client(), stopped.id)).as_report()
+        report = None if cause else await stopped.finish_by(self.remote.id)
+        report = report or (await read_saga(await self.engine.client(), stopped.id)).as_report()
+        return report.model_copy(update={"cause": cause}) if cause and report.cause else report
 
     async def showing_undos(self, request: Awaitable[T], caller: Caller, expected: Callable[[], object]) -> T:
         """Wait for a request to the saga. While a rollback is ``expected``, show its undos as they happen."""

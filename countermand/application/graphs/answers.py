@@ -11,6 +11,7 @@ from pydantic import BaseModel, JsonValue
 from pydantic_core import to_jsonable_python
 
 from countermand.application.langgraph_internals import Graph
+from countermand.application.notices import last_turn
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import ToolError
 from countermand.saga.model.masking import masked_json
@@ -20,9 +21,6 @@ from countermand.tools.langchain.results import AnyResults, ExternalResult, as_j
 
 _MAX_BYTES = 250_000
 """Of a kept result. It travels with the commit, and is written into the saga's record."""
-
-_WHOLE = ""
-"""The name of a result that is not a state, such as that of an ``@entrypoint``."""
 
 _HIDDEN = "**********"
 """How pydantic shows the value of a secret."""
@@ -66,23 +64,24 @@ class Answers:
         self._graph = graph
         self._results: dict[str, AnyResults] = {}
 
-    def kept(self, output: Any) -> JsonObject:  # noqa: ANN401 - whatever the graph returns
-        """A result without its secrets, and without its oldest messages if it is large; empty if it is too large."""
-        state = {_WHOLE: output} if isinstance(self._graph.output_channels, str) else {**(output or {})}
+    def kept(self, state: dict[str, Any], thread: str | None) -> JsonObject:
+        """A state without its secrets, and without its oldest messages if it is large; empty if it is too large."""
         state = {name: _without_secrets(value, name) for name, value in state.items()}
         while True:
             kept = {name: self._of(name).record(value).model_dump(mode="json") for name, value in state.items()}
             if json_bytes({**kept}) <= _MAX_BYTES:
-                return {"state": {**kept}}
+                return {"state": {**kept}, "thread": thread}
             if not (isinstance(messages := state.get("messages"), list) and len(messages) > 1):
                 return {}
             state["messages"] = messages[len(messages) // 2 :]
 
-    def restored(self, answer: JsonObject) -> object:
-        """The result that was ``kept``."""
+    def restored(self, answer: JsonObject, thread: str | None) -> dict[str, Any]:
+        """The state that was ``kept``. Another thread does not get the earlier turns of the first one."""
         kept: Any = answer["state"]
         state = {name: self._restored(name, ExternalResult.model_validate(value)) for name, value in kept.items()}
-        return state.get(_WHOLE, state)
+        if thread != answer["thread"] and isinstance(messages := state.get("messages"), list):
+            state["messages"] = messages[last_turn(messages) :]
+        return state
 
     def _restored(self, name: str, recorded: ExternalResult) -> object:
         try:

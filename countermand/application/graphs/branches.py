@@ -145,7 +145,8 @@ class Fork:
             with suppress(SagaNotFound):  # Its run had no step.
                 saga = await read_saga(client, saga_id)
                 left.append((saga, await self._lost(saga_id, found.own[saga_id]) if saga_id in found.own else "all"))
-        left = [(saga, lost) for saga, lost in left if lost != "none"]
+        # A saga that spans messages may have been committed by a later one, although the branch knows its calls.
+        left = [(saga, lost) for saga, lost in left if lost != "none" or (self._spans_runs and not saga.running)]
         for saga, lost in left:
             if self.undo_for is not None and saga.state is SagaState.COMMITTED:
                 await self._check_revocable(saga, lost)
@@ -158,6 +159,10 @@ class Fork:
                 self.starts_over = True
             if report.state not in {SagaState.OPEN, SagaState.COMPENSATED}:
                 await self._name(report)
+
+    @property
+    def _spans_runs(self) -> bool:
+        return self.origin is not None and self.origin.stamp.may_stay_open
 
     def _is_origins(self, saga_id: str) -> bool:
         return self.origin is not None and saga_id == self.origin.stamp.saga
@@ -198,8 +203,7 @@ class Fork:
 
     def _continues(self, saga_id: str, lost: _Lost) -> bool:
         """Whether an open saga is left to the run: that makes the forgotten calls again, or is rolled back."""
-        spans_runs = self.origin is not None and self.origin.stamp.may_stay_open
-        return self._is_origins(saga_id) and not (spans_runs or (lost == "all" and self.undo_for))
+        return self._is_origins(saga_id) and not (self._spans_runs or (lost == "all" and self.undo_for))
 
     async def _name(self, report: SagaReport) -> None:
         engine = self.transaction.engine
@@ -239,26 +243,40 @@ class ThreadOfRun:
         if report is not None and finished.notice and not (undid_nothing(report) or resumable):
             await self.thread.tell(report, finished.notice, caller, run_id=self.run_id)
         found = await branches(self.thread, caller, start=None, since=self.since)
-        for saga_id, last in reversed(found.others.items()):
-            with suppress(SagaNotFound):
-                saga = await read_saga(await self.transaction.engine.client(), saga_id)
-                if saga.state is SagaState.COMMITTED:
-                    await self._merge(saga, replace(self.thread, checkpoint_id=last), caller)
-
-    async def _merge(self, saga: SagaDetail, branch: Thread, caller: Caller) -> None:
+        if not found.others:
+            return
         head, origin = await self.thread.state(caller), await self.thread.origin(caller)
-        if head.next and origin and origin.stamp.saga != self.transaction.remote.id:
+        newest = origin and origin.stamp.saga
+        if head.next and newest != self.transaction.remote.id:
             # That run is not over, and does this at its own end.
             return
-        known: list[Any] = head.values.get("messages", [])
+        for saga_id, last in reversed(found.others.items()):
+            if saga_id != newest:
+                with suppress(SagaNotFound):
+                    await self._take_over(saga_id, replace(self.thread, checkpoint_id=last), caller)
+
+    async def _take_over(self, saga_id: str, branch: Thread, caller: Caller) -> None:
+        engine, remote = self.transaction.engine, self.transaction.saga(saga_id)
+        report = (await read_saga(await engine.client(), saga_id)).as_report()
+        if report.state is SagaState.COMMITTED:
+            await self._merge(report, branch, caller)
+        elif report.state is SagaState.OPEN and (progress := await remote.progress()) and progress.paused:
+            # Its question is no longer on the thread, so nobody can resume it.
+            ended = await remote.end(Cause(kind=CauseKind.NOT_COMMITTED, message="another run has ended after it"))
+            if ended is not None and ended.report.state is not SagaState.COMMITTED:
+                notice = await notice_of(engine, ended.report, earlier=True)
+                await self.thread.tell(ended.report, notice, caller, run_id=self.run_id)
+
+    async def _merge(self, saga: SagaReport, branch: Thread, caller: Caller) -> None:
+        known: list[Any] = await self.thread.messages(caller)
         ids = {getattr(message, "id", None) for message in known} - {None}
-        theirs: list[Any] = (await branch.state(caller)).values.get("messages", [])
+        theirs: list[Any] = await branch.messages(caller)
         missing = [each for each in theirs if getattr(each, "id", None) not in ids and each not in known]
         added: Sequence[BaseMessage] = [*dropwhile(lambda message: not isinstance(message, HumanMessage), missing)]
         if missing and not added:
             # The newest run began in the middle of that one, whose answers can't follow their calls any more.
             effects = await _in_effect(await self.transaction.engine.client(), saga.id)
-            added = closing_messages(known, saga.as_report(), _still_in_effect(effects)) if effects else []
+            added = closing_messages(known, saga, _still_in_effect(effects)) if effects else []
         elif added:
             calls = unanswered_calls(known).items()
             added = [*(ToolMessage("not run", tool_call_id=id_, name=name) for id_, name in calls), *added]
@@ -278,4 +296,4 @@ async def _in_effect(client: Client, saga_id: str) -> list[tuple[RecordedStep, E
 
 def _still_in_effect(effects: Sequence[tuple[RecordedStep, Effect]]) -> str:
     calls = ", ".join(describe_call(step.tool, step.args) for step, _ in effects)
-    return f"Another version of this conversation has made these calls, and they are still in effect: {calls}."
+    return f"Another version of this conversation has committed these calls, and they are still in effect: {calls}."

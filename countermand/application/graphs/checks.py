@@ -7,6 +7,7 @@ from collections.abc import Awaitable
 from countermand.application.calls.transaction import Check, Transaction
 from countermand.application.engine.caller import Caller, blocking
 from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import read_saga
 
@@ -15,10 +16,10 @@ async def run_check(check: Check, state: object, transaction: Transaction, calle
     """Keep a transaction from committing unless the check passes within the lease. Raises what the check raises."""
     remote, decision = transaction.remote, transaction.ledger.decision
     seconds = remote.start.lease.total_seconds()
-    if remote.started:
-        report = await remote.status()
-    else:
-        report = (await read_saga(await transaction.engine.client(), transaction.ledger.finishes)).as_report()
+    report = await remote.status() if remote.started else SagaReport(id=remote.id, state=SagaState.OPEN)
+    if finishes := transaction.ledger.finishes:
+        earlier = (await read_saga(await transaction.engine.client(), finishes)).as_report()
+        report = report.model_copy(update={"steps": (*earlier.steps, *report.steps)})
 
     async def awaited(verdict: Awaitable[bool]) -> bool:
         return await asyncio.wait_for(verdict, seconds)

@@ -52,6 +52,8 @@ def abort_transaction(reason: str) -> str:
     transaction = _transaction()
     transaction.ledger.decision.abort_reason = masked(reason) or "the agent aborted it"
     _save(transaction)
+    if not transaction.ledger.effects():
+        return "Nothing is open. What was committed earlier stays in effect. Call no more tools."
     return "It is undone when you have answered. Call no more tools."
 
 

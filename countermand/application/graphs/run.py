@@ -6,7 +6,7 @@ Its coroutines run on the engine's loop.
 
 import time
 import uuid
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any
@@ -36,6 +36,7 @@ from countermand.application.graphs.threads import (
     Thread,
     awaits_provider,
     is_open,
+    is_over,
     is_unsettled,
     resume,
     settle,
@@ -66,6 +67,11 @@ class Start:
     input: object
     config: RunnableConfig
     context: object
+    output_keys: str | Sequence[str]
+
+    def as_state(self, output: Any) -> dict[str, Any]:  # noqa: ANN401 - whatever the graph returns
+        """The run's output by its keys; a single key gives a bare value, as that of an ``@entrypoint`` does."""
+        return {self.output_keys: output} if isinstance(self.output_keys, str) else {**(output or {})}
 
 
 class Run:
@@ -76,7 +82,7 @@ class Run:
         owns: Whether the transaction ends with this run, and not with a block around it.
         thread: None without a checkpointer, and for the turn of a served graph, which has no thread of its own.
         key: The idempotency key in its config.
-        repeated: If it repeats a request, the result of the first, and its interrupts. The graph is then not run.
+        repeated: If it repeats a request, the final state of the first, and its interrupts. The graph is then not run.
     """
 
     def __init__(self, outer: CallScope, terms: Terms, start: Start, answers: Answers, *, owns: bool) -> None:
@@ -87,7 +93,7 @@ class Run:
         self.key = None if key is None else check_key(key)
         if not owns and self.key not in {None, self.transaction.key}:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
-        self.repeated: tuple[object, tuple[Interrupt, ...]] | None = None
+        self.repeated: tuple[dict[str, Any], tuple[Interrupt, ...]] | None = None
         # The runs of a served graph's turn continue one another.
         name = "0" if outer.block.position else uuid.uuid4().hex[:8]
         self._root = GraphRun(outer.block.position, name, resumable=self.thread is not None)
@@ -122,12 +128,15 @@ class Run:
         """Find the run's saga: that of its key, or of its thread's checkpoint. Raises if the run can't take place."""
         thread, transaction = self.thread, self.transaction
         origin = await thread.origin(caller) if thread else None
-        if self.key is not None and self.owns:
-            if origin and await self._resumes(origin, caller):
-                await self._resume_once(self.key, origin.stamp, caller)
-            else:
-                content = await caller.call(content_of, None, self._start.graph, self.input)
-                await transaction.claim(self.key, await self._principal(caller), content, caller)
+        principal = await self._principal(caller) if self.key is not None and self.owns else None
+        name = principal and Request(self.key or "", transaction.engine.task_queue, principal, "").name
+        if origin and self.owns and await self._resumes(origin.stamp, name, caller):
+            await self._resume_once(origin.stamp, name, caller)
+        elif self.key is not None and principal is not None:
+            asked = self.input if self.input is not None or thread is None else thread.checkpoint_id
+            await transaction.claim(
+                self.key, principal, await caller.call(content_of, None, self._start.graph, asked), caller
+            )
         if transaction.first is not None and self.owns:
             self.repeated = await self._result_of(transaction.first, caller)
         elif transaction.first is None and thread is not None:
@@ -139,39 +148,52 @@ class Run:
             return await caller.call(with_runtime, None, start.graph, start.config, start.context, source)
         return source or self.transaction.remote.start.principal
 
-    async def _resumes(self, origin: Origin, caller: Caller) -> bool:
-        """Whether the input belongs to the request of the thread's last run, and is not one of its own."""
-        if self.input is None or getattr(self.input, "resume", None) is not None:
+    async def _resumes(self, stamp: Stamp, request: str | None, caller: Caller) -> bool:
+        """Whether the input belongs to the request of the thread's last run. ``request`` is the name of its key."""
+        if getattr(self.input, "resume", None) is not None:
             return True
-        may_continue = isinstance(self.input, Command) or await self._answers_a_call(caller)
-        return may_continue and await is_open(self.transaction, origin.stamp)
+        if request is None:
+            return False
+        if self.input is None:
+            regenerates = self.thread and self.thread.checkpoint_id and not stamp.saga.startswith(request)
+            return not (regenerates and await is_over(self.transaction, stamp))
+        if isinstance(self.input, Command):
+            return not await is_over(self.transaction, stamp)
+        return await self._answers_a_call(caller) and await is_open(self.transaction, stamp)
 
-    async def _resume_once(self, key: str, stamp: Stamp, caller: Caller) -> None:
-        """An answer that comes twice must not answer the next question too. The request's own key names no answer."""
-        transaction, remote = self.transaction, self.transaction.saga(stamp.saga)
-        name = Request(key, transaction.engine.task_queue, await self._principal(caller), "").name
-        if self.input is None or stamp.saga.startswith(name) or stamp.finishes.startswith(name):
+    async def _resume_once(self, stamp: Stamp, request: str | None, caller: Caller) -> None:
+        """An answer that comes twice must neither answer the next question, nor fork the thread."""
+        transaction, thread = self.transaction, self.thread
+        if self.input is None or thread is None:
             return
-        # A task can ask again without writing a checkpoint.
-        progress = await remote.progress()
-        if name not in (*stamp.resumed_by, *(Ledger.of(progress).resumed_by if progress else ())):
-            self._resumed_by = (name,)
-        elif progress is None:
-            transaction.first = FirstOutcome(key, None, {}, [])
-        else:
-            transaction.first = replace(await first_outcome(transaction.engine, remote, key, caller), answer={})
+        # The key of the run's own request names no answer.
+        known = [request] if request and not stamp.saga.startswith(request) else []
+        self._resumed_by = (*known,)
+        if thread.checkpoint_id and self._terms.on_fork == "undo":
+            name = await caller.call(content_of, None, self._start.graph, [thread.checkpoint_id, self.input])
+            self._resumed_by += (name,)
+            # At the newest checkpoint, the same words may answer a task's next question.
+            known += [name] if (await branches(thread, caller, start=thread.start)).others else []
+        remote = transaction.saga(stamp.saga)
+        # The saga has them too, since a task can ask again without writing a checkpoint.
+        progress = await remote.progress() if known else None
+        if {*stamp.resumed_by, *(Ledger.of(progress).resumed_by if progress else ())}.isdisjoint(known):
+            return
+        first = await first_outcome(transaction.engine, remote, known[0], caller) if progress else None
+        transaction.first = FirstOutcome(self.key or "", first and first.report, {}, [])
 
-    async def _result_of(self, first: FirstOutcome, caller: Caller) -> tuple[object, tuple[Interrupt, ...]]:
+    async def _result_of(self, first: FirstOutcome, caller: Caller) -> tuple[dict[str, Any], tuple[Interrupt, ...]]:
         """What the first run has returned, from its saga or else from its thread."""
         if first.answer:
-            return await caller.call(self._answers.restored, None, first.answer), ()
+            return await caller.call(self._answers.restored, None, first.answer, self.thread and self.thread.id), ()
         thread = self.thread and replace(self.thread, checkpoint_id=None)
         origin, report = await thread.origin(caller) if thread else None, first.report
         if thread and origin and (report is None or report.id in {origin.stamp.saga, origin.stamp.finishes}):
             state = await thread.state(caller)
-            return state.values, state.interrupts
+            keys = self._start.graph.stream_channels_asis
+            return {keys: state.values} if isinstance(keys, str) else state.values, state.interrupts
         state = "waits to be resumed on its thread" if first.is_paused else "has committed, and its result was not kept"
-        raise CountermandError(f"the request {first.key!r} was not repeated: its saga {report and report.id} {state}")
+        raise CountermandError(f"the request was not repeated: its saga {report and report.id} {state}")
 
     async def _join(self, thread: Thread, origin: Origin | None, caller: Caller) -> None:
         """Continue the saga of the thread's checkpoint, or settle it."""
@@ -285,7 +307,9 @@ class Run:
             if self._terms.check and ledger.effects() and not (doomed or transaction.next_deadline()):
                 await run_check(self._terms.check, output, transaction, caller)
             if self.owns and transaction.remote.id.startswith(REQUEST):
-                transaction.answer = await caller.call(self._answers.kept, None, output)
+                transaction.answer = await caller.call(
+                    self._answers.kept, None, self._start.as_state(output), self.thread and self.thread.id
+                )
         except Exception as problem:  # noqa: BLE001 - raised after the rollback
             transaction.fail(problem)
 
@@ -300,7 +324,7 @@ class Run:
         if stamp.may_stay_open and not thread.checkpoint_id and takes_while_pending(thread.graph, self.input):
             waits = await awaits_provider(transaction, await thread.state(caller), stamp)
             self.input = Command(update=self.input) if waits else self.input
-        if self.input is None or (isinstance(self.input, Command) and (transaction.key is None or not self.owns)):
+        if self.input is None or isinstance(self.input, Command):
             stamp = await self._continue(origin)
             if names_interrupts(self.input):
                 self.input = without_stale_answers(self.input, (await thread.state(caller)).interrupts)

@@ -4,12 +4,12 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from itertools import takewhile
 from typing import Any, Self, cast
 
-from langchain_core.messages import HumanMessage, RemoveMessage
+from langchain_core.messages import RemoveMessage
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
@@ -24,9 +24,10 @@ from countermand.application.calls.transaction import Transaction
 from countermand.application.engine.caller import Caller
 from countermand.application.engine.remote import RemoteSaga
 from countermand.application.langgraph_internals import CHECKPOINTER, Graph
-from countermand.application.notices import closing_messages, unanswered_calls
+from countermand.application.notices import closing_messages, last_turn, unanswered_calls
 from countermand.saga.driven.application import Progress
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.driven.messages import Ended
+from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import (
     UNFINISHED,
     Cause,
@@ -200,7 +201,7 @@ class Thread:
         messages = await self.messages(caller)
         ids = {getattr(message, "id", None) for message in messages}
         added = [new for notice in notices for new in closing_messages([], *notice) if new.id not in ids]
-        turn = max((at for at, message in enumerate(messages) if isinstance(message, HumanMessage)), default=0)
+        turn = last_turn(messages)
         wanted = [*messages[:turn], *added, *messages[turn:]]
         for update in ([RemoveMessage(REMOVE_ALL_MESSAGES), *wanted], wanted) if added else ():
             # Only the state's own reducer knows how its messages are replaced.
@@ -227,6 +228,13 @@ async def is_open(transaction: Transaction, stamp: Stamp) -> bool:
         return stamp.run in transaction.ledger.paused
     progress = await transaction.saga(stamp.saga).progress()
     return progress is not None and progress.ended is None
+
+
+async def is_over(transaction: Transaction, stamp: Stamp) -> bool:
+    """Whether a run from a checkpoint would begin a saga of its own, as a regenerated answer does."""
+    progress = await transaction.saga(stamp.saga).progress()
+    state = progress.ended.report.state if progress and progress.ended else None
+    return not stamp.finishes and (progress is None or state in {SagaState.COMMITTED, SagaState.COMPENSATED})
 
 
 async def settle(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaReport], Stamp]:
@@ -280,49 +288,69 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
     Raises:
         CountermandError: The transaction already has another saga, or the checkpoint is too old to tell.
     """
-    if transaction.remote.started:
-        raise CountermandError(
-            "a run that is resumed continues its own saga: resume it before the block's first effect"
-        )
     stamp, client = origin.stamp, await transaction.engine.client()
+    if transaction.remote.started and (transaction.ledger.entries or not await is_over(transaction, stamp)):
+        raise CountermandError(
+            "a run that is resumed continues its own saga: resume it before the block's first effect, and without a key"
+        )
     remote = transaction.saga(stamp.saga)
     progress = await remote.resume()
-    if progress is None and stamp.finishes:
-        # The last try to finish it had no step.
-        progress = await (remote := transaction.saga(stamp.finishes)).resume()
     transaction.earlier = transaction.earlier.merged(stamp.earlier)
+    if progress is None and stamp.finishes:
+        # The last try to finish that saga had no step.
+        return await resume(transaction, _within(origin, saga=stamp.finishes, finishes=""))
     if progress is None:
         if datetime.now(UTC) - origin.written > await retention(client):
             raise CountermandError(
                 "the checkpoint is older than Temporal's histories, so its effects may have been undone: send new input"
             )
-        transaction.remote = transaction.saga(stamp.saga)
-        return stamp
-    if (ended := progress.ended) is None:
+        transaction.remote = transaction.remote if transaction.remote.started else transaction.saga(stamp.saga)
+    elif progress.ended is None:
         await _adopt(transaction, remote, progress)
-        return stamp
-    if ended.report.state is SagaState.NEEDS_ATTENTION:
-        # An operator may have decided since.
-        ended = ended.model_copy(update={"report": (await read_saga(client, remote.id)).as_report()})
-    if ended.report.state is SagaState.COMMITTED:
-        transaction.earlier = transaction.earlier.merged(ended.session)
-        transaction.ledger.load(progress, committed_in=remote.id)
-        return stamp.model_copy(update={"committed": tuple(dict.fromkeys((*stamp.committed, remote.id)))})
-    if can_go_forward(ended.report) and _has_made_all(progress):
-        transaction.earlier = transaction.earlier.merged(ended.session)
-        transaction.ledger.load(progress, finishes=remote.id)
-        transaction.continue_for(progress.principal)
-        return stamp.model_copy(update={"unsettled": tuple(dict.fromkeys((*stamp.unsettled, remote.id)))})
-    if not (undid_nothing(ended.report) or _precedes_calls(origin, progress)):
-        transaction.remote, remote.ended = remote, ended
+    else:
+        return await _resume_ended(transaction, origin, progress, progress.ended)
     return stamp
+
+
+async def _resume_ended(transaction: Transaction, origin: Origin, progress: Progress, ended: Ended) -> Stamp:
+    stamp, report = origin.stamp, ended.report
+    if report.state is SagaState.NEEDS_ATTENTION:
+        # An operator may have decided since.
+        report = (await read_saga(await transaction.engine.client(), stamp.saga)).as_report()
+    if report.state is SagaState.COMMITTED:
+        transaction.earlier = transaction.earlier.merged(ended.session)
+        transaction.ledger.load(progress, committed_in=stamp.saga)
+        if stamp.finishes:
+            # Its process may have died between the two commits.
+            await transaction.saga(stamp.finishes).finish_by(stamp.saga)
+        return stamp.model_copy(update={"committed": tuple(dict.fromkeys((*stamp.committed, stamp.saga)))})
+    if can_go_forward(report) and _has_made_all(progress):
+        # With a derived id, runs that resume it at the same time share their calls.
+        rest = transaction.saga(f"{stamp.saga}-rest")
+        if await rest.progress() is not None:
+            return await resume(transaction, _within(origin, saga=rest.id, finishes=stamp.saga))
+        transaction.remote, transaction.earlier = rest, transaction.earlier.merged(ended.session)
+        transaction.ledger.load(progress, finishes=stamp.saga)
+        transaction.continue_for(progress.principal)
+        return stamp.model_copy(update={"unsettled": tuple(dict.fromkeys((*stamp.unsettled, stamp.saga)))})
+    if stamp.finishes:
+        raise SagaRolledBack((await read_saga(await transaction.engine.client(), stamp.finishes)).as_report())
+    if not (undid_nothing(report) or _precedes_calls(origin, progress)):
+        if transaction.remote.started:
+            raise SagaRolledBack(report)
+        transaction.remote = transaction.saga(stamp.saga)
+        transaction.remote.ended = ended.model_copy(update={"report": report})
+    return stamp
+
+
+def _within(origin: Origin, **sagas: str) -> Origin:
+    return replace(origin, stamp=origin.stamp.model_copy(update=sagas))
 
 
 def _has_made_all(progress: Progress) -> bool:
     """Whether each call that a run takes for done has had its effect. A queued one may have failed, or be dropped."""
-    ledger, steps = Ledger.of(progress), progress.ended.report.steps if progress.ended else ()
-    made = all(entry.identity in progress.done or entry.committed_in for entry in ledger.effects())
-    return made and not (ledger.finishes or any(step.queued for step in steps))
+    ledger = Ledger.of(progress)
+    return not ledger.finishes and all(e.identity in progress.done or e.committed_in for e in ledger.effects())
 
 
 async def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progress) -> None:

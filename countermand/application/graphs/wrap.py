@@ -5,13 +5,13 @@ Every way to run a graph leads through ``stream`` or ``astream``. So a subclass 
 and the async edge of a ``Run``, and nothing of LangGraph itself is changed.
 """
 
-from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import aclosing, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Literal, TypeVar, cast
 
-from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
 from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
 from langgraph.types import GraphOutput, Interrupt
 
@@ -23,7 +23,7 @@ from countermand.application.graphs.node_cache import CacheWithoutSteps
 from countermand.application.graphs.run import Run, Start
 from countermand.application.graphs.tasks import MAY_CONTINUE
 from countermand.application.graphs.threads import WRITER
-from countermand.application.langgraph_internals import CACHE, Graph, check_supported, with_inherited
+from countermand.application.langgraph_internals import CACHE, Graph, as_output, check_supported, with_inherited
 from countermand.application.notices import closing_messages
 from countermand.saga.model.errors import SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
@@ -115,6 +115,7 @@ class _Stream:
         self._ended: list[Finished] = options.pop("_ended", [])
         self._wrapping: Wrapping = options.pop("_wrapping", wrapping)
         self._graph, self._input, self._config, self._options = graph, given, config, options
+        self._output_keys: str | Sequence[str] = options.get("output_keys") or graph.stream_channels_asis
         mode = options.get("stream_mode") or graph.stream_mode
         self._modes: Iterable[str] = [mode] if isinstance(mode, str) else mode
         self._names_modes, self._values = isinstance(mode, list), None
@@ -196,22 +197,30 @@ class _Stream:
         owns, outer = outer is None, outer or CallScope(self._wrapping.begin(terms), terms)
         if owns and "custom" in self._modes:
             outer.transaction.shown_undos = set()
-        start = Start(self._graph, self._input, self._config, self._options.get("context"))
+        start = Start(self._graph, self._input, self._config, self._options.get("context"), self._output_keys)
         return Run(outer, terms, start, cast("_Wrapped", self._graph).countermand_answers, owns=owns)
 
-    def _repeated(self, result: Any, interrupts: tuple[Interrupt, ...]) -> Generator[object]:  # noqa: ANN401
+    def _repeated(self, state: dict[str, Any], interrupts: tuple[Interrupt, ...]) -> Generator[object]:
         """The chunks that give a repeated request the result of the first."""
-        keys = self._options.get("output_keys") or self._graph.stream_channels_asis
-        if isinstance(result, dict) and not isinstance(self._graph.output_channels, str):
-            if result.get("messages"):
-                yield from self._formatted("messages", (result["messages"][-1], {"langgraph_node": _REPEAT}))
-            result = result.get(keys) if isinstance(keys, str) else {key: result[key] for key in keys if key in result}
-        yield from self._formatted("updates", {"__interrupt__": interrupts} if interrupts else {_REPEAT: result})
-        yield from self._formatted("values", result, interrupts)
+        yield from self._chunks_of(self._stand_in(state).invoke(self._input, self._config), state, interrupts)
 
-    async def _arepeated(self, result: object, interrupts: tuple[Interrupt, ...]) -> AsyncGenerator[object]:
-        for chunk in self._repeated(result, interrupts):
+    async def _arepeated(self, state: dict[str, Any], interrupts: tuple[Interrupt, ...]) -> AsyncGenerator[object]:
+        result = await self._stand_in(state).ainvoke(self._input, self._config)
+        for chunk in self._chunks_of(result, state, interrupts):
             yield chunk
+
+    def _stand_in(self, state: dict[str, Any]) -> Runnable[object, object]:
+        """Returns a result in the graph's place, so that callbacks and ``astream_events`` see a run."""
+        keys = self._output_keys
+        result = state.get(keys) if isinstance(keys, str) else {key: state[key] for key in keys if key in state}
+        return RunnableLambda[object, object](lambda _: result, name=self._graph.name)
+
+    def _chunks_of(self, result: object, state: dict[str, Any], interrupts: tuple[Interrupt, ...]) -> Iterator[object]:
+        if state.get("messages"):
+            yield from self._formatted("messages", (state["messages"][-1], {"langgraph_node": _REPEAT}))
+        yield from self._formatted("updates", {"__interrupt__": interrupts} if interrupts else {_REPEAT: result})
+        is_typed = self._options.get("version") == "v2" and self._output_keys == self._graph.output_channels
+        yield from self._formatted("values", as_output(self._graph, result) if is_typed else result, interrupts)
 
     def _with_scope(self, config: RunnableConfig, scope: CallScope) -> RunnableConfig:
         settings = config.get("configurable") or {}

@@ -3,24 +3,32 @@
 
 import operator
 import threading
-import uuid
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
 from typing import Annotated, Any, TypedDict
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from langchain.agents import create_agent
-from langchain.agents.middleware import before_model
-from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
+from langchain.agents.middleware import HumanInTheLoopMiddleware, before_model
+from langchain_core.messages import AIMessage, HumanMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command
 
-from countermand import Countermand, CountermandError, Principal, SagaRolledBack, compensable, irreversible
-from countermand.agents.context.messages import Notice, is_notice
+from countermand import (
+    Countermand,
+    CountermandError,
+    KeepOpenMiddleware,
+    Principal,
+    SagaRolledBack,
+    compensable,
+    irreversible,
+)
+from tests.support.chats import Chat
 from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted
 
 held: list[str] = []
@@ -58,45 +66,14 @@ def empty_world() -> Generator[None]:
         world.clear()
 
 
-class Chat:
-    """A chat interface with its two buttons, as LangGraph's ``useStream`` implements them."""
-
-    def __init__(self, sagas: Countermand, *middleware: Any, model: Any = None, **options: Any) -> None:
-        self.saver, tools = InMemorySaver(), [keep, keep_if_approved, postcard]
-        graph = create_agent(model or Obedient(script=()), tools, middleware=middleware, checkpointer=self.saver)
-        self.agent: Any = sagas.wrap(graph, **options)
-        self.thread: Any = {"configurable": {"thread_id": uuid.uuid4().hex}}
-
-    @property
-    def messages(self) -> list[Any]:
-        return self.agent.get_state(self.thread).values.get("messages", [])
-
-    @property
-    def notices(self) -> str:
-        return " ".join(message.text for message in self.messages if is_notice(message, Notice.ROLLBACK))
-
-    def say(self, text: str, config: Any = None) -> Any:
-        return self.agent.invoke({"messages": [text]}, config or self.thread)
-
-    def before(self, message: Any) -> Any:
-        """The last checkpoint of the branch that does not have a message."""
-        state = self.agent.get_state(self.thread)
-        while any(known.id == message.id for known in state.values.get("messages", ())):
-            state = self.agent.get_state(state.parent_config)
-        return state.config
-
-    def said(self, text: str) -> Any:
-        return next(message for message in self.messages if message.text == text and message.type == "human")
-
-    def edit(self, old: str, new: str) -> Any:
-        return self.say(new, self.before(self.said(old)))
-
-    def regenerate(self, message: Any) -> Any:
-        return self.agent.invoke(None, self.before(message))
+def chat_of(sagas: Countermand, *middleware: Any, model: Any = None, **options: Any) -> Chat:
+    tools = [keep, keep_if_approved, postcard]
+    graph = create_agent(model or Obedient(script=()), tools, middleware=middleware, checkpointer=InMemorySaver())
+    return Chat(sagas.wrap(graph, **options))
 
 
 def test_an_edited_message_is_told_what_the_old_one_has_committed(sagas: Countermand) -> None:
-    chat = Chat(sagas)
+    chat = chat_of(sagas)
     chat.say("keep:Rome")
     chat.edit("keep:Rome", "keep:Paris")
     chat.edit("keep:Paris", "keep:Oslo")
@@ -105,7 +82,7 @@ def test_an_edited_message_is_told_what_the_old_one_has_committed(sagas: Counter
 
 
 def test_with_undo_the_old_branch_is_revoked_newest_first(sagas: Countermand) -> None:
-    chat = Chat(sagas, on_fork="undo")
+    chat = chat_of(sagas, on_fork="undo")
     for text in ("keep:Bonn", "keep:Rome keep:Pisa", "keep:Bari"):
         chat.say(text)
     chat.edit("keep:Rome keep:Pisa", "keep:Paris")
@@ -114,7 +91,7 @@ def test_with_undo_the_old_branch_is_revoked_newest_first(sagas: Countermand) ->
 
 @pytest.mark.parametrize("on_fork", ["tell", "undo"])
 def test_the_open_saga_of_an_abandoned_branch_is_rolled_back(sagas: Countermand, on_fork: str) -> None:
-    chat = Chat(sagas, on_fork=on_fork)
+    chat = chat_of(sagas, on_fork=on_fork)
     chat.say("keep:Bonn")
     before = chat.agent.get_state(chat.thread).config
     assert chat.say("keep:Rome keep_if_approved:Pisa")["__interrupt__"]
@@ -124,7 +101,7 @@ def test_the_open_saga_of_an_abandoned_branch_is_rolled_back(sagas: Countermand,
 
 @pytest.mark.parametrize("names_checkpoint", [True, False])
 def test_an_update_of_an_older_checkpoint_is_a_fork(sagas: Countermand, *, names_checkpoint: bool) -> None:
-    chat = Chat(sagas, on_fork="undo")
+    chat = chat_of(sagas, on_fork="undo")
     chat.say("keep:Rome")
     edited = HumanMessage("keep:Paris", id=chat.messages[0].id)
     fork = chat.agent.update_state(chat.before(chat.messages[1]), {"messages": [edited]})
@@ -135,7 +112,7 @@ def test_an_update_of_an_older_checkpoint_is_a_fork(sagas: Countermand, *, names
 @pytest.mark.parametrize(("on_fork", "left"), [("tell", ["Rome", "Roma"]), ("undo", ["Roma"])])
 def test_a_regenerated_answer_may_word_its_call_differently(sagas: Countermand, on_fork: str, left: list[str]) -> None:
     model = Scripted(script=["keep:Rome"])
-    chat = Chat(sagas, model=model, on_fork=on_fork)
+    chat = chat_of(sagas, model=model, on_fork=on_fork)
     chat.say("Rome, please")
     model.script = ["keep:Roma"]
     chat.regenerate(chat.messages[1])
@@ -144,7 +121,7 @@ def test_a_regenerated_answer_may_word_its_call_differently(sagas: Countermand, 
 
 
 def test_a_regenerated_last_answer_keeps_the_calls_before_it(sagas: Countermand) -> None:
-    chat = Chat(sagas, on_fork="undo")
+    chat = chat_of(sagas, on_fork="undo")
     chat.say("keep:Rome keep:Pisa")
     chat.regenerate(chat.messages[-1])
     with pytest.raises(CountermandError, match="between the calls"):
@@ -154,7 +131,7 @@ def test_a_regenerated_last_answer_keeps_the_calls_before_it(sagas: Countermand)
 
 @pytest.mark.parametrize("on_fork", ["tell", "undo"])
 def test_what_cannot_be_undone_is_named_and_not_done_again_unasked(sagas: Countermand, on_fork: str) -> None:
-    chat = Chat(sagas, on_fork=on_fork)
+    chat = chat_of(sagas, on_fork=on_fork)
     chat.say("keep:Rome postcard:Rome")
     (question,) = chat.edit("keep:Rome postcard:Rome", "keep:Paris postcard:Paris")["__interrupt__"]
     assert (mailed, "postcard(what='Rome')" in chat.notices) == (["Rome"], True)
@@ -164,9 +141,37 @@ def test_what_cannot_be_undone_is_named_and_not_done_again_unasked(sagas: Counte
     assert (mailed, "Rome" in held) == (["Rome", "Paris", "again"], on_fork == "tell")
 
 
+def test_an_answer_that_is_sent_again_is_no_fork(sagas: Countermand) -> None:
+    chat = chat_of(sagas, HumanInTheLoopMiddleware({"keep": True}), on_fork="undo")
+    (question,) = chat.say("keep:Rome")["__interrupt__"]
+    asked = chat.agent.get_state(chat.thread).config
+    for _ in range(2):
+        chat.agent.invoke(Command(resume={question.id: {"decisions": [{"type": "approve"}]}}), asked)
+    assert (held, released) == (["Rome"], [])
+
+
+@pytest.mark.parametrize("on_fork", ["tell", "undo"])
+def test_a_regeneration_that_is_sent_twice_with_its_key_runs_once(sagas: Countermand, on_fork: str) -> None:
+    model = Scripted(script=["keep:Rome"])
+    chat = chat_of(sagas, model=model, on_fork=on_fork)
+    chat.say("Rome, please")
+    config = {"configurable": chat.before(chat.messages[1])["configurable"] | {"idempotency_key": on_fork}}
+    model.script = ["keep:Roma"]
+    assert chat.agent.invoke(None, config) == chat.agent.invoke(None, config)
+    assert sorted([*held, *released]) == ["Roma", "Rome"]
+
+
+def test_an_edited_confirmation_learns_that_the_saga_has_committed(sagas: Countermand) -> None:
+    chat = chat_of(sagas, KeepOpenMiddleware(), keep_open=timedelta(minutes=5), on_fork="undo")
+    for text in ("keep:Rome", "commit_transaction:"):
+        chat.say(text)
+    chat.edit("commit_transaction:", "")
+    assert (held, "has committed these calls" in chat.notices) == (["Rome"], True)
+
+
 def test_a_fork_does_not_undo_the_saga_of_another_principal(sagas: Countermand) -> None:
     users = ["ada"]
-    chat = Chat(sagas, on_fork="undo", principal=lambda _: Principal(user=users[-1]))  # pyright: ignore[reportUnknownLambdaType]
+    chat = chat_of(sagas, on_fork="undo", principal=lambda _: Principal(user=users[-1]))  # pyright: ignore[reportUnknownLambdaType]
     chat.say("keep:Rome")
     users.append("eve")
     with pytest.raises(CountermandError, match="another principal"):
@@ -198,12 +203,17 @@ def test_a_reducer_that_only_appends_gets_the_notice_at_the_end(sagas: Counterma
 
 
 @pytest.mark.parametrize(
-    ("slow", "stops_at", "left"),
-    [("keep:flight", 3, ["taxi"]), ("keep:flight", 1, ["taxi", "flight"]), ("", 1, ["taxi"])],
-    ids=["after its effect", "before its effect", "without an effect"],
+    ("slow", "stops_at", "fast", "left"),
+    [
+        pytest.param("keep:flight", 3, "keep:taxi", ["taxi"], id="after its effect"),
+        pytest.param("keep:flight", 1, "keep:taxi", ["taxi", "flight"], id="before its effect"),
+        pytest.param("", 1, "keep:taxi", ["taxi"], id="without an effect"),
+        pytest.param("keep_if_approved:flight", 1, "keep:taxi", ["taxi", "flight"], id="the slow one asks"),
+        pytest.param("keep:flight", 1, "keep:taxi keep_if_approved:tip", ["flight"], id="the fast one asks"),
+    ],
 )
 def test_overlapping_runs_lose_no_committed_effect(
-    sagas: Countermand, slow: str, stops_at: int, left: list[str]
+    sagas: Countermand, slow: str, stops_at: int, fast: str, left: list[str]
 ) -> None:
     thinking, second_ended = threading.Event(), threading.Event()
 
@@ -217,24 +227,19 @@ def test_overlapping_runs_lose_no_committed_effect(
         with suppress(SagaRolledBack):
             chat.agent.invoke({"messages": [slow]}, chat.thread, durability="sync")
 
-    chat = Chat(sagas, think, on_fork="undo")
+    chat = chat_of(sagas, think, on_fork="undo")
     with ThreadPoolExecutor() as pool:
         running = pool.submit(first)
         thinking.wait(60)
-        chat.say("keep:taxi")
+        chat.say(fast)
         second_ended.set()
     running.result()
+    if "approved" in slow:
+        chat.act("approve", "", 0)
     assert (held, {*held} <= {message.text for message in chat.messages}) == (left, True)
     chat.say("keep:hotel")
     chat.edit("keep:hotel", "keep:inn")
     assert held == [*left, "inn"]
-
-
-def known_effects(messages: list[Any]) -> list[str]:
-    """The calls of a branch that have a result, without those of which a notice says that they were undone."""
-    notices = " ".join(message.text for message in messages if is_notice(message, Notice.ROLLBACK))
-    results = [m.text for m in messages if isinstance(m, ToolMessage) and m.status == "success"]
-    return sorted(what for what in results if f"what='{what}'" not in notices)
 
 
 _TURN = st.lists(st.sampled_from(["keep", "keep", "keep_if_approved", "!"]), max_size=3)
@@ -250,28 +255,11 @@ def test_the_far_side_holds_exactly_the_effects_of_the_current_branch(
     @given(st.lists(_ACTION, min_size=4, max_size=7))
     def holds(actions: list[tuple[str, list[str], int]]) -> None:
         held.clear()
-        chat = Chat(sagas, on_fork="undo")
+        chat = chat_of(sagas, on_fork="undo")
         for no, (action, calls, place) in enumerate(actions):
             text = " ".join(call if call == "!" else f"{call}:{no}.{index}" for index, call in enumerate(calls))
             with suppress(LookupError, SagaRolledBack):
-                act(chat, action, text, place)
-            assert sorted(held) == known_effects(chat.messages)
+                chat.act(action, text, place)
+            assert sorted(held) == chat.known_effects
 
     holds()
-
-
-def act(chat: Chat, action: str, text: str, place: int) -> None:
-    users = [message for message in chat.messages if message.type == "human"]
-    answers = [message for message in chat.messages if message.type == "ai" and not is_notice(message, Notice.ROLLBACK)]
-    if action == "edit" and users:
-        chat.say(text, chat.before(users[place % len(users)]))
-    elif action == "regenerate" and answers:
-        try:
-            chat.regenerate(answers[place % len(answers)])
-        except CountermandError as refusal:
-            if "between the calls" not in str(refusal):
-                raise
-    elif action == "approve" and (questions := chat.agent.get_state(chat.thread).interrupts):
-        chat.agent.invoke(Command(resume={questions[0].id: {"decisions": [{"type": "approve"}]}}), chat.thread)
-    else:
-        chat.say(text)

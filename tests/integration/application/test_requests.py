@@ -80,6 +80,28 @@ async def test_a_repeat_gets_the_first_result_and_has_no_effect(sagas: Counterma
     assert not saver or agent.get_state(config).values == first
 
 
+async def test_a_repeat_has_the_form_that_its_caller_asks_for(sagas: Countermand, desk: Desk) -> None:
+    class State(BaseModel):
+        number: int = -1
+
+    def node(state: State) -> dict[str, int]:
+        return desk.book(str(state.number))
+
+    builder: Any = StateGraph(State).add_node(node).add_edge(START, "node")
+    graph, config = sagas.wrap(builder.compile()), keyed()
+    assert await graph.ainvoke(State(), config, output_keys="number") == 0
+    assert (await graph.ainvoke(State(), config, version="v2")).value == State(number=0)
+    *_, last = [event async for event in graph.astream_events(State(), config)]
+    assert (last["event"], last["data"]["output"], desk.made) == ("on_chain_end", {"number": 0}, ["-1"])
+
+
+def test_another_thread_does_not_get_the_earlier_turns(sagas: Countermand, desk: Desk) -> None:
+    agent, key = sagas.wrap(desk.agent("book:a", checkpointer=InMemorySaver())), uuid.uuid4().hex
+    agent.invoke({"messages": ["private"]}, keyed(thread_id="1"))
+    first = agent.invoke(GO, keyed(key, thread_id="1"))
+    assert agent.invoke(GO, keyed(key, thread_id="2"))["messages"] == first["messages"][4:]
+
+
 def test_deliveries_at_the_same_time_wait_for_the_first(sagas: Countermand, desk: Desk) -> None:
     thinking, repeated = threading.Event(), threading.Barrier(4)
 

@@ -4,6 +4,8 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
@@ -17,6 +19,7 @@ from typing_extensions import override
 from countermand import (
     CauseKind,
     Countermand,
+    CountermandError,
     Principal,
     SagaReport,
     SagaRolledBack,
@@ -174,6 +177,38 @@ def test_resuming_does_not_commit_what_is_incomplete(
             agent.invoke(given, THREAD)
         model.script = calls[:2]
         assert sagas.lookup(failed.value.report.id).state is SagaState.NEEDS_ATTENTION
+
+
+def test_two_resumes_at_once_make_the_remaining_calls_once(stopped: Stopped, desk: Desk, post: Mail) -> None:
+    stopped.model.script = ["book:a", "mail:a", "book:b", "mail:b"]
+
+    def resume() -> None:
+        with suppress(CountermandError):  # The other one has committed.
+            stopped.agent.invoke(None, THREAD)
+
+    with ThreadPoolExecutor() as pool:
+        for resuming in [pool.submit(resume) for _ in range(2)]:
+            resuming.result()
+    assert (desk.made, desk.booked, post.sent) == (["a", "b"], ["a", "b"], ["a", "b"])
+
+
+def test_a_resumed_run_is_checked_with_all_its_steps(sagas: Countermand, desk: Desk, post: Mail) -> None:
+    model = Scripted(script=["mail:a", "!"])
+    agent = create_agent(model, [desk.book, post.tool()], checkpointer=InMemorySaver())
+    agent = sagas.wrap(agent, check=lambda _state, report: [step.tool for step in report.steps] == ["mail", "book"])
+    with pytest.raises(SagaRolledBack):
+        agent.invoke(GO, THREAD)
+    model.script = ["mail:a", "book:a"]
+    agent.invoke(None, THREAD)
+    assert desk.booked == ["a"]
+
+
+def test_a_second_failure_still_reports_what_remains(stopped: Stopped, desk: Desk) -> None:
+    for last in ("!", ""):
+        stopped.model.script = ["book:a", "mail:a", "book:b", last]
+        with pytest.raises(SagaRolledBack, match="needs_attention") as failed:
+            stopped.agent.invoke(None, THREAD)
+        assert (failed.value.report.id, desk.booked) == (stopped.saga_id, ["a"])
 
 
 def test_only_its_principal_resumes_a_stopped_run(sagas: Countermand, stopped: Stopped) -> None:

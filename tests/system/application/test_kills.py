@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import random
 import signal
 import sys
 from collections import Counter
@@ -11,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
 from itertools import product
 from pathlib import Path
+from typing import Any
 
 from temporalio.client import Client
 
@@ -18,8 +20,9 @@ from countermand import Countermand, SagaRolledBack, SagaState
 from countermand.operations import settled
 from countermand.saga.driven.messages import Ended
 from countermand.settings import Settings
+from countermand.testing import until
 from tests.support.own_graphs import settings_for
-from tests.system.application import forking_app, killed_app
+from tests.system.application import chat_app, forking_app, killed_app
 from tests.system.application.killed_app import Case
 
 CASES = [
@@ -108,6 +111,41 @@ async def test_the_report_is_true_after_every_kill(temporal_local: Client, tmp_p
 
     print(endings)  # noqa: T201 - the figures in the guide
     assert endings.keys() == {"complete", "undone", "in doubt"}
+
+
+async def test_after_edits_and_kills_the_provider_has_exactly_the_branchs_effects(
+    temporal_local: Client, tmp_path: Path, full: bool
+) -> None:
+    settings, chance, seen = settings_for(temporal_local, tmp_path), random.Random(54), Counter[str]()  # noqa: S311
+
+    def act(*action: Any) -> None:
+        with suppress(LookupError, SagaRolledBack):
+            chat.act(*action)
+
+    def agrees() -> bool:
+        return sorted(map(str, tmp_path.glob("*.rented"))) == chat.known_effects
+
+    async with _module(settings, chat_app.__name__) as victims, Countermand(name="chat", settings=settings) as survivor:
+        with chat_app.open_chat(survivor, tmp_path) as chat:
+            for no in range(60 if full else 6):
+                calls = chance.choices(["rent", "rent_if_approved", "!"], [6, 1, 1], k=chance.randint(1, 2))
+                text = " ".join(
+                    call if call == "!" else f"{call}:{tmp_path}/{no}-{at}.rented" for at, call in enumerate(calls)
+                )
+                action = [chance.choice(["say", "say", "edit", "regenerate", "approve"]), text, chance.randrange(100)]
+                if no % 3 == 2:
+                    victims[0].write(json.dumps([str(tmp_path), chance.randrange(4), *action]).encode() + b"\n")
+                    code = int(await victims[1].readline())
+                    assert code in {0, -signal.SIGKILL}
+                    seen["kills"] += code != 0
+                    # A thread learns of a crash with its next message.
+                    action = ["say", "", 0]
+                await asyncio.to_thread(act, *action)
+                await until(lambda: asyncio.to_thread(agrees))
+                seen[str(action[0])] += 1
+
+    print(seen)  # noqa: T201 - the figures in the guide
+    assert seen["kills"]
 
 
 async def test_the_worker_command_undoes_what_a_dead_process_left(temporal_local: Client, tmp_path: Path) -> None:
