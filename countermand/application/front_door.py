@@ -506,7 +506,8 @@ class Countermand:
             raise ValueError("a thread's report needs a graph with a checkpointer, and a config with a thread_id")
         origin = await thread.origin(caller)
         with suppress(SagaNotFound):
-            return origin and (await read_saga(await self._running_engine().client(), origin.stamp.saga)).as_report()
+            saga_id = origin and (origin.stamp.finishes or origin.stamp.saga)
+            return (await read_saga(await self._running_engine().client(), saga_id)).as_report() if saga_id else None
         return None
 
     def _running_engine(self) -> Engine:

@@ -110,6 +110,7 @@ class _Runs(BaseModel):
     shifts: dict[str, int] = {}
     resumed_by: list[str] = []
     finishes: str = ""
+    replays: bool = False
 
 
 class Ledger:
@@ -156,7 +157,14 @@ class Ledger:
         if committed_in or finishes:
             self._runs.paused, self._runs.finishes = [], finishes
         if committed_in:
-            self.decision = Decision()
+            self.decision, self._runs.replays = Decision(), True
+
+    def offer(self, progress: Progress, saga_id: str) -> None:
+        """Let calls claim the results of a saga that another branch of the thread has committed."""
+        known = {entry.identity for entry in self.entries}
+        for entry in self.of(progress).effects():
+            if entry.identity not in known and not entry.committed_in:
+                self.entries.append(entry.model_copy(update={"committed_in": saga_id, "released": True}))
 
     @classmethod
     def of(cls, progress: Progress) -> Self:
@@ -203,6 +211,15 @@ class Ledger:
         """The calls of a graph that has failed count as released, until it is run again."""
         with self._lock:
             (self._failed.add if failed else self._failed.discard)((parent, graph))
+
+    def stopped_by_error(self, graph: str, step: int) -> None:
+        """Keep the calls of the tasks through which an error has left the run: a resumed run continues within these."""
+        with self._lock:
+            failed = self._failed_tasks
+            last = (task for task in failed if task[0][:2] == (graph, step))
+            left = {task for task in last if all(task[:depth] in failed for depth in range(1, len(task)))}
+            self._failed_tasks -= left
+            self._failed = {(parent, name) for parent, name in self._failed if parent not in left}
 
     def shift(self, graph: str, *, after: int, by: int) -> None:
         """Follow ``update_state`` and forks, which renumber the supersteps ``after`` a checkpoint."""
@@ -251,7 +268,7 @@ class Ledger:
         """Count a model's call that has an answer as refused, unless it has reached its tool, or has committed."""
         with self._lock:
             made = [entry for entry in self.entries if entry.tool == tool and not entry.released]
-            if any(map(self._is_committed, self.entries)) or any(entry.call_id == call_id for entry in made):
+            if self._runs.replays or any(entry.call_id == call_id for entry in made):
                 return
             # A hand-written tool node passes on no ids.
             if without_id := [entry for entry in made if entry.call_id is None]:
@@ -262,7 +279,8 @@ class Ledger:
 
     def effects(self) -> list[Entry]:
         """The calls that a rollback would undo, or leave in effect."""
-        return [entry for entry in self.entries if entry.done and not (entry.superseded or self._is_committed(entry))]
+        done = (entry for entry in self.entries if entry.done and not entry.superseded)
+        return [entry for entry in done if entry.committed_in in {"", self.finishes}]
 
     def refused(self) -> list[Entry]:
         """The calls that are still refused, and that no alternative has replaced."""
@@ -314,9 +332,6 @@ class Ledger:
 
     def _within(self, parent: Position, graph: str) -> list[Entry]:
         return [entry for entry in self.entries if _is_within(entry.position, parent, graph)]
-
-    def _is_committed(self, entry: Entry) -> bool:
-        return entry.committed_in not in {"", self.finishes}
 
     def _is_loose(self, entry: Entry) -> bool:
         return (

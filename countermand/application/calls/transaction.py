@@ -275,7 +275,10 @@ class Transaction:
     async def save(self, *, pause: bool = False) -> None:
         """Send the ledger to the saga; with ``pause``, that then waits to be resumed."""
         remote = self.remote
-        if pause and not remote.started and self._principal and (self.ledger.refused() or self.reads.read_untrusted):
+        has_news = (
+            self.ledger.refused() or self.reads.read_untrusted or any(e.committed_in for e in self.ledger.entries)
+        )
+        if pause and not remote.started and self._principal and has_news:
             # Only the saga can tell the run that resumes this one.
             with suppress(WorkflowAlreadyStartedError):
                 await remote.begin()

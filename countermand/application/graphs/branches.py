@@ -33,7 +33,7 @@ from countermand.saga.model.reports import (
     can_go_forward,
     undid_nothing,
 )
-from countermand.saga.model.types import Effect, Outcome, Principal
+from countermand.saga.model.types import ANONYMOUS, Effect, Outcome, Principal
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.revoke import revocable, revoke
@@ -118,7 +118,8 @@ class Fork:
 
     Attributes:
         origin: Where the run starts from.
-        undo_for: With ``on_fork="undo"``, the run's principal, whose committed sagas are revoked.
+        undoes: Whether it revokes committed sagas.
+        principal: That of the run.
         starts_over: Whether the origin's own saga is undone, all of whose calls came after the origin.
         undone: The sagas that it has rolled back or revoked.
         notices: What remains, for the new branch; the oldest first.
@@ -127,7 +128,8 @@ class Fork:
 
     transaction: Transaction
     origin: Origin | None
-    undo_for: Principal | None
+    undoes: bool
+    principal: Principal = ANONYMOUS
     starts_over: bool = False
     undone: list[SagaReport] = field(default_factory=list[SagaReport])
     notices: list[tuple[SagaReport, str]] = field(default_factory=list[tuple[SagaReport, str]])
@@ -148,17 +150,31 @@ class Fork:
         # A saga that spans messages may have been committed by a later one, although the branch knows its calls.
         left = [(saga, lost) for saga, lost in left if lost != "none" or (self._spans_runs and not saga.running)]
         for saga, lost in left:
-            if self.undo_for is not None and saga.state is SagaState.COMMITTED:
+            if self.undoes and saga.state is SagaState.COMMITTED:
                 await self._check_revocable(saga, lost)
         for saga, lost in left:
             report = await self._undo(saga.as_report(), lost)
             self.undone += [report] if report.state is not saga.state else []
             is_undone = report.state not in {SagaState.OPEN, SagaState.COMMITTED}
             # By default, a run that an operator has revoked is not replayed.
-            if is_undone and lost == "all" and self._is_origins(saga.id) and (self.undo_for or report in self.undone):
+            if is_undone and lost == "all" and self._is_origins(saga.id) and (self.undoes or report in self.undone):
                 self.starts_over = True
             if report.state not in {SagaState.OPEN, SagaState.COMPENSATED}:
                 await self._name(report)
+
+    @property
+    def committed(self) -> list[str]:
+        """The sagas that stay committed."""
+        return [report.id for report, _ in self.notices if report.state is SagaState.COMMITTED]
+
+    async def pass_on(self) -> None:
+        """Give the run the results of the calls that stay, and their costs: an edit must not reset its limits."""
+        transaction = self.transaction
+        for saga_id in self.committed:
+            if (progress := await transaction.saga(saga_id).progress()) and progress.ended:
+                transaction.earlier = transaction.earlier.merged(SessionState(spent=progress.ended.session.spent))
+                if progress.principal == self.principal and not self._spans_runs:
+                    transaction.ledger.offer(progress, saga_id)
 
     @property
     def _spans_runs(self) -> bool:
@@ -183,7 +199,7 @@ class Fork:
             )
         engine = self.transaction.engine
         for step, _ in await _in_effect(await engine.client(), saga.id):
-            if step.call.principal != self.undo_for:
+            if step.call.principal != self.principal:
                 raise CountermandError(f"the fork would undo saga {saga.id}, which belongs to another principal")
             if step.tool not in engine.activities.tools_of(saga.id):
                 raise CountermandError(
@@ -192,18 +208,18 @@ class Fork:
                 )
 
     async def _undo(self, report: SagaReport, lost: _Lost) -> SagaReport:
-        client, undo_for = await self.transaction.engine.client(), self.undo_for
+        client = await self.transaction.engine.client()
         if report.state is SagaState.OPEN and not self._continues(report.id, lost):
             ended = await self.transaction.saga(report.id).end(Cause(kind=CauseKind.NOT_COMMITTED, message=_FORKED))
             report = ended.report if ended else report
-        if report.state is SagaState.COMMITTED and undo_for and lost == "all" and await revocable(client, report.id):
-            actor = f"customer:{undo_for.user or 'anonymous'}"
+        if report.state is SagaState.COMMITTED and self.undoes and lost == "all" and await revocable(client, report.id):
+            actor = f"customer:{self.principal.user or 'anonymous'}"
             return await revoke(client, report.id, by="fork", actor=actor, reason=_FORKED)
         return report
 
     def _continues(self, saga_id: str, lost: _Lost) -> bool:
         """Whether an open saga is left to the run: that makes the forgotten calls again, or is rolled back."""
-        return self._is_origins(saga_id) and not (self._spans_runs or (lost == "all" and self.undo_for))
+        return self._is_origins(saga_id) and not (self._spans_runs or (lost == "all" and self.undoes))
 
     async def _name(self, report: SagaReport) -> None:
         engine = self.transaction.engine
@@ -213,12 +229,6 @@ class Fork:
             self.notices.insert(0, (report, await notice_of(engine, report, earlier=True)))
         elif remaining:
             self.notices.insert(0, (report, _still_in_effect(remaining)))
-            await self._count_spending(report.id)
-
-    async def _count_spending(self, saga_id: str) -> None:
-        """An edit must not reset the limits of a session."""
-        if (progress := await self.transaction.saga(saga_id).progress()) and progress.ended:
-            self.transaction.earlier = self.transaction.earlier.merged(SessionState(spent=progress.ended.session.spent))
 
 
 @dataclass(frozen=True)

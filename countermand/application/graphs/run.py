@@ -203,6 +203,7 @@ class Run:
             origin = replace(origin, stamp=origin.stamp.model_copy(update={"saga": f"run-{uuid.uuid4().hex}"}))
         before = await self._follow(thread, origin, caller) if origin else Stamp(saga="", run="")
         await self._tell_branch(thread, fork, caller)
+        await fork.pass_on()
         if not (thread.checkpoint_id and transaction.remote.ended):
             of_run = ThreadOfRun(transaction, replace(thread, checkpoint_id=None), since, self._run_id)
             transaction.threads[id(thread.graph.checkpointer), thread.id] = of_run
@@ -213,7 +214,7 @@ class Run:
             run=self._root.name,
             earlier=transaction.earlier.model_copy(update={"owned": ()}),
             may_stay_open=transaction.terms.keep_open is not None,
-            committed=before.committed[-REMEMBERED:],
+            committed=tuple(dict.fromkeys((*before.committed, *fork.committed)))[-REMEMBERED:],
             unsettled=tuple({*before.unsettled, *(report.id for report, _ in fork.notices if is_unsettled(report))}),
             finishes=transaction.ledger.finishes,
             since=since,
@@ -237,14 +238,14 @@ class Run:
 
     async def _leave_branches(self, thread: Thread, origin: Origin | None, caller: Caller) -> tuple[Fork, str]:
         """End what the run leaves behind if it forks. Also returns the checkpoint after which other runs overlap."""
-        undoes, fork = self._terms.on_fork == "undo", Fork(self.transaction, origin, None)
-        if thread.checkpoint_id and thread.start is None and undoes:
+        fork = Fork(self.transaction, origin, self._terms.on_fork == "undo")
+        if thread.checkpoint_id and thread.start is None and fork.undoes:
             raise CountermandError(f"on_fork='undo' needs a checkpoint of the outermost graph: {thread.checkpoint_id}")
         newest = thread.start or ""
         if thread.start and (thread.checkpoint_id or (origin and origin.edits)):
             found = await branches(thread, caller, start=thread.start)
             if found.others:
-                fork.undo_for = await self._principal(caller) if undoes else None
+                fork.principal = await self._principal(caller)
                 await fork.leave(found)
                 for report in fork.undone:
                     caller.send(_report_event(report))
@@ -281,8 +282,10 @@ class Run:
             self._note_pause()
         elif pauses and transaction.remote.started and not root.parent:
             transaction.fail(CountermandError("the run was interrupted, and can't be resumed without a checkpointer"))
-        # The error of a run that owns its saga is the cause anyway, and after a pivot that run may be resumed.
-        if (root.cut_short or is_failure(error)) and not (self.owns and is_failure(error)):
+        if self.owns and is_failure(error):
+            # The error is the cause anyway, and after a pivot the run may be resumed.
+            transaction.ledger.stopped_by_error(root.name, root.step)
+        elif root.cut_short or is_failure(error):
             transaction.ledger.set_failed(root.parent, root.name, failed=True)
             if self.owns:
                 transaction.ledger.decision.abort_reason = transaction.ledger.decision.abort_reason or root.cut_short

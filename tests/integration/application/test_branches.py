@@ -120,6 +120,18 @@ def test_a_regenerated_answer_may_word_its_call_differently(sagas: Countermand, 
     assert ("keep(what='Rome')" in chat.messages[0].text) is (on_fork == "tell")
 
 
+def test_by_default_a_fork_gets_the_results_of_the_same_calls_on_any_branch(sagas: Countermand) -> None:
+    model = Scripted(script=["keep:Rome"])
+    chat = chat_of(sagas, model=model)
+    chat.say("A city, please")
+    start, model.script = chat.before(chat.messages[1]), ["keep:Pisa"]
+    for _ in range(2):
+        chat.agent.invoke(None, start)
+    model.script = ["keep:Rome", "keep:Pisa", "keep:Bari"]
+    chat.edit("A city, please", "Three cities, please")
+    assert held == ["Rome", "Pisa", "Bari"]
+
+
 def test_a_regenerated_last_answer_keeps_the_calls_before_it(sagas: Countermand) -> None:
     chat = chat_of(sagas, on_fork="undo")
     chat.say("keep:Rome keep:Pisa")

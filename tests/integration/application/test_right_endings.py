@@ -179,6 +179,17 @@ def test_resuming_does_not_commit_what_is_incomplete(
         assert sagas.lookup(failed.value.report.id).state is SagaState.NEEDS_ATTENTION
 
 
+def test_a_run_is_resumed_within_its_subagent(sagas: Countermand, desk: Desk, post: Mail) -> None:
+    model = Scripted(script=["book:a", "mail:a", "!"])
+    agent = sagas.wrap(chain(chain(create_agent(model, [desk.book, post.tool()])), checkpointer=InMemorySaver()))
+    with pytest.raises(SagaRolledBack):
+        agent.invoke(GO, THREAD)
+    model.script = ["book:a", "mail:a", "book:b"]
+    agent.invoke(None, THREAD)
+    report = sagas.thread_report(agent, THREAD)
+    assert (desk.booked, post.sent, report and report.state) == (["a", "b"], ["a"], SagaState.COMMITTED)
+
+
 def test_two_resumes_at_once_make_the_remaining_calls_once(stopped: Stopped, desk: Desk, post: Mail) -> None:
     stopped.model.script = ["book:a", "mail:a", "book:b", "mail:b"]
 
