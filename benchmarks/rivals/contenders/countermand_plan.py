@@ -1,3 +1,4 @@
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Countermand: a planned saga whose tool makes a step's call, undoes it, and asks the provider whether it landed.
 
 For an edited message, a wrapped agent with a scripted model calls the same tool.
@@ -103,7 +104,8 @@ class CountermandDesk:
         saver, thread = InMemorySaver(), RunnableConfig(configurable={"thread_id": order})
         async with Countermand(call_step, name="rivals", settings=settings) as sagas:
             for said in (order, f"{order}-edited"):
-                model = ScriptedModel.calling("call_step", *({"step": step, "order": said} for step in providers.STEPS))
+                calls: list[Any] = [{"step": step, "order": said} for step in providers.STEPS]
+                model = ScriptedModel.calling("call_step", *calls)
                 agent: Any = sagas.wrap(create_agent(model, [call_step], checkpointer=saver), on_fork="undo")
                 await agent.ainvoke({"messages": [said]}, thread)
                 *_, first = agent.get_state_history({"configurable": {"thread_id": order}})

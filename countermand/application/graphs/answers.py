@@ -35,7 +35,7 @@ def content_of(graph: Graph, given: object) -> str:
 def _without_ids(value: object, name: object = None) -> object:
     if name == "messages":
         with suppress(ValueError, NotImplementedError):
-            value = convert_to_messages(value if isinstance(value, list) else [value])
+            value = convert_to_messages(cast("Any", value if isinstance(value, list) else [value]))
     match value:
         case BaseMessage():
             return value.model_dump(exclude={"id"})

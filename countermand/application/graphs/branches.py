@@ -143,7 +143,7 @@ class Fork:
         """
         client = await self.transaction.engine.client()
         left: list[tuple[SagaDetail, _Lost]] = []
-        for saga_id in (saga_id for saga_id in found.others if saga_id != self.transaction.remote.id):
+        for saga_id in found.others:
             with suppress(SagaNotFound):  # Its run had no step.
                 saga = await read_saga(client, saga_id)
                 left.append((saga, await self._lost(saga_id, found.own[saga_id]) if saga_id in found.own else "all"))
@@ -237,12 +237,14 @@ class ThreadOfRun:
 
     Attributes:
         since: The thread's newest checkpoint before the run began.
+        fork: With which the run began.
         run_id: As in ``Thread.append``.
     """
 
     transaction: Transaction
     thread: Thread
     since: str
+    fork: Fork
     run_id: object
 
     async def learn(self, finished: Finished, caller: Caller) -> None:
@@ -256,14 +258,20 @@ class ThreadOfRun:
         if not found.others:
             return
         head, origin = await self.thread.state(caller), await self.thread.origin(caller)
-        newest = origin and origin.stamp.saga
-        if head.next and newest != self.transaction.remote.id:
+        if origin is None or (head.next and origin.stamp.saga != self.transaction.remote.id):
             # That run is not over, and does this at its own end.
             return
         for saga_id, last in reversed(found.others.items()):
-            if saga_id != newest:
-                with suppress(SagaNotFound):
-                    await self._take_over(saga_id, replace(self.thread, checkpoint_id=last), caller)
+            branch = replace(self.thread, checkpoint_id=last)
+            if saga_id == origin.stamp.saga or (other := await branch.origin(caller)) is None:
+                continue
+            if self.fork.undoes and other.stamp.run == origin.stamp.run:
+                # The same answer was regenerated twice at once, and the thread has only one of them.
+                await Fork(self.transaction, None, undoes=True, principal=self.fork.principal).leave(
+                    Branches(others={saga_id: last})
+                )
+            with suppress(SagaNotFound):
+                await self._take_over(saga_id, branch, caller)
 
     async def _take_over(self, saga_id: str, branch: Thread, caller: Caller) -> None:
         engine, remote = self.transaction.engine, self.transaction.saga(saga_id)

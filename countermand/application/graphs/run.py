@@ -205,7 +205,7 @@ class Run:
         await self._tell_branch(thread, fork, caller)
         await fork.pass_on()
         if not (thread.checkpoint_id and transaction.remote.ended):
-            of_run = ThreadOfRun(transaction, replace(thread, checkpoint_id=None), since, self._run_id)
+            of_run = ThreadOfRun(transaction, replace(thread, checkpoint_id=None), since, fork, self._run_id)
             transaction.threads[id(thread.graph.checkpointer), thread.id] = of_run
         transaction.ledger.resumed_by.extend(self._resumed_by)
         # The ids that the thread owns are in its messages.
@@ -244,6 +244,8 @@ class Run:
         newest = thread.start or ""
         if thread.start and (thread.checkpoint_id or (origin and origin.edits)):
             found = await branches(thread, caller, start=thread.start)
+            # A block may have run on another branch before.
+            found.others.pop(self.transaction.remote.id, None)
             if found.others:
                 fork.principal = await self._principal(caller)
                 await fork.leave(found)

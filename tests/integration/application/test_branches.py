@@ -29,7 +29,7 @@ from countermand import (
     irreversible,
 )
 from tests.support.chats import Chat
-from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted
+from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain
 
 held: list[str] = []
 released: list[str] = []
@@ -171,6 +171,21 @@ def test_a_regeneration_that_is_sent_twice_with_its_key_runs_once(sagas: Counter
     model.script = ["keep:Roma"]
     assert chat.agent.invoke(None, config) == chat.agent.invoke(None, config)
     assert sorted([*held, *released]) == ["Roma", "Rome"]
+
+
+def test_of_two_regenerations_at_once_one_remains(sagas: Countermand) -> None:
+    both_running, cities = threading.Barrier(2), iter(["Rome", "Pisa", "Bari"])
+
+    def node(_state: object) -> None:
+        if (city := next(cities)) != "Rome":
+            both_running.wait(60)
+        keep(city)
+
+    graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_fork="undo")
+    graph.invoke(GO, THREAD)
+    with ThreadPoolExecutor() as pool:
+        [*pool.map(graph.invoke, [None] * 2, [graph.get_state(THREAD).parent_config] * 2)]
+    assert (len(held), sorted([*held, *released])) == (1, ["Bari", "Pisa", "Rome"])
 
 
 def test_an_edited_confirmation_learns_that_the_saga_has_committed(sagas: Countermand) -> None:
