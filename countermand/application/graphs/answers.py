@@ -4,7 +4,7 @@
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from typing import Any
+from typing import Any, cast
 
 from langchain_core.messages import BaseMessage, convert_to_messages, message_to_dict, messages_from_dict
 from pydantic import BaseModel, JsonValue

@@ -32,9 +32,10 @@ async def run_check(check: Check, state: object, transaction: Transaction, calle
         verdict = await asyncio.wait_for(asyncio.to_thread(check, state, report), seconds)
         return await awaited(verdict) if inspect.isawaitable(verdict) else verdict
 
+    # A thread can't be stopped, but the rollback need not wait for it.
+    limit = asyncio.timeout(seconds)
     try:
-        # A thread can't be stopped, but the rollback need not wait for it.
-        async with asyncio.timeout(seconds) as limit:
+        async with limit:
             passed = await caller.call(run, arun)
     except Exception as error:
         failure = "took too long" if limit.expired() else f"raised {type(error).__name__}: {as_one_line(error)}"

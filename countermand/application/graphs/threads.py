@@ -194,9 +194,10 @@ class Thread:
             at = await caller.call(graph.update_state, graph.aupdate_state, config, values, node)
         self.checkpoint_id = self.checkpoint_id and at.get("configurable", {})["checkpoint_id"]
 
-    async def with_notices(self, notices: Sequence[tuple[SagaReport, str]], caller: Caller) -> list[object]:
+    async def with_notices(self, notices: Sequence[tuple[SagaReport, str]], caller: Caller) -> Sequence[object]:
         """An update of ``messages`` for a run that continues, with notices before the turn that it is in."""
-        if (channel := self.graph.channels.get("messages")) is None:
+        channel = cast("Any", self.graph.channels.get("messages"))
+        if channel is None:
             return []
         messages = await self.messages(caller)
         ids = {getattr(message, "id", None) for message in messages}

@@ -184,7 +184,7 @@ def test_of_two_regenerations_at_once_one_remains(sagas: Countermand) -> None:
     graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()), on_fork="undo")
     graph.invoke(GO, THREAD)
     with ThreadPoolExecutor() as pool:
-        [*pool.map(graph.invoke, [None] * 2, [graph.get_state(THREAD).parent_config] * 2)]
+        list(pool.map(graph.invoke, [None] * 2, [graph.get_state(THREAD).parent_config] * 2))
     assert (len(held), sorted([*held, *released])) == (1, ["Bari", "Pisa", "Rome"])
 
 
@@ -219,14 +219,14 @@ def test_a_reducer_that_only_appends_gets_the_notice_at_the_end(sagas: Counterma
     class State(TypedDict):
         messages: Annotated[list[Any], operator.add]
 
-    def node(_state: State) -> State:
-        return {"messages": [AIMessage(keep("Rome"))]}
+    def node(state: State) -> State:
+        return {"messages": [AIMessage(keep(state["messages"][0].text))]}
 
     builder: Any = StateGraph(State).add_node(node).add_edge(START, "node")
     graph, thread = sagas.wrap(builder.compile(InMemorySaver())), {"configurable": {"thread_id": "1"}}
-    graph.invoke({"messages": [HumanMessage("go")]}, thread)
+    graph.invoke({"messages": [HumanMessage("Rome")]}, thread)
     messages = graph.invoke(None, graph.get_state(thread).parent_config)["messages"]
-    assert ([message.text[:15] for message in messages], held) == (["go", "Another version", "Rome"], ["Rome"])
+    assert ([message.text[:15] for message in messages], held) == (["Rome", "Another version", "Rome"], ["Rome"])
 
 
 @pytest.mark.parametrize(
@@ -278,7 +278,7 @@ def test_the_far_side_holds_exactly_the_effects_of_the_current_branch(
 ) -> None:
     examples = 150 if request.config.getoption("--full") else 6
 
-    @settings(max_examples=examples, deadline=None, suppress_health_check=[*HealthCheck])
+    @settings(max_examples=examples, deadline=None, suppress_health_check=[HealthCheck.too_slow])
     @given(st.lists(_ACTION, min_size=4, max_size=7))
     def holds(actions: list[tuple[str, list[str], int]]) -> None:
         held.clear()

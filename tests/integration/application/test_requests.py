@@ -7,7 +7,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import pytest
 from langchain.agents import create_agent
@@ -193,7 +193,7 @@ def test_each_principal_has_its_own_keys(sagas: Countermand, desk: Desk) -> None
         tenant: str = "default"
 
     agent = sagas.wrap(
-        create_agent(Obedient(script=()), [desk.book], context_schema=Context),
+        cast("Any", create_agent(Obedient(script=()), [desk.book], context_schema=Context)),
         principal=lambda run: Principal(user=run.context.user, tenant=run.context.tenant),
     )
     config = keyed()
@@ -240,7 +240,8 @@ def test_an_entrypoint_is_run_once(sagas: Countermand, desk: Desk) -> None:
 def test_the_limits_of_a_session_hold_for_runs_with_keys(sagas: Countermand) -> None:
     desk = Desk(cost=Cost(lambda: Money(amount=60, currency="eur")))
     policy = Policy(limits=Limits(session=Limit(money=Money(amount=100, currency="eur"))))
-    agent = sagas.wrap(create_agent(Obedient(script=()), [desk.book], checkpointer=InMemorySaver()), policy=policy)
+    graph = cast("Any", create_agent(Obedient(script=()), [desk.book], checkpointer=InMemorySaver()))
+    agent = sagas.wrap(graph, policy=policy)
     for what in "ab":
         agent.invoke({"messages": [f"book:{what}"]}, keyed(thread_id="1"))
     assert desk.made == ["a"]

@@ -1,4 +1,4 @@
-# pyright: reportUnknownVariableType=false
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A chat whose process kills itself at a given moment. Its provider is a folder: each booking is a file."""
 
 import json

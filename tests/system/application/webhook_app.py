@@ -1,4 +1,4 @@
-# pyright: reportUnknownVariableType=false
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """A server that handles the events in its input, and writes how each has ended. Each effect is a file."""
 
 import json
