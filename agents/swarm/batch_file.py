@@ -1,14 +1,16 @@
-"""Reading a batch file: one request per line, all checked before the first one runs."""
+"""Reading a batch file: one request per line or row, all checked before the first one runs."""
 
 import csv
 import hashlib
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
+from itertools import dropwhile
 from pathlib import PurePath
-from typing import Annotated, BinaryIO, cast
+from typing import TYPE_CHECKING, Annotated, BinaryIO, cast
 
 from pydantic import Field, StringConstraints, ValidationError, create_model
 from pydantic_core import ErrorDetails
@@ -24,6 +26,9 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import ID_PATTERN, Frozen
 
+if TYPE_CHECKING:
+    from _csv import Reader
+
 MAX_LINES = 100_000
 MAX_LINE_BYTES = 65_536
 MAX_FILE_BYTES = 64_000_000
@@ -33,7 +38,9 @@ MAX_QUOTED = 60
 """Characters of an invalid value that an error repeats."""
 
 _LINE_END = re.compile(r"\r\n|\r|\n")
-_CSV_ERRORS = {"unexpected end of data": "a quote is not closed on its line"}
+_RECODE = "save it as UTF-8 text, or pass --encoding"
+_DELIMITERS = ",;\t"
+_PLACEHOLDER = re.compile(r"\{([^{}]*)\}")
 
 
 class BatchInvalid(CountermandError):
@@ -77,22 +84,33 @@ def _record_line(record: type[BatchRecord]) -> type[_RecordLine]:
     return cast("type[_RecordLine]", create_model(f"{record.__name__}Line", __base__=(_RecordLine, record)))
 
 
-def read_batch(source: BinaryIO, pack: Pack, *, name: str) -> Batch:
+def read_batch(source: BinaryIO, pack: Pack, *, name: str, encoding: str = "utf-8", prompt: str | None = None) -> Batch:
     """Read and check a whole file: JSONL or CSV, by its name's extension, or else by its first character.
 
+    Args:
+        source: The file.
+        pack: Has the models that a line may name, and perhaps a record with the fields of a line.
+        name: The file's name.
+        encoding: Its encoding.
+        prompt: Makes a request of any fields, as in ``Refund order {order_id}``. Only ``id`` keeps its own meaning.
+
     Raises:
-        BatchInvalid: The file is empty, binary, too large, or has no lines; or its CSV header is wrong.
+        BatchInvalid: The file is empty, binary, too large, or has no lines; or its CSV header or quotes are wrong.
     """
     raw = source.read(MAX_FILE_BYTES + 1)
     if len(raw) > MAX_FILE_BYTES:
         raise BatchInvalid(f"{name}: larger than {MAX_FILE_BYTES:,} bytes: split it into several batches")
-    if (nul := raw.find(0)) >= 0:
-        number = len(_LINE_END.findall(raw[:nul].decode("latin-1"))) + 1
-        raise BatchInvalid(f"{name}:{number}: there is a NUL byte, so it is binary or UTF-16: save it as UTF-8 text")
-    # Bytes that are not UTF-8 become surrogates, so that one broken line does not hide the others.
-    text = raw.decode("utf-8-sig", "surrogateescape")
-    parser = _Parser(pack)
-    lines = ((number, line) for number, line in enumerate(_LINE_END.split(text), start=1) if line.strip())
+    if prompt is not None and not _PLACEHOLDER.search(prompt):
+        raise BatchInvalid(f"{name}: the prompt would be the same for all lines: name a field, as in {{order_id}}")
+    try:
+        # Bytes that can't be decoded become surrogates, so that one broken line does not hide the others.
+        text = raw.decode(encoding, "surrogateescape").removeprefix("\ufeff")
+    except (LookupError, UnicodeError) as error:
+        raise BatchInvalid(f"{name}: it can't be read as {encoding!r}: {error}") from None
+    if (nul := text.find("\0")) >= 0:
+        number = len(_LINE_END.findall(text[:nul])) + 1
+        raise BatchInvalid(f"{name}:{number}: there is a NUL byte, so it is binary or UTF-16: {_RECODE}")
+    parser, lines = _Parser(pack, prompt), _LINE_END.split(text)
     if _is_csv(name, text):
         parser.parse_csv(lines, name)
     else:
@@ -110,7 +128,8 @@ def _is_csv(name: str, text: str) -> bool:
 class _Parser:
     """Collects the valid and the invalid lines of a file."""
 
-    def __init__(self, pack: Pack) -> None:
+    def __init__(self, pack: Pack, prompt: str | None) -> None:
+        self._prompt = prompt
         self._record_line = _record_line(pack.batch_record) if pack.batch_record else _TextLine
         self._fields = tuple(dict.fromkeys(("id", "text", *self._record_line.model_fields)))
         self._check_model = lru_cache(maxsize=256)(partial(_check_model, models=pack.models))
@@ -127,8 +146,9 @@ class _Parser:
             raise BatchInvalid(f"{name}: it has {len(lines):,} lines, but the limit is {MAX_LINES:,}: split it")
         return Batch(lines=tuple(lines), bad=tuple(sorted(self._bad, key=lambda bad: bad.number)))
 
-    def parse_jsonl(self, lines: Iterable[tuple[int, str]], name: str) -> None:
-        for index, (number, line) in enumerate(self._decoded(lines)):
+    def parse_jsonl(self, lines: Sequence[str], name: str) -> None:
+        filled = ((number, line) for number, line in enumerate(lines, start=1) if line.strip())
+        for index, (number, line) in enumerate(each for each in filled if self._is_readable(*each)):
             if index == 0 and line.strip() in {"[", "{"}:
                 raise BatchInvalid(
                     f"{name}:{number}: the JSON spans several lines: write one object per line "
@@ -139,43 +159,47 @@ class _Parser:
             except InvalidJsonLine as error:
                 self._refuse(number, "line", str(error))
 
-    def parse_csv(self, lines: Iterable[tuple[int, str]], name: str) -> None:
-        header: list[str] | None = None
-        for number, line in self._decoded(lines):
-            try:
-                # Each line is parsed alone: a quote that is never closed must not consume the lines after it.
-                (row,) = csv.reader([line], strict=True)
-            except csv.Error as error:
-                self._refuse(number, "line", f"not CSV: {_CSV_ERRORS.get(str(error), error)}")
+    def parse_csv(self, lines: Sequence[str], name: str) -> None:
+        rows = _rows(lines, name)
+        columns = next(rows, (0, list[str]()))[1]
+        header = _header(columns, name, None if self._prompt else self._fields)
+        for number, row in rows:
+            if not self._is_readable(number, ",".join(row)):
                 continue
-            if header is None:
-                header = _header(row, name, self._fields)
-            elif len(row) != len(header):
+            if len(row) != len(header):
                 self._refuse(number, "line", f"it has {len(row)} cells, but the header has {len(header)}")
+            elif any(cell.strip() and not key for key, cell in zip(header, row, strict=True)):
+                self._refuse(number, "line", "it has a value in a column without a name")
             elif any(cell.strip() for cell in row):
-                record: Record = {key: cell for key, cell in zip(header, row, strict=True) if cell}
+                record: Record = {key: cell for key, cell in zip(header, row, strict=True) if key and cell}
                 self._parse_line(number, record, strict=False)
 
-    def _decoded(self, lines: Iterable[tuple[int, str]]) -> Iterator[tuple[int, str]]:
-        """The lines that are valid UTF-8 and not too long, with their numbers."""
-        for number, line in lines:
-            try:
-                size = len(line.encode())
-            except UnicodeEncodeError as error:
-                byte = ord(line[error.start]) - 0xDC00
-                self._refuse(
-                    number,
-                    "line",
-                    f"not UTF-8: byte 0x{byte:02x} at character {error.start + 1}: save the file as UTF-8",
-                )
-                continue
-            if size > MAX_LINE_BYTES:
-                self._refuse(number, "line", f"it has {size:,} bytes, but the limit is {MAX_LINE_BYTES:,}")
-                continue
-            yield number, line
+    def _is_readable(self, number: int, line: str) -> bool:
+        """Refuse a line that could not be decoded, or is too long."""
+        try:
+            size = len(line.encode())
+        except UnicodeEncodeError as error:
+            byte = ord(line[error.start]) - 0xDC00
+            self._refuse(number, "line", f"byte 0x{byte:02x} at character {error.start + 1} is no text: {_RECODE}")
+            return False
+        if size > MAX_LINE_BYTES:
+            self._refuse(number, "line", f"it has {size:,} bytes, but the limit is {MAX_LINE_BYTES:,}")
+        return size <= MAX_LINE_BYTES
 
-    def _parse_line(self, number: int, record: Record, *, strict: bool) -> None:
-        if not self._has_valid_text(number, record):
+    def _with_prompt(self, number: int, record: Record, prompt: str) -> Record | None:
+        """The line that a prompt makes of a record; None if a value is missing, which could change its meaning."""
+        values = {field.strip().lower(): value for field, value in record.items()}
+        for field in _PLACEHOLDER.findall(prompt):
+            value = values.get(field.strip().lower())
+            if isinstance(value, dict | list | None) or not str(value).strip():
+                self._refuse(number, field, "the prompt needs a single value for this field")
+                return None
+        text = _PLACEHOLDER.sub(lambda field: str(values[field[1].strip().lower()]).strip(), prompt)
+        return {"text": text, **({"id": str(values["id"])} if values.get("id") is not None else {})}
+
+    def _parse_line(self, number: int, given: Record, *, strict: bool) -> None:
+        record = self._with_prompt(number, given, self._prompt) if self._prompt else given
+        if record is None or not self._has_valid_text(number, record):
             return
         line_type = _TextLine if "text" in record else self._record_line
         try:
@@ -242,14 +266,50 @@ def _id_of(text: str, occurrence: int) -> str:
     return text_id if occurrence == 1 else f"{text_id}.{occurrence}"
 
 
-def _header(row: list[str], name: str, fields: tuple[str, ...]) -> list[str]:
+def _rows(lines: Sequence[str], name: str) -> Iterator[tuple[int, list[str]]]:
+    """The rows of a CSV file (RFC 4180) that are not blank, each with the number of its first line.
+
+    Raises:
+        BatchInvalid: A quote is out of place. Nobody can tell then which of the later lines are requests.
+    """
+    reader, read = _reader(lines, _delimiter_of(lines, name)), 0
+    try:
+        for row in reader:
+            number, source, read = read + 1, "".join(lines[read : reader.line_num]), reader.line_num
+            if source.count('"') % 2:
+                raise BatchInvalid(f"{name}:{number}: a quote is within a cell: quote the whole cell, and double it")
+            if source.strip():
+                yield number, row
+    except csv.Error as error:
+        raise BatchInvalid(f"{name}:{read + 1}: not CSV ({error}): check the quotes of this row") from None
+
+
+def _reader(lines: Iterable[str], delimiter: str) -> "Reader":
+    return csv.reader((f"{line}\n" for line in lines), delimiter=delimiter, strict=True)
+
+
+def _delimiter_of(lines: Sequence[str], name: str) -> str:
+    """The one character that divides the header; a comma if it has a single column."""
+    dividing: list[str] = []
+    for delimiter in _DELIMITERS:
+        with suppress(csv.Error):
+            header = next(_reader(dropwhile(lambda line: not line.strip(), lines), delimiter), ())
+            dividing += [delimiter] * (len(header) > 1)
+    if len(dividing) > 1:
+        raise BatchInvalid(f"{name}: the header has both {dividing[0]!r} and {dividing[1]!r}: rename that column")
+    return dividing[0] if dividing else ","
+
+
+def _header(row: list[str], name: str, fields: tuple[str, ...] | None) -> list[str]:
+    """The names of the columns. Spreadsheets export empty columns without a name."""
     header = [cell.strip().lower() for cell in row]
-    for cell in header:
-        if cell not in fields:
-            hint = ", separated by commas" if re.search(r"[;\t]", cell) else ""
-            raise BatchInvalid(f"{name}: unknown field {cell[:80]!r} in the header: use {', '.join(fields)}{hint}")
+    for cell in filter(None, header):
+        if fields is not None and cell not in fields:
+            raise BatchInvalid(
+                f"{name}: unknown field {cell[:80]!r} in the header: use {', '.join(fields)}, or pass --prompt"
+            )
         if header.count(cell) > 1:
-            raise BatchInvalid(f"{name}: the header has the field {cell!r} twice")
+            raise BatchInvalid(f"{name}: the header has the field {cell[:80]!r} twice")
     return header
 
 

@@ -59,14 +59,16 @@ Json = Annotated[bool, Parameter(name="--json", help="Print JSON, one line per f
 
 @swarm.command
 async def run(
-    file: Annotated[
-        str, Parameter(help="JSONL or CSV file in UTF-8; - for standard input.", allow_leading_hyphen=True)
-    ],
+    file: Annotated[str, Parameter(help="JSONL or CSV file; - for standard input.", allow_leading_hyphen=True)],
     /,
     *,
     batch: Annotated[
         str | None, Parameter(help="The batch's id. Default: derived from the file's name and content.")
     ] = None,
+    prompt: Annotated[
+        str | None, Parameter(help="Make each request of a line's fields, as in 'Refund order {order_id}'.")
+    ] = None,
+    encoding: Annotated[str, Parameter(help="The file's encoding, such as cp1252 or utf-16.")] = "utf-8",
     concurrency: Annotated[int, Parameter(help=f"Maximum concurrent sagas, 1 to {MAX_CONCURRENCY}.")] = 32,
     stop_after_failures: Annotated[
         str | None, Parameter(help="Pause after this many failed lines: N, or P% of all lines.")
@@ -90,7 +92,7 @@ async def run(
     settings, tools, task_queue, agents, chosen = choose_responder(graph, team, model)
     # A large batch takes half a minute to check, and as long to store; in a pipe, rich prints nothing.
     with stderr().status(Text(one_line(f"checking {file}"))):
-        read = _read(file, tools)
+        read = _read(file, tools, encoding, prompt)
     if agents.graph and any(line.model for line in read.lines):
         raise CommandError(f"{file}: --graph has its own models: remove the field 'model'", USAGE)
     read = read.model_copy(update={"lines": check_lines(read.lines, settings)})
@@ -320,10 +322,10 @@ def _report_invalid(file: str, bad: Sequence[BadLine], *, as_json: bool) -> None
             stderr().print(one_line(f"{file}:{line.number}: {line.field}: {line.reason}"), style="red", soft_wrap=True)
 
 
-def _read(file: str, pack: Pack) -> Batch:
+def _read(file: str, pack: Pack, encoding: str, prompt: str | None) -> Batch:
     try:
         with nullcontext(sys.stdin.buffer) if file == "-" else Path(file).open("rb") as source:
-            return read_batch(source, pack, name=file)
+            return read_batch(source, pack, name=file, encoding=encoding, prompt=prompt)
     except BatchInvalid as error:
         raise CommandError(str(error), USAGE) from error
     except OSError as error:

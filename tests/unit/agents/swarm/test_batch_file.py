@@ -1,10 +1,14 @@
 """A batch file is read completely, and its errors are reported line by line."""
 
+import csv
 import io
 import json
 import re
+from typing import Literal
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from countermand.agents.swarm.batch_file import MAX_LINES, Batch, BatchInvalid, read_batch
 from order_desk.pack import DEMO
@@ -14,9 +18,9 @@ CARDS = "4242 4242 4242 4242", "5555 5555 5555 4444"
 WORDS = "a small environment in eu-west for ada@example.com at ada.example.dev, 1 load balancers, 1 machines"
 
 
-def read(content: str | bytes, name: str = "orders.jsonl") -> Batch:
+def read(content: str | bytes, name: str = "orders.jsonl", **options: str) -> Batch:
     raw = content.encode() if isinstance(content, str) else content
-    return read_batch(io.BytesIO(raw), DEMO, name=name)
+    return read_batch(io.BytesIO(raw), DEMO, name=name, **options)
 
 
 def line(**change: object) -> str:
@@ -106,7 +110,7 @@ def test_a_line_whose_generated_id_is_already_used_is_refused() -> None:
         ('{"text": NaN}\n', "line", "NaN is not a number"),
         ("[" * 60_000 + "\n", "line", "nested too deeply: a line is one flat object"),
         ('{"text": "' + "x" * 10_000_000 + '"}\n', "line", "bytes, but the limit is"),
-        (b'{"text": "caf\xe9"}\n', "line", "not UTF-8: byte 0xe9 at character 14: save the file as UTF-8"),
+        (b'{"text": "caf\xe9"}\n', "line", "byte 0xe9 at character 14 is no text: save it as UTF-8"),
         (line(quantity="two"), "quantity", "valid integer"),
         (line(quantity=True), "quantity", "valid integer"),
         (line(plan="huge"), "plan", "'small', 'medium' or 'large', not \"huge\""),
@@ -129,19 +133,57 @@ def test_a_bad_line_is_reported_and_the_next_one_is_read(content: str | bytes, f
 
 
 def test_bad_csv_rows_are_reported_and_the_others_are_read() -> None:
-    rows = [b"id,text", b"a,an order,more", b'b,"x"y', b"c,caf\xe9", b"d,an order", b"e," + b"x" * 70_000, b"f,"]
+    rows = [b"id,text", b"a,an order,more", b"b", b"c,caf\xe9", b"d,an order", b"e," + b"x" * 70_000, b"f,"]
     batch = read(b"\n".join(rows), "orders.csv")
     assert [(one.number, one.id) for one in batch.lines] == [(5, "d")]
     assert {bad.number: bad.field for bad in batch.bad} == {2: "line", 3: "line", 4: "line", 6: "line", 7: "hostname"}
 
 
-def test_an_unclosed_quote_affects_only_its_line() -> None:
-    batch = read('id,text\na,"an order\nb,an order\nc,"an ""order""\nd,"an, order"\n', "orders.csv")
-    assert [(one.number, one.id, one.text) for one in batch.lines] == [(3, "b", "an order"), (5, "d", "an, order")]
-    assert [(bad.number, bad.reason) for bad in batch.bad] == [
-        (2, "not CSV: a quote is not closed on its line"),
-        (4, "not CSV: a quote is not closed on its line"),
+def test_a_cell_with_line_breaks_is_one_request() -> None:
+    batch = read('text\r\n"Do NOT do any of these:\r\nOrder a lamp\n\nOrder a desk"\r\nOrder a chair\r\n', "orders.csv")
+    assert [(one.number, one.text) for one in batch.lines] == [
+        (2, "Do NOT do any of these:\nOrder a lamp\n\nOrder a desk"),
+        (6, "Order a chair"),
     ]
+
+
+@given(
+    st.lists(st.text(" ,;\"'\n\r\\aé", min_size=1).filter(str.strip), min_size=1, max_size=5),
+    st.sampled_from([["text"], ["id", "text"], ["text", "", ""]]),
+    st.sampled_from(",;\t"),
+    st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
+    st.sampled_from(["utf-8", "utf-8-sig", "cp1252", "utf-16"]),
+)
+def test_any_table_gives_exactly_its_rows(
+    texts: list[str], header: list[str], delimiter: str, quoting: Literal[0, 1], encoding: str
+) -> None:
+    rows = [[{"id": str(no), "text": text}.get(column, "") for column in header] for no, text in enumerate(texts)]
+    csv.writer(table := io.StringIO(), delimiter=delimiter, quoting=quoting).writerows([header, *rows])
+
+    batch = read(table.getvalue().encode(encoding), "orders.csv", encoding=encoding)
+
+    # A single column does not show its delimiter, so that an unquoted comma looks like a second cell.
+    unclear = [text for text in texts if header == ["text"] and delimiter != "," and "," in text]
+    wanted = [re.sub(r"\r\n?", "\n", text).strip() for text in texts]
+    got = [one.text for one in batch.lines]
+    assert got == wanted if not batch.bad else (unclear and set(got) <= set(wanted))
+    assert len(got) + len(batch.bad) == len(texts)
+
+
+def test_a_prompt_makes_requests_of_any_columns() -> None:
+    rows = "ID;Order No;Model;\na;17;Golf {id};\nb;;Polo;\nc;19;Up;x\n"
+    batch = read(rows, "refunds.csv", prompt="Refund order {order no} of a {Model}")
+    assert [(one.id, one.text, one.model) for one in batch.lines] == [("a", "Refund order 17 of a Golf {id}", None)]
+    assert bad_fields(batch) == [(3, "order no"), (4, "line")]
+    assert read('{"order": 7, "text": "x"}', prompt="Refund {order}").lines[0].text == "Refund 7"
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"), [({"prompt": "Refund it"}, "the same for all lines"), ({"encoding": "utf-9"}, "utf-9")]
+)
+def test_an_invalid_option_is_refused(options: dict[str, str], reason: str) -> None:
+    with pytest.raises(BatchInvalid, match=reason):
+        read("text\na\n", "orders.csv", **options)
 
 
 @pytest.mark.parametrize(
@@ -155,7 +197,9 @@ def test_an_unclosed_quote_affects_only_its_line() -> None:
         (b"id,text\n", "orders.csv", "empty"),
         (b'[\n{"text": "a"}\n]\n', "orders.json", "the JSON spans several lines"),
         (b"id,colour\na,red\n", "orders.csv", "unknown field 'colour' in the header"),
-        (b"id;text\na;an order\n", "orders.csv", "separated by commas"),
+        (b"id;text,model\n", "orders.csv", "the header has both ',' and ';'"),
+        (b'id,text\na,x\nb,"an order\nc,an order\n', "orders.csv", "orders.csv:3: not CSV"),
+        (b'text\n "Do NOT:\nOrder a lamp\n"\n', "orders.csv", "orders.csv:2: a quote is within a cell"),
         (b"id,text,id\na,b,c\n", "orders.csv", "'id' twice"),
         (
             b"id,text\n" + b"".join(b"%d,x\n" % n for n in range(MAX_LINES + 1)),
