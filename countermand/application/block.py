@@ -12,7 +12,7 @@ from countermand.application.graphs.tasks import is_failure
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import ANONYMOUS, Principal
-from countermand.saga.requests import check_key
+from countermand.saga.requests import Request, check_key
 from countermand.tools.langchain.saga_tool import block_scope, current_scope
 
 
@@ -81,7 +81,9 @@ class TransactionBlock:
 
     async def _claim(self, key: str, caller: Caller) -> None:
         transaction, principal = self._transaction, self._transaction.terms.principal
-        await transaction.claim(key, principal if isinstance(principal, Principal) else ANONYMOUS, "block", caller)
+        principal = principal if isinstance(principal, Principal) else ANONYMOUS
+        # A block has no input: its calls are compared one by one.
+        await transaction.claim(Request(key, transaction.engine.task_queue, principal, "block"), caller)
         if transaction.first is not None and transaction.first.is_paused:
             raise CountermandError(
                 f"saga {self.id} of this key is interrupted: resume its run in a block without a key"

@@ -184,7 +184,7 @@ class Transaction:
         """A handle to a saga of the same application."""
         return RemoteSaga(self.engine, saga_id, OpenTransaction(lease=self._lease))
 
-    async def claim(self, key: str, principal: Principal, content: str, caller: Caller) -> None:
+    async def claim(self, request: Request, caller: Caller) -> None:
         """Start the saga of a request; or, if the request is a repeat, wait for the outcome of the ``first``.
 
         Raises:
@@ -193,8 +193,8 @@ class Transaction:
         """
         if self.terms.keep_open:
             raise ValueError("a saga with keep_open takes several requests, so it can't have an idempotency_key")
+        key, principal = request.key, request.principal
         start = OpenTransaction(lease=self._lease, policy=self.terms.policy or Policy(), principal=principal)
-        request = Request(key, self.engine.task_queue, principal, content)
         try:
             self.remote, self.first = await claim(self.engine, request, start, caller)
         except RPCError as error:

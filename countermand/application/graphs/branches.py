@@ -73,7 +73,8 @@ async def branches(thread: Thread, caller: Caller, *, start: str | None, since: 
         async for saved in checkpoints:
             id_, stamp = saved.checkpoint["id"], stamp_of(saved)
             found.newest, ancestor = found.newest or id_, ancestor if found.newest or start else id_
-            if since is not None and id_ <= since:
+            # Behind a checkpoint that was deleted, the branch's own past would look like another branch.
+            if (since is not None and id_ <= since) or (ancestor and id_ < ancestor):
                 break
             if id_ != ancestor:
                 known_until = None
@@ -267,9 +268,8 @@ class ThreadOfRun:
                 continue
             if self.fork.undoes and other.stamp.run == origin.stamp.run:
                 # The same answer was regenerated twice at once, and the thread has only one of them.
-                await Fork(self.transaction, None, undoes=True, principal=self.fork.principal).leave(
-                    Branches(others={saga_id: last})
-                )
+                fork = Fork(self.transaction, None, undoes=True, principal=self.fork.principal)
+                await fork.leave(Branches(others={saga_id: last}))
             with suppress(SagaNotFound):
                 await self._take_over(saga_id, branch, caller)
 

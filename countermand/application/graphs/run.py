@@ -6,26 +6,22 @@ Its coroutines run on the engine's loop.
 
 import time
 import uuid
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import replace
 
-from langchain_core.messages import ToolMessage, convert_to_messages
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langchain_core.runnables.config import merge_configs
 from langgraph.errors import GraphDrained
-from langgraph.types import Command, Interrupt
+from langgraph.types import Command
 
 from countermand.application.calls.approvals import drop_unanswered
-from countermand.application.calls.ledger import Ledger
-from countermand.application.calls.repeats import FirstOutcome, first_outcome
 from countermand.application.calls.scope import CallScope
 from countermand.application.calls.transaction import Finished, Terms, logger
 from countermand.application.engine.caller import Caller
-from countermand.application.graphs.answers import Answers, content_of
 from countermand.application.graphs.branches import Fork, ThreadOfRun, branches
 from countermand.application.graphs.checks import run_check
+from countermand.application.graphs.deliveries import Delivery, Result, Start
 from countermand.application.graphs.keep_open import takes_while_pending
 from countermand.application.graphs.tasks import GraphRun, TaskWatcher, is_failure
 from countermand.application.graphs.threads import (
@@ -36,42 +32,21 @@ from countermand.application.graphs.threads import (
     Thread,
     awaits_provider,
     is_open,
-    is_over,
     is_unsettled,
     resume,
     settle,
 )
 from countermand.application.langgraph_internals import (
-    Graph,
-    configured,
     interrupts,
     names_interrupts,
-    with_runtime,
     without_stale_answers,
 )
-from countermand.application.notices import notice_of, unanswered_calls
+from countermand.application.notices import notice_of
 from countermand.saga.driven.application import Pause
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import SagaReport
-from countermand.saga.model.types import JsonObject, Principal
-from countermand.saga.model.workflow_ids import REQUEST
+from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.session import SessionState
-from countermand.saga.requests import Request, check_key
-
-
-@dataclass(frozen=True)
-class Start:
-    """The arguments of ``invoke`` or ``stream``."""
-
-    graph: Graph
-    input: object
-    config: RunnableConfig
-    context: object
-    output_keys: str | Sequence[str]
-
-    def as_state(self, output: Any) -> dict[str, Any]:  # noqa: ANN401 - whatever the graph returns
-        """The run's output by its keys; a single key gives a bare value, as that of an ``@entrypoint`` does."""
-        return {self.output_keys: output} if isinstance(self.output_keys, str) else {**(output or {})}
 
 
 class Run:
@@ -81,26 +56,22 @@ class Run:
         input: The input to run the graph with.
         owns: Whether the transaction ends with this run, and not with a block around it.
         thread: None without a checkpointer, and for the turn of a served graph, which has no thread of its own.
-        key: The idempotency key in its config.
-        repeated: If it repeats a request, the final state of the first, and its interrupts. The graph is then not run.
+        repeated: If it repeats a request, the result of the first. The graph is then not run.
     """
 
-    def __init__(self, outer: CallScope, terms: Terms, start: Start, answers: Answers, *, owns: bool) -> None:
-        graph, config = start.graph, start.config
-        self.transaction, self.input, self.owns = outer.transaction, start.input, owns
-        self.thread = None if outer.block.position else Thread.of(graph, config)
-        key = configured(graph, config, "idempotency_key")
-        self.key = None if key is None else check_key(key)
-        if not owns and self.key not in {None, self.transaction.key}:
+    def __init__(self, outer: CallScope, terms: Terms, start: Start, *, owns: bool) -> None:
+        self.transaction, self.input, self.owns, config = outer.transaction, start.input, owns, start.config
+        self.thread = None if outer.block.position else Thread.of(start.graph, config)
+        self.delivery = Delivery(self.transaction, self.thread, start, undoes=terms.on_fork == "undo")
+        if not owns and self.delivery.key not in {None, self.transaction.key}:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
-        self.repeated: tuple[dict[str, Any], tuple[Interrupt, ...]] | None = None
+        self.repeated: Result | None = None
         # The runs of a served graph's turn continue one another.
         name = "0" if outer.block.position else uuid.uuid4().hex[:8]
         self._root = GraphRun(outer.block.position, name, resumable=self.thread is not None)
         self.watcher = TaskWatcher(outer, terms, self._root)
         self.scope, self._config, self._paused = self.watcher.countermand_scope, config, False
-        self._start, self._terms, self._answers = start, terms, answers
-        self._resumed_by: tuple[str, ...] = ()
+        self._terms = terms
         self._run_id = (ensure_config().get("metadata", {}) | (config.get("metadata") or {})).get("run_id")
         self.transaction.unfinished.add(self)
 
@@ -128,72 +99,10 @@ class Run:
         """Find the run's saga: that of its key, or of its thread's checkpoint. Raises if the run can't take place."""
         thread, transaction = self.thread, self.transaction
         origin = await thread.origin(caller) if thread else None
-        principal = await self._principal(caller) if self.key is not None and self.owns else None
-        name = principal and Request(self.key or "", transaction.engine.task_queue, principal, "").name
-        if origin and self.owns and await self._resumes(origin.stamp, name, caller):
-            await self._resume_once(origin.stamp, name, caller)
-        elif self.key is not None and principal is not None:
-            asked = self.input if self.input is not None or thread is None else thread.checkpoint_id
-            await transaction.claim(
-                self.key, principal, await caller.call(content_of, None, self._start.graph, asked), caller
-            )
-        if transaction.first is not None and self.owns:
-            self.repeated = await self._result_of(transaction.first, caller)
-        elif transaction.first is None and thread is not None:
+        if self.owns:
+            self.repeated = await self.delivery.first_result(origin, caller)
+        if transaction.first is None and thread is not None:
             await self._join(thread, origin, caller)
-
-    async def _principal(self, caller: Caller) -> Principal:
-        source, start = self.transaction.terms.principal, self._start
-        if callable(source):
-            return await caller.call(with_runtime, None, start.graph, start.config, start.context, source)
-        return source or self.transaction.remote.start.principal
-
-    async def _resumes(self, stamp: Stamp, request: str | None, caller: Caller) -> bool:
-        """Whether the input belongs to the request of the thread's last run. ``request`` is the name of its key."""
-        if getattr(self.input, "resume", None) is not None:
-            return True
-        if request is None:
-            return False
-        if self.input is None:
-            regenerates = self.thread and self.thread.checkpoint_id and not stamp.saga.startswith(request)
-            return not (regenerates and await is_over(self.transaction, stamp))
-        if isinstance(self.input, Command):
-            return not await is_over(self.transaction, stamp)
-        return await self._answers_a_call(caller) and await is_open(self.transaction, stamp)
-
-    async def _resume_once(self, stamp: Stamp, request: str | None, caller: Caller) -> None:
-        """An answer that comes twice must neither answer the next question, nor fork the thread."""
-        transaction, thread = self.transaction, self.thread
-        if self.input is None or thread is None:
-            return
-        # The key of the run's own request names no answer.
-        known = [request] if request and not stamp.saga.startswith(request) else []
-        self._resumed_by = (*known,)
-        if thread.checkpoint_id and self._terms.on_fork == "undo":
-            name = await caller.call(content_of, None, self._start.graph, [thread.checkpoint_id, self.input])
-            self._resumed_by += (name,)
-            # At the newest checkpoint, the same words may answer a task's next question.
-            known += [name] if (await branches(thread, caller, start=thread.start)).others else []
-        remote = transaction.saga(stamp.saga)
-        # The saga has them too, since a task can ask again without writing a checkpoint.
-        progress = await remote.progress() if known else None
-        if {*stamp.resumed_by, *(Ledger.of(progress).resumed_by if progress else ())}.isdisjoint(known):
-            return
-        first = await first_outcome(transaction.engine, remote, known[0], caller) if progress else None
-        transaction.first = FirstOutcome(self.key or "", first and first.report, {}, [])
-
-    async def _result_of(self, first: FirstOutcome, caller: Caller) -> tuple[dict[str, Any], tuple[Interrupt, ...]]:
-        """What the first run has returned, from its saga or else from its thread."""
-        if first.answer:
-            return await caller.call(self._answers.restored, None, first.answer, self.thread and self.thread.id), ()
-        thread = self.thread and replace(self.thread, checkpoint_id=None)
-        origin, report = await thread.origin(caller) if thread else None, first.report
-        if thread and origin and (report is None or report.id in {origin.stamp.saga, origin.stamp.finishes}):
-            state = await thread.state(caller)
-            keys = self._start.graph.stream_channels_asis
-            return {keys: state.values} if isinstance(keys, str) else state.values, state.interrupts
-        state = "waits to be resumed on its thread" if first.is_paused else "has committed, and its result was not kept"
-        raise CountermandError(f"the request was not repeated: its saga {report and report.id} {state}")
 
     async def _join(self, thread: Thread, origin: Origin | None, caller: Caller) -> None:
         """Continue the saga of the thread's checkpoint, or settle it."""
@@ -207,7 +116,7 @@ class Run:
         if not (thread.checkpoint_id and transaction.remote.ended):
             of_run = ThreadOfRun(transaction, replace(thread, checkpoint_id=None), since, fork, self._run_id)
             transaction.threads[id(thread.graph.checkpointer), thread.id] = of_run
-        transaction.ledger.resumed_by.extend(self._resumed_by)
+        transaction.ledger.resumed_by.extend(self.delivery.resumed_by)
         # The ids that the thread owns are in its messages.
         stamp = Stamp(
             saga=transaction.remote.id,
@@ -219,7 +128,7 @@ class Run:
             finishes=transaction.ledger.finishes,
             since=since,
             asks=tuple(sorted({*before.asks, *fork.tools})),
-            resumed_by=(*before.resumed_by, *self._resumed_by)[-REMEMBERED:],
+            resumed_by=(*before.resumed_by, *self.delivery.resumed_by)[-REMEMBERED:],
         )
         start = {"checkpoint_id": thread.checkpoint_id} if thread.checkpoint_id else {}
         self._config = self._config | {
@@ -247,7 +156,7 @@ class Run:
             # A block may have run on another branch before.
             found.others.pop(self.transaction.remote.id, None)
             if found.others:
-                fork.principal = await self._principal(caller)
+                fork.principal = await self.delivery.principal(caller)
                 await fork.leave(found)
                 for report in fork.undone:
                     caller.send(_report_event(report))
@@ -311,10 +220,8 @@ class Run:
         try:
             if self._terms.check and ledger.effects() and not (doomed or transaction.next_deadline()):
                 await run_check(self._terms.check, output, transaction, caller)
-            if self.owns and transaction.remote.id.startswith(REQUEST):
-                transaction.answer = await caller.call(
-                    self._answers.kept, None, self._start.as_state(output), self.thread and self.thread.id
-                )
+            if self.owns:
+                await self.delivery.keep(output, caller)
         except Exception as problem:  # noqa: BLE001 - raised after the rollback
             transaction.fail(problem)
 
@@ -335,7 +242,7 @@ class Run:
                 self.input = without_stale_answers(self.input, (await thread.state(caller)).interrupts)
             if origin.edits or thread.checkpoint_id:
                 self.watcher.renumbered = (origin.step, origin.edits + bool(thread.checkpoint_id))
-        elif await self._answers_a_call(caller) and await is_open(transaction, stamp):
+        elif await thread.is_answered_by(self.input, caller) and await is_open(transaction, stamp):
             stamp = await self._continue(origin)
             transaction.ledger.abandon_after(stamp.run, origin.step)
         elif stamp.saga == transaction.remote.id:
@@ -359,17 +266,6 @@ class Run:
         if getattr(self.input, "resume", None) is None:
             drop_unanswered(transaction.ledger)
         return stamp
-
-    async def _answers_a_call(self, caller: Caller) -> bool:
-        """Whether the input answers an interrupted call in its tool's place, which is a way to deny the call."""
-        given: Any = self.input.get("messages") if isinstance(self.input, dict) else None
-        try:
-            first, *_ = convert_to_messages(given if isinstance(given, list) else [given])
-        except (ValueError, NotImplementedError):
-            return False
-        if not (isinstance(first, ToolMessage) and self.thread):
-            return False
-        return first.tool_call_id in unanswered_calls(await self.thread.messages(caller))
 
 
 def _report_event(report: SagaReport) -> JsonObject:

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from itertools import takewhile
 from typing import Any, Self, cast
 
-from langchain_core.messages import RemoveMessage
+from langchain_core.messages import RemoveMessage, ToolMessage, convert_to_messages
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
@@ -172,6 +172,15 @@ class Thread:
     async def messages(self, caller: Caller) -> list[Any]:
         """The ``messages`` of its state."""
         return [*(await self.state(caller)).values.get("messages", ())]
+
+    async def is_answered_by(self, given: object, caller: Caller) -> bool:
+        """Whether an input answers an interrupted call in its tool's place, which is a way to deny the call."""
+        messages: Any = cast("dict[str, object]", given).get("messages") if isinstance(given, dict) else None
+        try:
+            first, *_ = convert_to_messages(messages if isinstance(messages, list) else [messages])
+        except (ValueError, NotImplementedError):
+            return False
+        return isinstance(first, ToolMessage) and first.tool_call_id in unanswered_calls(await self.messages(caller))
 
     async def append(self, added: Sequence[object], caller: Caller, metadata: dict[str, object]) -> None:
         """Append to the state's ``messages``, and drop the tasks that would run next.

@@ -18,9 +18,9 @@ from langgraph.types import GraphOutput, Interrupt
 from countermand.application.calls.scope import CallScope, task_ids
 from countermand.application.calls.transaction import Finished, Terms, Transaction
 from countermand.application.engine.caller import AsyncCaller, SyncCaller
-from countermand.application.graphs.answers import Answers
+from countermand.application.graphs.deliveries import KeptResults, Result, Start
 from countermand.application.graphs.node_cache import CacheWithoutSteps
-from countermand.application.graphs.run import Run, Start
+from countermand.application.graphs.run import Run
 from countermand.application.graphs.tasks import MAY_CONTINUE
 from countermand.application.graphs.threads import WRITER
 from countermand.application.langgraph_internals import CACHE, Graph, as_output, check_supported, with_inherited
@@ -66,7 +66,9 @@ def wrap(graph: GraphT, wrapping: Wrapping) -> GraphT:
     check_supported()
     # On the class, the wrapping survives LangGraph's copies of the graph.
     subclass = type(
-        type(graph).__name__, (_Wrapped, type(graph)), {"_wrapping": wrapping, "countermand_answers": Answers(graph)}
+        type(graph).__name__,
+        (_Wrapped, type(graph)),
+        {"_wrapping": wrapping, "countermand_results": KeptResults(graph)},
     )
     wrapped: Any = object.__new__(subclass)
     vars(wrapped).update(vars(graph))
@@ -82,7 +84,7 @@ class _Wrapped:
     """Precedes a graph's own class. ``invoke`` is overridden only to attach the report, and lends ``stream`` a list."""
 
     _wrapping: Wrapping
-    countermand_answers: Answers
+    countermand_results: KeptResults
 
     def invoke(self, input: object, config: RunnableConfig | None = None, **options: object) -> object:  # noqa: A002 - LangGraph's name
         ended: list[Finished] = []
@@ -129,11 +131,11 @@ class _Stream:
             return
         submit, error = run.transaction.engine.submit, None
         try:
-            if run.thread is not None or run.key is not None:
+            if run.thread is not None or run.delivery.key is not None:
                 yield from self._shown(beginning := SyncCaller(submit, run.begin))
                 beginning.outcome.result()
             config = self._with_scope(run.config, run.scope)
-            source = self._repeated(*run.repeated) if run.repeated else original(run.input, config, **self._options)
+            source = self._repeated(run.repeated) if run.repeated else original(run.input, config, **self._options)
             with closing(source) as chunks:
                 for chunk in chunks:
                     if run.must_pause:
@@ -158,13 +160,13 @@ class _Stream:
             return
         submit, error = run.transaction.engine.submit, None
         try:
-            if run.thread is not None or run.key is not None:
+            if run.thread is not None or run.delivery.key is not None:
                 async with aclosing(self._ashown(beginning := AsyncCaller(submit, run.begin))) as chunks:
                     async for chunk in chunks:
                         yield chunk
                 beginning.outcome.result()
             config = self._with_scope(run.config, run.scope)
-            source = self._arepeated(*run.repeated) if run.repeated else original(run.input, config, **self._options)
+            source = self._arepeated(run.repeated) if run.repeated else original(run.input, config, **self._options)
             async with aclosing(source) as chunks:
                 async for chunk in chunks:
                     if run.must_pause:
@@ -197,16 +199,16 @@ class _Stream:
         owns, outer = outer is None, outer or CallScope(self._wrapping.begin(terms), terms)
         if owns and "custom" in self._modes:
             outer.transaction.shown_undos = set()
-        start = Start(self._graph, self._input, self._config, self._options.get("context"), self._output_keys)
-        return Run(outer, terms, start, cast("_Wrapped", self._graph).countermand_answers, owns=owns)
+        context, results = self._options.get("context"), cast("_Wrapped", self._graph).countermand_results
+        start = Start(self._graph, self._input, self._config, context, self._output_keys, results)
+        return Run(outer, terms, start, owns=owns)
 
-    def _repeated(self, state: dict[str, Any], interrupts: tuple[Interrupt, ...]) -> Generator[object]:
+    def _repeated(self, first: Result) -> Generator[object]:
         """The chunks that give a repeated request the result of the first."""
-        yield from self._chunks_of(self._stand_in(state).invoke(self._input, self._config), state, interrupts)
+        yield from self._chunks_of(self._stand_in(first.state).invoke(self._input, self._config), *first)
 
-    async def _arepeated(self, state: dict[str, Any], interrupts: tuple[Interrupt, ...]) -> AsyncGenerator[object]:
-        result = await self._stand_in(state).ainvoke(self._input, self._config)
-        for chunk in self._chunks_of(result, state, interrupts):
+    async def _arepeated(self, first: Result) -> AsyncGenerator[object]:
+        for chunk in self._chunks_of(await self._stand_in(first.state).ainvoke(self._input, self._config), *first):
             yield chunk
 
     def _stand_in(self, state: dict[str, Any]) -> Runnable[object, object]:

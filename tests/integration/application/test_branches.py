@@ -196,6 +196,16 @@ def test_an_edited_confirmation_learns_that_the_saga_has_committed(sagas: Counte
     assert (held, "has committed these calls" in chat.notices) == (["Rome"], True)
 
 
+def test_a_deleted_checkpoint_does_not_make_the_past_another_branch(sagas: Countermand) -> None:
+    chat = chat_of(sagas, on_fork="undo")
+    for text in ("keep:Bonn", "", "keep:Rome"):
+        chat.say(text)
+    start, gap = chat.before(chat.said("keep:Rome")), chat.before(chat.said(""))
+    del chat.agent.checkpointer.storage["1"][""][gap["configurable"]["checkpoint_id"]]
+    chat.say("keep:Paris", start)
+    assert held == ["Bonn", "Paris"]
+
+
 def test_a_fork_does_not_undo_the_saga_of_another_principal(sagas: Countermand) -> None:
     users = ["ada"]
     chat = chat_of(sagas, on_fork="undo", principal=lambda _: Principal(user=users[-1]))  # pyright: ignore[reportUnknownLambdaType]
