@@ -5,7 +5,7 @@ A thread forks when a run starts from an older checkpoint, as after an edited me
 branches when two runs overlap: each writes its own line of checkpoints, and the one that writes last is the thread.
 """
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -39,7 +39,7 @@ from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.revoke import revocable, revoke
 from countermand.saga.recovery.sagas import SagaDetail, SagaNotFound, read_saga
 
-_FIRST_PAGE, _LARGEST_PAGE = 8, 128
+_LARGEST_PAGE = 128
 """Of checkpoints. Each is read with its whole state."""
 
 _Lost = Literal["none", "some", "all"]
@@ -63,13 +63,16 @@ class Branches:
     others: dict[str, str] = field(default_factory=dict[str, str])
 
 
-async def branches(thread: Thread, caller: Caller, *, start: str | None, since: str | None = None) -> Branches:
+async def branches(
+    thread: Thread, caller: Caller, *, start: str | None, since: str | None = None, expected: int = 1
+) -> Branches:
     """Read a thread backwards, as seen from ``start``, or else from its newest checkpoint.
 
     With ``since``, reading stops at that checkpoint. Without, it stops at once if the last run is on this branch.
+    ``expected`` is the number of checkpoints to read first.
     """
     found, merged, ancestor, known_until = Branches(), set[object](), start, None
-    async with aclosing(_newest_first(thread, caller)) as checkpoints:
+    async with aclosing(_newest_first(thread, caller, expected)) as checkpoints:
         async for saved in checkpoints:
             id_, stamp = saved.checkpoint["id"], stamp_of(saved)
             found.newest, ancestor = found.newest or id_, ancestor if found.newest or start else id_
@@ -94,7 +97,7 @@ async def branches(thread: Thread, caller: Caller, *, start: str | None, since: 
     return found
 
 
-async def _newest_first(thread: Thread, caller: Caller) -> AsyncGenerator[CheckpointTuple]:
+async def _newest_first(thread: Thread, caller: Caller, expected: int) -> AsyncGenerator[CheckpointTuple]:
     saver, whole = thread.saver, replace(thread, checkpoint_id=None).config
 
     def page(**options: Any) -> list[CheckpointTuple]:  # noqa: ANN401 - those of ``list``
@@ -103,7 +106,7 @@ async def _newest_first(thread: Thread, caller: Caller) -> AsyncGenerator[Checkp
     async def apage(**options: Any) -> list[CheckpointTuple]:  # noqa: ANN401
         return [saved async for saved in saver.alist(whole, **options)]
 
-    before, limit = None, _FIRST_PAGE
+    before, limit = None, min(expected, _LARGEST_PAGE)
     while True:
         checkpoints = await caller.call(page, apage, before=before, limit=limit)
         for saved in checkpoints:
@@ -240,6 +243,7 @@ class ThreadOfRun:
         since: The thread's newest checkpoint before the run began.
         fork: With which the run began.
         run_id: As in ``Thread.append``.
+        written: Says how many checkpoints the run has written, roughly.
     """
 
     transaction: Transaction
@@ -247,6 +251,7 @@ class ThreadOfRun:
     since: str
     fork: Fork
     run_id: object
+    written: Callable[[], int]
 
     async def learn(self, finished: Finished, caller: Caller) -> None:
         """Add the notice of a rollback, and the messages of overlapping runs that have committed."""
@@ -255,7 +260,7 @@ class ThreadOfRun:
         resumable = report is not None and finished.failure is not None and can_go_forward(report)
         if report is not None and finished.notice and not (undid_nothing(report) or resumable):
             await self.thread.tell(report, finished.notice, caller, run_id=self.run_id)
-        found = await branches(self.thread, caller, start=None, since=self.since)
+        found = await branches(self.thread, caller, start=None, since=self.since, expected=self.written() + 1)
         if not found.others:
             return
         head, origin = await self.thread.state(caller), await self.thread.origin(caller)

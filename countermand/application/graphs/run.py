@@ -114,7 +114,10 @@ class Run:
         await self._tell_branch(thread, fork, caller)
         await fork.pass_on()
         if not (thread.checkpoint_id and transaction.remote.ended):
-            of_run = ThreadOfRun(transaction, replace(thread, checkpoint_id=None), since, fork, self._run_id)
+            head, first_step = replace(thread, checkpoint_id=None), origin.step + origin.edits if origin else -2
+            of_run = ThreadOfRun(
+                transaction, head, since, fork, self._run_id, lambda: max(self._root.step - first_step, 1)
+            )
             transaction.threads[id(thread.graph.checkpointer), thread.id] = of_run
         transaction.ledger.resumed_by.extend(self.delivery.resumed_by)
         # The ids that the thread owns are in its messages.
