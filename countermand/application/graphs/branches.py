@@ -23,7 +23,7 @@ from countermand.application.graphs.threads import MERGED, Origin, Thread, stamp
 from countermand.application.notices import closing_messages, describe_call, notice_of, unanswered_calls
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import (
     Cause,
     CauseKind,
@@ -139,23 +139,24 @@ class Fork:
     notices: list[tuple[SagaReport, str]] = field(default_factory=list[tuple[SagaReport, str]])
     tools: set[str] = field(default_factory=set[str])
 
-    async def leave(self, found: Branches) -> None:
+    async def leave(self, found: Branches, *, continues: bool = False) -> None:
         """Roll back what is open, and revoke or name what has committed, the newest first.
 
         Raises:
-            CountermandError: Something can't be revoked as asked. Then nothing is.
+            CountermandError: Something can't be revoked as asked, or the run ``continues`` from calls that are undone.
+                Then nothing is revoked.
         """
         client = await self.transaction.engine.client()
         left: list[tuple[SagaDetail, _Lost]] = []
-        for saga_id in found.others:
+        for saga_id in dict.fromkeys([*found.others, *filter(self._is_origins, found.own)]):
             with suppress(SagaNotFound):  # Its run had no step.
                 saga = await read_saga(client, saga_id)
-                left.append((saga, await self._lost(saga_id, found.own[saga_id]) if saga_id in found.own else "all"))
+                left.append((saga, await self._lost(saga_id, found)))
+        for saga, lost in left if self.undoes else ():
+            await self._check(saga.as_report(), lost, continues=continues)
         # A saga that spans messages may have been committed by a later one, although the branch knows its calls.
-        left = [(saga, lost) for saga, lost in left if lost != "none" or (self._spans_runs and not saga.running)]
-        for saga, lost in left:
-            if self.undoes and saga.state is SagaState.COMMITTED:
-                await self._check_revocable(saga, lost)
+        ended_later = {saga.id for saga, _ in left if self._spans_runs and saga.id in found.others and not saga.running}
+        left = [(saga, lost) for saga, lost in left if lost != "none" or saga.id in ended_later]
         for saga, lost in left:
             report = await self._undo(saga.as_report(), lost)
             self.undone += [report] if report.state is not saga.state else []
@@ -187,15 +188,22 @@ class Fork:
     def _is_origins(self, saga_id: str) -> bool:
         return self.origin is not None and saga_id == self.origin.stamp.saga
 
-    async def _lost(self, saga_id: str, known_until: datetime) -> _Lost:
+    async def _lost(self, saga_id: str, found: Branches) -> _Lost:
+        if (known_until := found.own.get(saga_id)) is None:
+            return "all"
         if (progress := await self.transaction.saga(saga_id).progress()) is None:
             # Only its history could tell.
-            return "some"
+            return "some" if saga_id in found.others else "none"
         effects = [entry for entry in Ledger.of(progress).effects() if not entry.committed_in]
         later = [entry for entry in effects if entry.made > known_until]
-        return "none" if not later else "all" if later == effects else "some"
+        return "all" if later == effects else "some" if later else "none"
 
-    async def _check_revocable(self, saga: SagaDetail, lost: _Lost) -> None:
+    async def _check(self, saga: SagaReport, lost: _Lost, *, continues: bool) -> None:
+        is_over = saga.state not in {SagaState.OPEN, SagaState.COMMITTED} and not can_go_forward(saga)
+        if continues and is_over and lost != "all" and self._is_origins(saga.id):
+            raise SagaRolledBack(saga)
+        if saga.state is not SagaState.COMMITTED or lost == "none":
+            return
         if lost == "some" and self._is_origins(saga.id):
             raise CountermandError(
                 f"the checkpoint may be between the calls of saga {saga.id}, which can only be undone as a whole: "

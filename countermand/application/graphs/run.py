@@ -160,7 +160,7 @@ class Run:
             found.others.pop(self.transaction.remote.id, None)
             if found.others:
                 fork.principal = await self.delivery.principal(caller)
-                await fork.leave(found)
+                await fork.leave(found, continues=self.input is None or isinstance(self.input, Command))
                 for report in fork.undone:
                     caller.send(_report_event(report))
                 return fork, found.newest

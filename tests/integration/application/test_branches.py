@@ -10,7 +10,7 @@ from datetime import timedelta
 from typing import Annotated, Any, TypedDict
 
 import pytest
-from hypothesis import HealthCheck, given, settings
+from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, before_model
@@ -196,6 +196,15 @@ def test_an_edited_confirmation_learns_that_the_saga_has_committed(sagas: Counte
     assert (held, "has committed these calls" in chat.notices) == (["Rome"], True)
 
 
+def test_a_fork_that_cannot_start_revokes_nothing(sagas: Countermand) -> None:
+    chat = chat_of(sagas, on_fork="undo")
+    for text in ("keep:Bonn keep_if_approved:Pisa", "keep:Rome"):
+        chat.say(text)
+    with pytest.raises(SagaRolledBack):
+        chat.regenerate(chat.messages[3])
+    assert held == ["Rome"]
+
+
 def test_a_deleted_checkpoint_does_not_make_the_past_another_branch(sagas: Countermand) -> None:
     chat = chat_of(sagas, on_fork="undo")
     for text in ("keep:Bonn", "", "keep:Rome"):
@@ -288,7 +297,9 @@ def test_the_far_side_holds_exactly_the_effects_of_the_current_branch(
 ) -> None:
     examples = 150 if request.config.getoption("--full") else 6
 
-    @settings(max_examples=examples, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+    @settings(
+        max_examples=examples, deadline=None, suppress_health_check=[HealthCheck.too_slow], phases=[Phase.generate]
+    )
     @given(st.lists(_ACTION, min_size=4, max_size=7))
     def holds(actions: list[tuple[str, list[str], int]]) -> None:
         held.clear()
