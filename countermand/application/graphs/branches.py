@@ -151,7 +151,9 @@ class Fork:
         for saga_id in dict.fromkeys([*found.others, *filter(self._is_origins, found.own)]):
             with suppress(SagaNotFound):  # Its run had no step.
                 saga = await read_saga(client, saga_id)
-                left.append((saga, await self._lost(saga_id, found)))
+                # Without checkpoints elsewhere, it belongs to this branch, also if its block has made later calls.
+                if saga_id in found.others or saga.state not in {SagaState.OPEN, SagaState.COMMITTED}:
+                    left.append((saga, await self._lost(saga_id, found)))
         for saga, lost in left if self.undoes else ():
             await self._check(saga.as_report(), lost, continues=continues)
         # A saga that spans messages may have been committed by a later one, although the branch knows its calls.
@@ -193,7 +195,7 @@ class Fork:
             return "all"
         if (progress := await self.transaction.saga(saga_id).progress()) is None:
             # Only its history could tell.
-            return "some" if saga_id in found.others else "none"
+            return "some"
         effects = [entry for entry in Ledger.of(progress).effects() if not entry.committed_in]
         later = [entry for entry in effects if entry.made > known_until]
         return "all" if later == effects else "some" if later else "none"

@@ -103,6 +103,9 @@ class Run:
             self.repeated = await self.delivery.first_result(origin, caller)
         if transaction.first is None and thread is not None:
             await self._join(thread, origin, caller)
+        elif origin is not None:
+            # A run in a repeated block settles nothing, and must not make the thread forget its sagas.
+            self._stamp_checkpoints(origin.stamp)
 
     async def _join(self, thread: Thread, origin: Origin | None, caller: Caller) -> None:
         """Continue the saga of the thread's checkpoint, or settle it."""
@@ -133,11 +136,7 @@ class Run:
             asks=tuple(sorted({*before.asks, *fork.tools})),
             resumed_by=(*before.resumed_by, *self.delivery.resumed_by)[-REMEMBERED:],
         )
-        start = {"checkpoint_id": thread.checkpoint_id} if thread.checkpoint_id else {}
-        self._config = self._config | {
-            "configurable": self._config.get("configurable", {}) | start,
-            "metadata": {**(self._config.get("metadata") or {}), STAMP: stamp.model_dump_json(exclude_defaults=True)},
-        }
+        self._stamp_checkpoints(stamp)
         transaction.check_open()
         transaction.remains.tools.update(stamp.asks)
         if unsettled := {*stamp.unsettled} - {stamp.finishes}:
@@ -147,6 +146,14 @@ class Run:
             await transaction.remote.pause(Pause(notes={}, seen=transaction.earlier))
         if self._root.name in transaction.ledger.paused:
             transaction.ledger.paused.remove(self._root.name)
+
+    def _stamp_checkpoints(self, stamp: Stamp) -> None:
+        # A notice may have moved the checkpoint that the run starts from.
+        start = {"checkpoint_id": self.thread.checkpoint_id} if self.thread and self.thread.checkpoint_id else {}
+        self._config = self._config | {
+            "configurable": self._config.get("configurable", {}) | start,
+            "metadata": {**(self._config.get("metadata") or {}), STAMP: stamp.model_dump_json(exclude_defaults=True)},
+        }
 
     async def _leave_branches(self, thread: Thread, origin: Origin | None, caller: Caller) -> tuple[Fork, str]:
         """End what the run leaves behind if it forks. Also returns the checkpoint after which other runs overlap."""

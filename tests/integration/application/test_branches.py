@@ -196,6 +196,17 @@ def test_an_edited_confirmation_learns_that_the_saga_has_committed(sagas: Counte
     assert (held, "has committed these calls" in chat.notices) == (["Rome"], True)
 
 
+def test_the_later_calls_of_a_block_stay_with_its_turn(sagas: Countermand) -> None:
+    chat = chat_of(sagas, on_fork="undo")
+    with sagas.transaction():
+        chat.say("")
+        keep("Bonn")
+    start = chat.agent.get_state(chat.thread).config
+    chat.say("keep:Rome")
+    chat.say("keep:Paris", start)
+    assert held == ["Bonn", "Paris"]
+
+
 def test_a_fork_that_cannot_start_revokes_nothing(sagas: Countermand) -> None:
     chat = chat_of(sagas, on_fork="undo")
     for text in ("keep:Bonn keep_if_approved:Pisa", "keep:Rome"):

@@ -39,7 +39,7 @@ from countermand import (
 )
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.testing.waiting import until
-from tests.support.own_graphs import GO, Desk, Obedient, Scripted, chain
+from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain
 
 APPROVE = {"decisions": [{"type": "approve"}]}
 
@@ -302,6 +302,15 @@ async def test_a_repeated_block_gets_the_recorded_results(sagas: Countermand, de
             results = [await asyncio.to_thread(desk.book, what) for what in "aab"]
         seen += [(saga.id, saga.report and saga.report.state, results), saga.is_repeat]
     assert (seen, desk.made) == ([seen[0], False, seen[0], True], ["a", "a", "b"])
+
+
+def test_a_graph_in_a_repeated_block_keeps_its_thread_connected(sagas: Countermand, desk: Desk) -> None:
+    agent, key = sagas.wrap(desk.agent("book:a", checkpointer=InMemorySaver())), uuid.uuid4().hex
+    for _ in range(2):
+        with sagas.transaction(idempotency_key=key):
+            agent.invoke(GO, THREAD)
+    report = sagas.thread_report(agent, THREAD)
+    assert (desk.made, report and report.state) == (["a"], SagaState.COMMITTED)
 
 
 @pytest.mark.parametrize("calls", ["a", "ac", "abb"])
