@@ -237,7 +237,12 @@ def test_a_fork_does_not_undo_the_saga_of_another_principal(sagas: Countermand) 
 
 
 def test_a_fork_is_refused_if_an_undo_is_missing(sagas: Countermand, desk: Desk) -> None:
-    agent = sagas.wrap(desk.agent("book:Rome", checkpointer=InMemorySaver()), on_fork="undo")
+    @compensable(undo=desk.cancel)
+    def book_locally(what: str) -> dict[str, int]:
+        return desk.reserve(what)
+
+    graph = desk.agent("book_locally:Rome", tools=[book_locally], checkpointer=InMemorySaver())
+    agent = sagas.wrap(graph, on_fork="undo")
     agent.invoke(GO, THREAD)
     *_, first = agent.get_state_history(THREAD)
     with pytest.raises(CountermandError, match="declare it at the top level"):
