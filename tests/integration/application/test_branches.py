@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware, before_model
 from langchain_core.messages import AIMessage, HumanMessage
+from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command
@@ -237,10 +238,8 @@ def test_a_fork_does_not_undo_the_saga_of_another_principal(sagas: Countermand) 
 
 
 def test_a_fork_is_refused_if_an_undo_is_missing(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=desk.cancel)
-    def book_locally(what: str) -> dict[str, int]:
-        return desk.reserve(what)
-
+    # Under xdist, a test runs within a module's code, so its tools are listed. With two, the name is then ambiguous.
+    book_locally, _ = (compensable(undo=desk.cancel)(tool("book_locally", description="-")(desk.reserve)) for _ in "12")
     graph = desk.agent("book_locally:Rome", tools=[book_locally], checkpointer=InMemorySaver())
     agent = sagas.wrap(graph, on_fork="undo")
     agent.invoke(GO, THREAD)
