@@ -4,9 +4,11 @@
 Its coroutines run on the engine's loop.
 """
 
+import asyncio
+import inspect
 import time
 import uuid
-from collections.abc import Generator
+from collections.abc import Awaitable, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -17,10 +19,9 @@ from langgraph.types import Command
 
 from countermand.application.calls.approvals import drop_unanswered
 from countermand.application.calls.scope import CallScope
-from countermand.application.calls.transaction import Finished, Terms, logger
-from countermand.application.engine.caller import Caller
+from countermand.application.calls.transaction import Check, Finished, Terms, Transaction, logger
+from countermand.application.engine.caller import Caller, blocking
 from countermand.application.graphs.branches import Fork, ThreadOfRun, branches
-from countermand.application.graphs.checks import run_check
 from countermand.application.graphs.deliveries import Delivery, Result, Start
 from countermand.application.graphs.keep_open import takes_while_pending
 from countermand.application.graphs.tasks import GraphRun, TaskWatcher, is_failure
@@ -44,9 +45,12 @@ from countermand.application.langgraph_internals import (
 from countermand.application.notices import notice_of
 from countermand.saga.driven.application import Pause
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
+from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.session import SessionState
+from countermand.saga.recovery.sagas import read_saga
 
 
 class Run:
@@ -229,7 +233,7 @@ class Run:
         doomed = transaction.state.failure or transaction.remote.ended or ledger.decision.abort_reason
         try:
             if self._terms.check and ledger.effects() and not (doomed or transaction.next_deadline()):
-                await run_check(self._terms.check, output, transaction, caller)
+                await _check(self._terms.check, output, transaction, caller)
             if self.owns:
                 await self.delivery.keep(output, caller)
         except Exception as problem:  # noqa: BLE001 - raised after the rollback
@@ -276,6 +280,39 @@ class Run:
         if getattr(self.input, "resume", None) is None:
             drop_unanswered(transaction.ledger)
         return stamp
+
+
+async def _check(check: Check, state: object, transaction: Transaction, caller: Caller) -> None:
+    """Keep a transaction from committing unless the check passes within the lease. Raises what the check raises."""
+    remote, decision = transaction.remote, transaction.ledger.decision
+    seconds = remote.start.lease.total_seconds()
+    report = await remote.status() if remote.started else SagaReport(id=remote.id, state=SagaState.OPEN)
+    if finishes := transaction.ledger.finishes:
+        earlier = (await read_saga(await transaction.engine.client(), finishes)).as_report()
+        report = report.model_copy(update={"steps": (*earlier.steps, *report.steps)})
+
+    async def awaited(verdict: Awaitable[bool]) -> bool:
+        return await asyncio.wait_for(verdict, seconds)
+
+    def run() -> object:
+        verdict = check(state, report)
+        return blocking(awaited)(verdict) if inspect.isawaitable(verdict) else verdict
+
+    async def arun() -> object:
+        verdict = await asyncio.wait_for(asyncio.to_thread(check, state, report), seconds)
+        return await awaited(verdict) if inspect.isawaitable(verdict) else verdict
+
+    # A thread can't be stopped, but the rollback need not wait for it.
+    limit = asyncio.timeout(seconds)
+    try:
+        async with limit:
+            passed = await caller.call(run, arun)
+    except Exception as error:
+        failure = "took too long" if limit.expired() else f"raised {type(error).__name__}: {as_one_line(error)}"
+        decision.failed_check = masked_for_log(f"the check {failure}")
+        raise
+    if not passed:
+        decision.failed_check = f"the check returned {passed!r}"
 
 
 def _report_event(report: SagaReport) -> JsonObject:
