@@ -22,7 +22,6 @@ from countermand import (
 )
 from countermand.operations import Choice, Decision, decide, revoke, settled
 from countermand.runtime.worker import build_worker
-from countermand.saga.locks.table import LockTable
 from countermand.saga.locks.workflow import LOCKS, LocksWorkflow
 from countermand.saga.model.reports import LockWait
 from countermand.saga.model.types import Effect, Principal
@@ -71,15 +70,17 @@ def append(text: str, page: str = "a", tool: str = "append_text") -> PlannedStep
 
 @pytest.fixture
 async def env(saga_env: SagaEnv) -> AsyncGenerator[SagaEnv]:
-    """Afterwards, no lock remains."""
+    """Afterwards, no page is locked. Other tests share the table, and their calls in doubt keep their locks."""
     pages.clear()
     yield saga_env
     locks = saga_env.client.get_workflow_handle(LOCKS)
 
-    async def is_empty() -> bool:
-        return await locks.query(LocksWorkflow.table) == LockTable()
+    async def pages_are_free() -> bool:
+        table = await locks.query(LocksWorkflow.table)
+        entries = [*table.holds.values(), *table.waiting.values()]
+        return not any(name.startswith("page:") for entry in entries for name in entry.names)
 
-    await until(is_empty)
+    await until(pages_are_free)
 
 
 async def waiting(env: SagaEnv, step: PlannedStep, holder: Handle) -> Handle:
