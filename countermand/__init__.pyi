@@ -11,7 +11,6 @@ from countermand.agents.team.definition import ServedGraph as ServedGraph
 from countermand.agents.team.definition import Team as Team
 from countermand.agents.team.packs import BatchRecord as BatchRecord
 from countermand.agents.team.packs import Pack as Pack
-from countermand.agents.turn.dry_run import PlanLine as PlanLine
 from countermand.agents.turn.ending import Ending as Ending
 from countermand.agents.turn.workflow import TurnResult as TurnResult
 from countermand.application.block import TransactionBlock as TransactionBlock
@@ -19,6 +18,9 @@ from countermand.application.conversation import Conversation as Conversation
 from countermand.application.front_door import Countermand as Countermand
 from countermand.application.graphs.keep_open import KeepOpenMiddleware as KeepOpenMiddleware
 from countermand.application.graphs.keep_open import abort_transaction as abort_transaction
+from countermand.application.graphs.script_tools import plan_script_tool as plan_script_tool
+from countermand.application.graphs.script_tools import run_script as run_script
+from countermand.application.graphs.undo_to import undo_to as undo_to
 from countermand.cache.connection import Connection as Connection
 from countermand.cache.context import ContextCache as ContextCache
 from countermand.cache.encoding import Cipher as Cipher
@@ -55,6 +57,7 @@ from countermand.saga.model.reports import CauseKind as CauseKind
 from countermand.saga.model.reports import Compensation as Compensation
 from countermand.saga.model.reports import LockWait as LockWait
 from countermand.saga.model.reports import PendingStep as PendingStep
+from countermand.saga.model.reports import PlanLine as PlanLine
 from countermand.saga.model.reports import Residual as Residual
 from countermand.saga.model.reports import ResidualStatus as ResidualStatus
 from countermand.saga.model.reports import SagaReport as SagaReport

@@ -15,6 +15,7 @@ from pydantic import BaseModel
 
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.pending import Failed, Pending, StillPending
+from countermand.saga.model.types import JsonObject
 
 held_result: ContextVar[Sequence[object]] = ContextVar("held_result", default=())
 """In an undo: the very object that its call has returned, if this process has made the call."""
@@ -34,6 +35,10 @@ class Results:
     def record(self, value: object) -> BaseModel:
         """The value as a saga keeps it."""
         return self.model.model_validate(value)
+
+    def schema(self) -> JsonObject:
+        """The JSON schema of a recorded result, from which a dry run makes one up."""
+        return self.model.model_json_schema()
 
     def restore(self, recorded: BaseModel) -> object:
         """The value as the function returned it."""

@@ -182,8 +182,6 @@ class Chat:
 
     async def plan(self, text: str, *, by: str | None = None, attachments: Attachments = ()) -> TurnResult:
         """Plan a confirmed request ``by`` a user, without effects. The turn is not part of the session."""
-        if self.team.graph is not None:
-            raise TeamNotServed("a graph has no dry run, because its code may have effects that are not declared")
         turn = TurnInput(
             text=text,
             attachments=attachments,
@@ -196,10 +194,11 @@ class Chat:
             options=self.options.model_copy(update={"visibility": False}),
         )
         return await self.client.execute_workflow(
-            AgentSaga.run,
+            "GraphTurn" if self.team.graph else "AgentSaga",
             turn,
+            result_type=TurnResult,
             id=f"dry-run-{uuid.uuid4().hex[:12]}",
-            task_queue=self.task_queue,
+            task_queue=self.team.graph.task_queue if self.team.graph else self.task_queue,
             search_attributes=owned_by(self.options, turn.principal),
         )
 

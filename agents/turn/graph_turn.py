@@ -25,7 +25,7 @@ from countermand.saga.history.search_attributes import initial_state
 from countermand.saga.model.reports import SagaState, undid_nothing
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.policy.approvals import ClosedApproval
-from countermand.saga.policy.calls import Call
+from countermand.saga.policy.calls import Call, Caller
 from countermand.saga.policy.session import SessionState
 
 RUN_GRAPH, ASK = "run_graph", "countermand.ask"
@@ -63,6 +63,7 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
         # A file is often a third party's text.
         earlier=turn.session_state.merged(SessionState(tainted=bool(turn.attachments))),
         options=turn.options,
+        dry_run=turn.dry_run,
     )
 
 
@@ -94,7 +95,7 @@ class GraphTurn(ApplicationSaga):
     async def ask(self, question: Question) -> ClosedApproval:
         """Put an interrupt into the inbox, and wait for the decision."""
         identity = f"{INTERRUPT}/{self._asked}"
-        self._ask(identity, Call(question.tool.as_tool(), question.args, self._caller), INTERRUPT)
+        self._ask(identity, Call(question.tool.as_tool(), question.args, Caller(self._start.agent)), INTERRUPT)
         return await self._questions[identity][2]
 
     @override
@@ -146,6 +147,7 @@ class GraphTurn(ApplicationSaga):
             saga=report,
             verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
             usage=self._graph_answer.usage,
+            plan=tuple(self._dry_run.plan if self._dry_run else ()),
             # The session gets neither the spending nor the state of an open saga, which silence would undo.
             session_state=self._guard.seen if open_until else self._guard.session_state(),
             graph_state=self._graph_state if committed or undid_nothing(report) else self._committed_state,

@@ -22,8 +22,6 @@ from countermand.agents.team.builtin_tools import (
     builtin_args,
 )
 from countermand.agents.team.definition import Agent
-from countermand.agents.turn.dry_run import DryRun
-from countermand.agents.turn.script import ScriptRunner
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolError
 from countermand.saga.model.once import ALREADY_DONE
 from countermand.saga.model.reports import Cause, CauseKind, SagaState
@@ -31,10 +29,11 @@ from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Effect
 from countermand.saga.policy.arguments import parse_arguments
 from countermand.saga.policy.calls import Admitted, Call
+from countermand.saga.policy.dry_run import DryRun
 from countermand.saga.policy.guard import Guard
 from countermand.saga.policy.limits import too_many_calls
 from countermand.saga.policy.ownership import used_ids
-from countermand.saga.policy.simulated_values import is_simulated
+from countermand.saga.policy.script import ScriptRunner
 from countermand.tools.builtin.plan_script import run_plan_script
 
 MAX_CALLS = 16
@@ -112,7 +111,7 @@ class MessageCalls:
                 return call
             if self.dry_run is not None:
                 asks = self.guard.judge(call)
-                if asks or call.tool.effect is not Effect.READ or is_simulated(args):
+                if self.dry_run.skips(call, asks):
                     result = await self.dry_run.simulate(self.guard, call, asks)
                     return ToolMessage(json.dumps(result), tool_call_id=request["id"] or "", name=name)
             return self.guard.admit(call)

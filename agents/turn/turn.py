@@ -14,7 +14,6 @@ from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish
 from countermand.agents.models.normalize import InvalidCall
 from countermand.agents.models.usage import Usage
 from countermand.agents.team.definition import REMINDER, Agent
-from countermand.agents.turn.dry_run import DryRun
 from countermand.agents.turn.message_calls import MessageCalls
 from countermand.agents.turn.model_budgets import BudgetKeeper
 from countermand.agents.turn.request import TurnInput
@@ -22,6 +21,7 @@ from countermand.agents.turn.think import TOOL_MISSING, ThinkRequest, think
 from countermand.saga.model.errors import SagaFailed, ToolRefused
 from countermand.saga.model.reports import Cause, CauseKind, SagaState
 from countermand.saga.model.sizes import HISTORY_BYTES
+from countermand.saga.policy.dry_run import DryRun
 from countermand.saga.policy.guard import Guard
 
 MAX_REFUSALS = 6

@@ -11,7 +11,6 @@ from countermand.agents.context.history import Compacted, Compaction
 from countermand.agents.context.messages import Message, Notice, as_notice, refuse_open_calls
 from countermand.agents.models.usage import Usage
 from countermand.agents.turn.batch_waits import report_waits
-from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.ending import Ending, ending_of
 from countermand.agents.turn.request import BudgetUsed, GraphState, TurnInput
 from countermand.agents.turn.saga_turns import SagaTurns
@@ -19,7 +18,7 @@ from countermand.agents.turn.turn import COMMITTED_BEFORE, Turn
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.execution.executor import Executor
 from countermand.saga.model.errors import SagaRolledBack
-from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
+from countermand.saga.model.reports import PlanLine, SagaReport, SagaState, undid_nothing
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import as_one_line, as_time

@@ -130,6 +130,7 @@ class Countermand:
         A run that ends normally commits, or raises ``SagaRolledBack``. A run that raises is rolled back, and keeps its
         own exception if nothing of it remains. Inside a ``transaction`` or another wrapped graph, a run is part of that
         saga. A run whose ``configurable`` has an ``idempotency_key`` takes effect once, and a repeat gets its result.
+        With ``dry_run`` there, no declared effect runs, the thread is only read, and the report has the ``plan``.
 
         Args:
             graph: A compiled graph, such as one from ``create_agent``, or an ``@entrypoint``. It is not changed.
@@ -219,6 +220,7 @@ class Countermand:
         on_refusal: OnRefusal | None = None,
         keep_open: timedelta | None = None,
         idempotency_key: str | None = None,
+        dry_run: bool = False,
     ) -> TransactionBlock:
         """Make a ``with`` or ``async with`` block a saga: plain calls of declared tools, and runs of wrapped graphs.
 
@@ -232,6 +234,7 @@ class Countermand:
                 A block without it commits; so does the tool ``commit_transaction`` of ``KeepOpenMiddleware``.
             idempotency_key: Names the request. In a repeat, the block's calls are not made, and return the results of
                 the first; after a complete rollback, they are made again.
+            dry_run: Calls with effects are judged, but return made-up results. The report's ``plan`` lists them.
 
         Raises:
             IdempotencyError: The block makes other calls than the one that has committed with its key.
@@ -245,7 +248,8 @@ class Countermand:
                 book_flight("Oslo")
                 agent.invoke({"messages": ["A hotel in Oslo"]})
         """
-        return TransactionBlock(self._begin, Terms(principal, policy, on_refusal, keep_open), idempotency_key)
+        terms = Terms(principal, policy, on_refusal, keep_open, dry_run=dry_run)
+        return TransactionBlock(self._begin, terms, idempotency_key)
 
     def serve(self, graph: Graph, *, name: str, policy: Policy | None = None) -> Team:
         """Let this process answer conversations and batches with a graph until it closes, as ``--graph`` does.

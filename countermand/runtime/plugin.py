@@ -58,7 +58,7 @@ from countermand.saga.recovery.workflows.recovery import RecoverySaga
 from countermand.saga.recovery.workflows.revocation import RevokeSaga
 from countermand.telemetry.langsmith import LangSmithTurns
 from countermand.tools.builtin.model_budget import count_in_day
-from countermand.tools.builtin.plan_script import continue_script
+from countermand.tools.builtin.plan_script import check_arguments, continue_script
 from countermand.tools.builtin.toolset import BUILTIN
 
 
@@ -132,6 +132,7 @@ class CountermandPlugin(SimplePlugin):
                 *activities_of(served.values(), step_watcher(feed) if feed else None).values(),
                 thinker.think,
                 continue_script,
+                check_arguments,
                 count_in_day,
                 result_of_turn,
                 read_page,

@@ -1,19 +1,23 @@
 """``ApplicationSaga``: the transaction of an application that makes its calls itself, and can pause and resume."""
 
 import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from operator import not_
 
 from pydantic import Field
 from temporalio import workflow
 from typing_extensions import override
 
 from countermand.saga.driven.described import AnyObject, DescribedTool
-from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
+from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
 from countermand.saga.driven.workflow import DrivenSaga, result_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, ToolRefused
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep
+from countermand.saga.model.scripts import RUN_PLAN_SCRIPT
 from countermand.saga.model.types import (
     Frozen,
     JsonObject,
@@ -24,7 +28,8 @@ from countermand.saga.model.types import (
 )
 from countermand.saga.model.wording import as_time
 from countermand.saga.policy.approvals import ClosedApproval
-from countermand.saga.policy.calls import Admitted, Call, Consent
+from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
+from countermand.saga.policy.script import ScriptPlan, ScriptRunner
 from countermand.saga.policy.session import SessionState
 
 UNDECLARED = "undeclared"
@@ -42,6 +47,8 @@ class CallDetails(Frozen):
         seen: What the client has read since its last call.
         reason: Why its user has refused the call.
         ask: A rule of the client's own by which the call needs an approval.
+        caller: The agent that chose the call; by default the transaction's.
+        script_tools: If the call is a plan script, the tools that it may call.
     """
 
     identity: str
@@ -53,6 +60,25 @@ class CallDetails(Frozen):
     reason: str = ""
     ask: str | None = None
     context: RecordedContext = ()
+    caller: Caller = Caller()
+    script_tools: tuple[DescribedTool, ...] = ()
+
+
+class UndoDetails(Frozen):
+    """The ``details`` of a request to undo the steps after ``back_to``. Its result names the calls that are ``undone``.
+
+    Attributes:
+        identity: A request with the identity of one that is done gets its result, and undoes nothing.
+        before: The identities of the effects that its caller knows of.
+        beside: Those of the calls that are parallel to it, whose callers would not learn of an undo.
+    """
+
+    identity: str
+    back_to: int
+    before: tuple[str, ...]
+    beside: tuple[str, ...]
+    notes: JsonObject
+    caller: Caller
 
 
 class Pause(Frozen):
@@ -68,10 +94,14 @@ class Pause(Frozen):
 
 
 class Progress(Frozen):
-    """What a client needs to continue: its notes, and the identities of the calls that are done."""
+    """What a client needs to continue: its notes, and the identities of the calls that are done.
+
+    ``undone`` maps those that an ``undo_to`` has undone since to the identity of that request.
+    """
 
     notes: JsonObject = Field(default={})
     done: tuple[str, ...] = ()
+    undone: dict[str, str] = Field(default={}, exclude_if=not_)
     principal: Principal = Principal()
     ended: Ended | None = None
     paused: bool = False
@@ -100,7 +130,14 @@ class ApplicationSaga(DrivenSaga):
         super().__init__(start)
         self._notes: JsonObject = {}
         self._identities: dict[str, Step] = {}
+        # The results that no step has: of scripts, of simulated and of undone calls, and of ``undo_to``.
+        self._results: dict[str, JsonObject] = {}
+        self._undone: dict[str, str] = {}
+        self._plans: dict[str, ScriptPlan] = {}
+        self._script_steps: list[range] = []
+        self._half_done: dict[str, ToolRefused] = {}
         self._in_flight: set[str] = set()
+        self._alone: set[str] = set()
         self._questions: dict[str, tuple[str, Call, asyncio.Task[ClosedApproval]]] = {}
         self._asked = 0
         self._paused = self._awaits_message = False
@@ -118,6 +155,8 @@ class ApplicationSaga(DrivenSaga):
             await asyncio.sleep(0)  # lets a new question's task register it
             pending = (approval for approval in self._guard.approvals.pending if approval.id == question[0])
             return reply.model_copy(update={"approval": next(pending, None)})
+        if "script_tools" in request.details:
+            return reply.model_copy(update={"pivoted": self._saga.pivoted})
         step = self._identities.get(str(request.details["identity"]))
         return (
             reply.model_copy(update={"repeated": True})
@@ -147,11 +186,12 @@ class ApplicationSaga(DrivenSaga):
     @workflow.query(name="countermand.progress")
     def progress(self) -> Progress:
         """What ``resume`` returns, also after the end."""
-        done = tuple(identity for identity, step in self._identities.items() if result_of(step) is not None)
+        done = tuple(identity for identity in self._identities | self._results if self._result_of(identity) is not None)
         ended = self._ended.result() if self._ended.done() else None
         return Progress(
             notes=self._notes,
             done=done,
+            undone=self._undone,
             principal=self._start.principal,
             ended=ended,
             paused=self._paused and not self._is_over(),
@@ -161,8 +201,13 @@ class ApplicationSaga(DrivenSaga):
     @workflow.query(name="countermand.result")
     def result(self, identity: str) -> Reply:
         """The result of a call that is done."""
-        step = self._identities[identity]
-        return Reply(result=result_of(step), repeated=step.repeated)
+        step = self._identities.get(identity)
+        return Reply(result=self._result_of(identity), repeated=bool(step and step.repeated))
+
+    def _result_of(self, identity: str) -> JsonObject | None:
+        step = self._identities.get(identity)
+        # The step of a script only says that it has started.
+        return self._results.get(identity, result_of(step) if step and step.tool.name != RUN_PLAN_SCRIPT else None)
 
     @override
     async def _wait_for_end(self) -> None:
@@ -209,25 +254,128 @@ class ApplicationSaga(DrivenSaga):
 
     @override
     async def _run(self, request: CallRequest) -> JsonObject | None:
+        if "back_to" in request.details:
+            return await self._undo_to(request, UndoDetails.model_validate(request.details))
         details = CallDetails.model_validate(request.details)
         self._learn(details.notes, details.seen)
-        while details.identity in self._in_flight:
-            await workflow.wait_condition(lambda: details.identity not in self._in_flight)
-        earlier = self._identities.get(details.identity)
-        if earlier is not None and (result := result_of(earlier)) is not None:
+        async with self._turn_of(details.identity, alone=bool(details.script_tools)):
+            if (result := self._result_of(details.identity)) is not None:
+                return result
+            if details.script_tools:
+                result = await self._run_script(request, details)
+            elif (result := await self._simulate(request, details)) is None:
+                return await super()._run(request)
+            self._results[details.identity] = result
             return result
-        self._in_flight.add(details.identity)
+
+    @asynccontextmanager
+    async def _turn_of(self, identity: str, *, alone: bool) -> AsyncGenerator[None]:
+        """A request that may undo steps runs ``alone``, or it could undo those of another."""
+
+        def must_wait() -> bool:
+            return identity in self._in_flight or bool(
+                self._alone or (alone and self._in_flight and not self._saga.pending)
+            )
+
+        while must_wait():
+            await workflow.wait_condition(lambda: not must_wait())
+        if alone and self._in_flight:
+            raise ToolRefused("another call is still pending: wait for its result first")
+        self._in_flight.add(identity)
+        self._alone = {identity} if alone else set()
         try:
-            return await super()._run(request)
+            yield
         finally:
-            self._in_flight.remove(details.identity)
+            self._in_flight.remove(identity)
+            self._alone.discard(identity)
+
+    async def _simulate(self, request: CallRequest, details: CallDetails) -> JsonObject | None:
+        """In a dry run, the result of a call that is not made."""
+        if self._dry_run is None:
+            return None
+        call = await self._prepare(request, details)
+        asks = self._guard.judge(call) or details.ask
+        if not self._dry_run.skips(call, asks):
+            return None
+        result = await self._dry_run.simulate(self._guard, call, asks)
+        return result if isinstance(result, dict) else {}
+
+    async def _run_script(self, request: CallRequest, details: CallDetails) -> JsonObject:
+        """Its steps run on any process of the application, so that it outlives the one that has sent it."""
+
+        def detach(step: Step) -> None:
+            step.call = step.call.model_copy(update={"request": request.id, "context": details.context})
+
+        if failure := self._half_done.get(details.identity):
+            raise failure
+        tools = {tool.name: tool for tool in map(DescribedTool.as_tool, details.script_tools)}
+        self._guard.follows_values |= any(tool.sensitive is not None for tool in tools.values())
+        runner, call = ScriptRunner(self._guard, self._dry_run, tools, detach), await self._prepare(request, details)
+        plan = self._plans.get(details.identity)
+        if plan is None or plan.script != call.args["script"]:
+            plan = await runner.plan(call)
+            # Nobody has seen this plan yet.
+            request = request.model_copy(update={"approved": None}) if request.approved else request
+        if self._dry_run is not None:
+            return plan.result.model_dump(mode="json")
+        self._plans[details.identity] = plan
+        admitted = self._decide(request, details, plan.added_to(call), details.ask or plan.asks)
+        del self._plans[details.identity]
+        try:
+            result = await runner.execute(plan, admitted)
+        except ToolRefused as failure:
+            if any(step.may_be_in_effect for step in self._saga.steps[admitted.step.no :]):
+                # A repeat would have these effects again.
+                self._half_done[details.identity] = failure
+            raise
+        self._script_steps.append(range(admitted.step.no, len(self._saga.steps)))
+        return result.model_dump(mode="json")
+
+    async def _undo_to(self, request: CallRequest, details: UndoDetails) -> JsonObject:
+        self._learn(details.notes, SessionState())
+        async with self._turn_of(details.identity, alone=True):
+            later = {
+                identity: result
+                for identity, step in self._identities.items()
+                if step.no > details.back_to and identity not in self._undone
+                if (result := self._result_of(identity)) is not None
+            }
+            if details.identity in self._results:
+                if later.keys() & details.before:
+                    # Its caller would take these calls for undone.
+                    self._end = self._end or EndRequest(commit=False, reason="undo_to was repeated after other calls")
+                return self._results[details.identity]
+            if later.keys() & details.beside:
+                raise ToolRefused("it would undo a call that was made at the same time: call it alone")
+            if script := next((steps for steps in self._script_steps if details.back_to in steps), None):
+                raise ToolRefused(f"a script is undone as a whole: go back to step {script.start - 1} or {script.stop}")
+            self._guard.allow_builtin(request.tool, request.args, self._caller(details.caller))
+            await self._saga.undo_to(details.back_to)
+            self._undone |= dict.fromkeys(later, details.identity)
+            self._results |= {**later, details.identity: {"undone": [*later]}}
+            return self._results[details.identity]
+
+    def _caller(self, caller: Caller) -> Caller:
+        return replace(caller, agent=caller.agent or self._start.agent)
+
+    async def _prepare(self, request: CallRequest, details: CallDetails) -> Call:
+        return await self._guard.prepare(details.tool.as_tool(), AnyObject(request.args), self._caller(details.caller))
 
     @override
     async def _admit(self, request: CallRequest) -> Admitted:
         details = CallDetails.model_validate(request.details)
-        call = await self._guard.prepare(details.tool.as_tool(), AnyObject(request.args), self._caller)
+        admitted = self._decide(request, details, await self._prepare(request, details), details.ask)
+        step = admitted.step
+        # Another process may commit, so any can make a queued call.
+        caller = {} if step.tool.outbox else {"queue": details.queue, "environment": details.environment}
+        step.call = step.call.model_copy(update={"request": request.id, "context": details.context, **caller})
+        step.lease = self._start.lease
+        return admitted
+
+    def _decide(self, request: CallRequest, details: CallDetails, call: Call, ask: str | None) -> Admitted:
+        """Register a call as a step, or ask for its approval and raise ``ToolRefused``."""
         rule = self._guard.judge(call)
-        rule = (None if call.repeated else details.ask) or rule or ("user" if request.approved is False else None)
+        rule = (None if call.repeated else ask) or rule or ("user" if request.approved is False else None)
         consent = self._consent(request, details, call)
         # Without a known user, the guard refuses a call that needs four eyes.
         if rule and consent is None and (self._start.principal.user or not self._start.policy.four_eyes):
@@ -236,11 +384,7 @@ class ApplicationSaga(DrivenSaga):
             raise ToolRefused("it waits for an approval")
         self._questions.pop(details.identity, None)
         admitted = self._guard.admit(call, ask=rule, consent=consent)
-        step = self._steps[request.id] = self._identities[details.identity] = admitted.step
-        # Another process may commit, so any can make a queued call.
-        caller = {} if step.tool.outbox else {"queue": details.queue, "environment": details.environment}
-        step.call = step.call.model_copy(update={"request": request.id, "context": details.context, **caller})
-        step.lease = self._start.lease
+        self._steps[request.id] = self._identities[details.identity] = admitted.step
         return admitted
 
     def _consent(self, request: CallRequest, details: CallDetails, call: Call) -> Consent | None:

@@ -1,9 +1,11 @@
 """A tool without its code. A workflow that is given one replays on any worker, and after the tool has changed."""
 
 from dataclasses import MISSING, fields
+from operator import not_
 from typing import Any, NoReturn, cast
 
-from pydantic import RootModel, TypeAdapter
+from pydantic import Field, RootModel, TypeAdapter
+from typing_extensions import override
 
 from countermand.saga.model.tool import AnyTool, Tool
 from countermand.saga.model.types import Frozen, JsonObject
@@ -20,11 +22,15 @@ _ADAPTERS = {field.name: TypeAdapter[Any](cast("Any", field.type)) for field in 
 
 
 class DescribedTool(Frozen):
-    """A tool's ``options`` that are not the defaults, which ``functions`` it has, and what its undo does."""
+    """A tool's ``options`` that are not the defaults, which ``functions`` it has, and what its undo does.
+
+    It has the JSON schema of its ``result`` only where that may be simulated.
+    """
 
     options: JsonObject
     functions: tuple[str, ...]
     undo: str
+    result: JsonObject = Field(default={}, exclude_if=not_)
 
     def as_tool(self) -> AnyTool:
         """The tool for a workflow, which only schedules its functions by name."""
@@ -35,10 +41,21 @@ class DescribedTool(Frozen):
         runs_elsewhere.__doc__ = self.undo
         options: dict[str, Any] = dict.fromkeys(("forward", *self.functions), runs_elsewhere)
         options |= {name: _ADAPTERS[name].validate_python(value) for name, value in self.options.items()}
-        return Tool(description="", args=AnyObject, result=AnyObject, dynamic=True, **options)
+        result = _with_schema(self.result) if self.result else AnyObject
+        return Tool(description="", args=AnyObject, result=result, dynamic=True, **options)
 
 
-def describe(tool: AnyTool) -> DescribedTool:
+def _with_schema(schema: JsonObject) -> type[AnyObject]:
+    class Result(AnyObject):
+        @classmethod
+        @override
+        def model_json_schema(cls, *_args: object, **_kwargs: object) -> JsonObject:
+            return schema
+
+    return Result
+
+
+def describe(tool: AnyTool, result: JsonObject | None = None) -> DescribedTool:
     """All that a workflow needs to know about a tool."""
     options = {
         field.name: _ADAPTERS[field.name].dump_python(value, mode="json")
@@ -47,4 +64,4 @@ def describe(tool: AnyTool) -> DescribedTool:
         != (field.default if field.default_factory is MISSING else field.default_factory())
     }
     functions = tuple(name for name in ("undo", "probe", "price") if getattr(tool, name))
-    return DescribedTool(options=options, functions=functions, undo=describe_undo(tool))
+    return DescribedTool(options=options, functions=functions, undo=describe_undo(tool), result=result or {})

@@ -19,6 +19,7 @@ class OpenTransaction(Frozen):
         lease: How long the client may be silent until it counts as gone.
         agent: The client's name in steps and in the audit log.
         earlier: What the client's earlier transactions did.
+        dry_run: Its effects are simulated, and its report has the plan.
     """
 
     lease: timedelta = Field(gt=timedelta())
@@ -28,6 +29,7 @@ class OpenTransaction(Frozen):
     principal: Principal = Principal()
     earlier: SessionState = SessionState()
     options: SagaOptions = SagaOptions()
+    dry_run: bool = Field(default=False, exclude_if=not_)
 
 
 class CallRequest(Frozen):
@@ -65,11 +67,15 @@ class Ended(Frozen):
 
 
 class Reply(Frozen):
-    """The result of a request, or why there is none. ``repeated``: it is that of an earlier call (``once_per``)."""
+    """The result of a request, or why there is none. ``repeated``: it is that of an earlier call (``once_per``).
+
+    ``pivoted``: the request is a script, after which the saga only goes forward.
+    """
 
     result: JsonObject | None = None
     error: str = ""
     approval: ApprovalRequest | None = None
     pending: PendingStep | None = None
     repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)
+    pivoted: bool = Field(default=False, exclude_if=not_)
     ended: Ended | None = None

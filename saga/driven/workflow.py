@@ -18,7 +18,8 @@ from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import Cause, CauseKind, SagaState
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import JsonObject, Outcome
-from countermand.saga.policy.calls import Admitted, Caller
+from countermand.saga.policy.calls import Admitted
+from countermand.saga.policy.dry_run import DryRun
 from countermand.saga.policy.guard import Guard
 from countermand.saga.transaction import commit_or_roll_back
 
@@ -32,7 +33,8 @@ class DrivenSaga(ABC):
         self._start = start
         self._saga = Executor(start.options, principal=start.principal, session=start.session)
         self._guard = Guard(self._saga, start.policy, served_tools(), start.earlier)
-        self._caller = Caller(start.agent)
+        self._dry_run = DryRun() if start.dry_run else None
+        self._guard = self._guard.for_dry_run() if start.dry_run else self._guard
         self._end: EndRequest | None = None
         self._gone = ""
         self._ended: asyncio.Future[Ended] = asyncio.get_running_loop().create_future()
@@ -130,6 +132,7 @@ class DrivenSaga(ABC):
         await workflow.wait_condition(lambda: not self._requests_running)
         answer = self._end.answer if self._end else {}
         report, session, repeated = self._saga.report(), self._guard.session_state(), repeated_steps(self._saga.steps)
+        report = report.model_copy(update={"plan": tuple(self._dry_run.plan)}) if self._dry_run else report
         self._ended.set_result(Ended(report=report, session=session, answer=answer, repeated=repeated))
         await workflow.wait_condition(workflow.all_handlers_finished)
 

@@ -334,6 +334,34 @@ class LockWait(Frozen):
         return f"step {self.step_no} waits for the lock {self.lock}, held by {self.holder}"
 
 
+class PlanLine(Frozen):
+    """A step that a dry run would have made.
+
+    Attributes:
+        no: Its position in the plan, from 1.
+        agent: The agent that chose the call.
+        tool: The tool's name.
+        args: The call's arguments.
+        price: Its price, if known.
+        undo: How it would be undone, in words.
+        asks: The policy's rule that would require an approval first, if any.
+        point_of_no_return: Whether it is the pivot, after which the saga can't be rolled back.
+
+    Example::
+
+        need_approval = [line.tool for line in turn.plan if line.asks]
+    """
+
+    no: int
+    agent: str
+    tool: str
+    args: JsonObject
+    price: Money | None
+    undo: str
+    asks: str | None
+    point_of_no_return: bool
+
+
 class SagaReport(Frozen):
     """A saga's state, steps and residuals; the ``saga`` object of ``countermand chat --json``.
 
@@ -347,6 +375,7 @@ class SagaReport(Frozen):
         approvals: The calls that wait for a person's approval now.
         lock_waits: The locks that its steps are waiting for.
         pending: The calls and undos that their providers have not finished.
+        plan: The steps that it would have made, if it is the dry run of a graph or a block.
 
     Example::
 
@@ -364,6 +393,7 @@ class SagaReport(Frozen):
     approvals: tuple[ApprovalRequest, ...] = ()
     lock_waits: tuple[LockWait, ...] = Field(default=(), exclude_if=lambda waits: not waits)
     pending: tuple[PendingStep, ...] = Field(default=(), exclude_if=lambda pending: not pending)
+    plan: tuple[PlanLine, ...] = Field(default=(), exclude_if=lambda plan: not plan)
 
     def for_customer(self) -> "SagaReport":
         """The report without the text of any exception."""

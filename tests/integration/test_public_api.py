@@ -28,7 +28,7 @@ PUBLIC = {
         SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
         ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
         TurnResult Undone Usage Used Verdict callback_url compensable irreversible read_only
-        abort_transaction served_tools transaction
+        abort_transaction plan_script_tool run_script served_tools transaction undo_to
     """,
     "countermand.operations": """
         Choice Completion Decided Decision InvalidCompletion NoSuchResidual NotRevocable ResidualsUnresponsive Signer
@@ -136,7 +136,7 @@ def test_no_public_signature_takes_seconds_as_a_float() -> None:
     assert [place for place, hint in signatures() if hint in (float, float | None)] == []
 
 
-SENT_TO_MODELS = {"Money", "abort_transaction"}
+SENT_TO_MODELS = {"Money", "abort_transaction", "run_script", "undo_to"}
 """A tool, or part of tools' arguments: their docstrings go into every prompt, so they stay short."""
 
 DESCRIBED_ELSEWHERE = {"Rule", "Tool"}

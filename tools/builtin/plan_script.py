@@ -1,37 +1,30 @@
 """``run_plan_script``: a model's script, whose tool calls are steps of its saga.
 
-The turn runs it (``agents/turn/script.py``). This step records the script with its plan, and an approval covers both.
+The saga runs it (``saga/policy/script.py``). This step records the script with its plan, and an approval covers both.
 """
 
 import asyncio
-from typing import Annotated
 
-from pydantic import Field
-from pydantic.json_schema import SkipJsonSchema
 from temporalio import activity
 
 from countermand._extras import needs_extra
+from countermand.saga.model.errors import PolicyRefused
+from countermand.saga.model.scripts import (
+    CHECK_ARGUMENTS,
+    CONTINUE_SCRIPT,
+    Continuation,
+    HostCall,
+    PlanScript,
+    ScriptProgress,
+)
+from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Frozen, JsonObject, StepContext
+from countermand.saga.policy.arguments import parse_arguments, stored_arguments
 from countermand.tools.decorator import read_only
-from countermand.tools.scripts.progress import AnsweredCall, ScriptProgress
-
-
-class PlanScript(Frozen):
-    """A script, and the plan that its dry run made."""
-
-    script: str = Field(
-        min_length=1,
-        max_length=20_000,
-        description=(
-            "Python. Your tools are functions: call them with keyword arguments, and they return their results as "
-            "dictionaries. A refused call raises RuntimeError. The last line's value is the script's result."
-        ),
-    )
-    plan: Annotated[SkipJsonSchema[tuple[JsonObject, ...]], Field(description="Set by the dry run.")] = ()
 
 
 class ScriptStarted(Frozen):
-    """The turn runs the script now; its calls are the steps that follow."""
+    """The saga runs the script now; its calls are the steps that follow."""
 
     planned_steps: int
 
@@ -47,14 +40,7 @@ async def run_plan_script(_call: StepContext, args: PlanScript) -> ScriptStarted
     return ScriptStarted(planned_steps=len(args.plan))
 
 
-class Continuation(Frozen):
-    """A script with the answers to its calls so far."""
-
-    script: str
-    answered: tuple[AnsweredCall, ...]
-
-
-@activity.defn(name="continue_script")
+@activity.defn(name=CONTINUE_SCRIPT)
 async def continue_script(given: Continuation) -> ScriptProgress:
     """Run a script up to the call that follows the answered ones."""
     # Loaded here, since clients and workflows import this module too.
@@ -62,3 +48,12 @@ async def continue_script(given: Continuation) -> ScriptProgress:
         from countermand.tools.scripts.interpreter import run_to_next_call  # noqa: PLC0415
 
     return await asyncio.to_thread(run_to_next_call, given.script, given.answered)
+
+
+@activity.defn(name=CHECK_ARGUMENTS)
+async def check_arguments(call: HostCall, planning: bool) -> JsonObject | str:
+    """The arguments of a graph's tool as its step records them, or why they are invalid. Its saga has no model."""
+    try:
+        return stored_arguments(parse_arguments(served_tools().named(call.tool).args, call.args, dry_run=planning))
+    except PolicyRefused as refusal:
+        return str(refusal)

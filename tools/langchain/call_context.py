@@ -1,4 +1,4 @@
-"""Gives an undo, a probe or a queued call the context variables and the ``configurable`` of its call.
+"""Gives an undo, a probe, a queued call or a script's the context variables and the ``configurable`` of its call.
 
 Applications keep their tenant there, and an undo that got the default would report success for another tenant. The
 process that made a call has all its values. They may be secrets, so another process gets only those that the
@@ -109,7 +109,7 @@ def with_call_context(tool: AnyTool) -> AnyTool:
         return run
 
     undo, probe = tool.undo and wrap(tool.undo), tool.probe and wrap(tool.probe)
-    return replace(tool, forward=wrap(tool.forward) if tool.outbox else tool.forward, undo=undo, probe=probe)
+    return replace(tool, forward=wrap(tool.forward), undo=undo, probe=probe)
 
 
 def _as_json(name: str, value: object) -> str:

@@ -192,9 +192,9 @@ def _filled_by_graph(tool: BaseTool) -> list[str]:
 def _forward(
     tool: BaseTool, parameters: StepParameters, results: Results, declared: Declaration
 ) -> Callable[[StepContext, BaseModel], Awaitable[BaseModel]]:
-    """The call as a team, a plan or the outbox makes it: on a worker, without a graph."""
+    """The call as a team, a plan, a script or the outbox makes it: on a worker, without a graph."""
     from_graph = _filled_by_graph(tool)
-    run = on_application_loop(run_detached) if declared.options.get("outbox") and is_async(tool) else run_detached
+    run = on_application_loop(run_detached) if is_async(tool) else run_detached
 
     async def forward(call: StepContext, args: BaseModel) -> BaseModel:
         if from_graph:

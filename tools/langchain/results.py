@@ -122,6 +122,17 @@ class AnyResults(Results):
         (value,) = serializer.loads_typed((_PACKED, base64.b64decode(packed)))
         return _unchanged(fields, value) if needed else value
 
+    @override
+    def schema(self) -> JsonObject:
+        schema: JsonObject = {}
+        with suppress(PydanticUserError):
+            schema = self._adapter.json_schema()
+        if "properties" in schema:
+            return schema
+        # Where nothing is known of a result, a model still reads that the call was planned.
+        value = schema if schema.get("type", "object") != "object" else {"type": "string"}
+        return {"type": "object", "properties": {_WRAPPED: value}, "$defs": schema.get("$defs", {})}
+
     def _from_json(self, fields: JsonObject) -> object:
         return self._adapter.validate_json(json.dumps(_unwrapped(fields)))
 

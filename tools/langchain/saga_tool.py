@@ -49,6 +49,7 @@ class Definition:
     Attributes:
         needs_principal: Whether its undo or probe asks for one.
         on_worker: Whether it has no code of its own, so that the activity runs the declaration's.
+        script_tools: If it runs plan scripts, the tools that these may call.
     """
 
     tool: AnyTool
@@ -57,6 +58,7 @@ class Definition:
     parameters: StepParameters
     needs_principal: bool = False
     on_worker: bool = False
+    script_tools: tuple["Definition", ...] = ()
 
 
 @dataclass(frozen=True)

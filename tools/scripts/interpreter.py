@@ -25,8 +25,8 @@ from pydantic_monty import (
     ResourceLimits,
 )
 
+from countermand.saga.model.scripts import MAX_CALLS, AnsweredCall, HostCall, ScriptProgress
 from countermand.saga.model.types import JSON_OBJECT
-from countermand.tools.scripts.progress import MAX_CALLS, AnsweredCall, HostCall, ScriptProgress
 
 MAX_PRINTED = 10_000
 """Bytes that a script may print."""

@@ -10,6 +10,7 @@ result. An effect that is never claimed would stay behind unnoticed, so its saga
 
 import json
 import threading
+from collections.abc import Collection
 from datetime import UTC, datetime
 from typing import NamedTuple, Self, cast
 
@@ -57,6 +58,7 @@ class Entry(BaseModel):
         superseded: It does not count at the end: it is a read, was done before, or was refused and then tried again.
         excused: Its refusal is left to the agent or block that made it.
         committed_in: The earlier saga that has committed it, if the run is replayed.
+        undone_by: The identity of the ``undo_to`` that has undone it.
         questions: Its requests for approval, by their place among those of its task.
         answered: Whether the last of these has an answer.
     """
@@ -78,6 +80,7 @@ class Entry(BaseModel):
     superseded: bool = False
     excused: bool = False
     committed_in: str = ""
+    undone_by: str = ""
     questions: dict[int, ApprovalRequest] = {}
     answered: bool = True
     running: bool = Field(default=False, exclude=True)
@@ -151,6 +154,7 @@ class Ledger:
         self.undeclared.update(() if committed_in else undeclared)
         for entry in map(Entry.model_validate, notes.values()):
             entry.done |= entry.identity in progress.done
+            entry.undone_by = progress.undone.get(entry.identity, entry.undone_by)
             entry.committed_in = entry.committed_in or committed_in or (finishes if entry.done else "")
             if entry.done or not committed_in:
                 self.entries.append(entry)
@@ -246,6 +250,8 @@ class Ledger:
         with self._lock:
             fingerprint = _fingerprint(args)
             same = [entry for entry in self.entries if (entry.tool, entry.args) == (tool, fingerprint)]
+            # Only a run that has yet to repeat the ``undo_to`` gets the result of a call that is undone.
+            same = [entry for entry in same if not entry.undone_by or self._has_forgotten_undo(entry)]
             repeated = [entry for entry in same if self._is_loose(entry) or (only_call and entry.position == position)]
             if repeated:
                 entry = min(repeated, key=lambda entry: entry.position != position)
@@ -279,7 +285,7 @@ class Ledger:
 
     def effects(self) -> list[Entry]:
         """The calls that a rollback would undo, or leave in effect."""
-        done = (entry for entry in self.entries if entry.done and not entry.superseded)
+        done = (entry for entry in self.entries if entry.done and not (entry.superseded or entry.undone_by))
         return [entry for entry in done if entry.committed_in in {"", self.finishes}]
 
     def refused(self) -> list[Entry]:
@@ -311,6 +317,31 @@ class Ledger:
         """The effects that the graph no longer knows."""
         with self._lock:
             return [entry for entry in self.effects() if self._is_loose(entry)]
+
+    def taken_for_done(self) -> list[Entry]:
+        """The calls that are undone, although the graph knows only that they were made."""
+        with self._lock:
+            undone = (entry for entry in self.entries if entry.undone_by and not self._is_loose(entry))
+            return [entry for entry in undone if self._has_forgotten_undo(entry)]
+
+    def around(self, undo: Entry) -> tuple[list[Entry], list[Entry]]:
+        """The effects that the caller of an ``undo_to`` knows of, and the calls that are parallel to it."""
+        with self._lock:
+            known = [entry for entry in self.entries if entry is not undo and not self._is_loose(entry)]
+            beside = [entry for entry in known if entry.running or _are_parallel(entry.position, undo.position)]
+            return [entry for entry in self.effects() if entry in known and entry not in beside], beside
+
+    def note_undone(self, undo: Entry, identities: Collection[str]) -> None:
+        """Count calls as undone. A run that has gone back before all its effects starts over, without its refusals."""
+        with self._lock:
+            for entry in self.entries:
+                entry.undone_by = undo.identity if entry.identity in identities else entry.undone_by
+            before, beside = self.around(undo)
+            for entry in self.entries if identities and not before else ():
+                entry.superseded |= entry.is_refused and entry not in beside
+
+    def _has_forgotten_undo(self, undone: Entry) -> bool:
+        return any(entry.identity == undone.undone_by and self._is_loose(entry) for entry in self.entries)
 
     def _add(self, position: Position, tool: str, args: JsonObject | None, *, by_model: bool) -> Entry:
         fingerprint = _fingerprint(args)
@@ -344,6 +375,7 @@ class Ledger:
 def _without_alternative(entries: list[Entry]) -> list[Entry]:
     """Match each refused call with the most similar later success, which replaces one series of refusals at most."""
     successes = [entry for entry in entries if (entry.done or entry.running) and not entry.superseded]
+    successes = [entry for entry in successes if not entry.undone_by]
     replaced: dict[str, list[Entry]] = {success.identity: [] for success in successes}
     unmatched: list[Entry] = []
 
@@ -378,6 +410,12 @@ def _fingerprint(args: JsonObject | None) -> str:
 
 def _is_within(position: Position, parent: Position, graph: str) -> bool:
     return len(position) > len(parent) and position[: len(parent)] == parent and position[len(parent)].graph == graph
+
+
+def _are_parallel(one: Position, other: Position) -> bool:
+    """Whether two tasks, or tasks around them, belong to the same superstep."""
+    apart = next(((own, its) for own, its in zip(one, other, strict=False) if own != its), None)
+    return apart is not None and apart[0][:2] == apart[1][:2] and not apart[1].path.startswith(HANDLER)
 
 
 def _follows(later: Entry, earlier: Entry, *, by_model: bool) -> bool:

@@ -13,6 +13,7 @@ from pydantic import JsonValue
 
 from countermand.saga.driven.described import DescribedTool
 from countermand.saga.model.once import ALREADY_DONE
+from countermand.saga.model.scripts import RUN_PLAN_SCRIPT
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject
 from countermand.saga.policy.ownership import id_fields, needed_by_owns, owned_ids, used_ids
@@ -45,6 +46,9 @@ class Reads:
 
     def add(self, tool: AnyTool, args: JsonValue, result: JsonValue, *, failed: bool = False) -> None:
         """Note a result, or the text of an error. An error may repeat an id, but does not return it."""
+        if tool.name == RUN_PLAN_SCRIPT:
+            # A model wrote what a script returns. The saga itself knows what its calls have returned.
+            return
         with self._lock:
             self._unsplit.append((tool, args, result, self._tainted))
             self._tainted |= tool.untrusted_output
@@ -100,12 +104,23 @@ class Reads:
     def state_for(self, tool: AnyTool, args: JsonObject) -> SessionState:
         """Only what the verdict on this call depends on."""
         with self._lock:
-            while tool.sensitive is not None and self._unsplit:
-                source, given, result, tainted = self._unsplit.popleft()
-                self._passages += passages_of(source, given, result, self._passages, tainted=tainted)
+            self._split_for([tool])
             owned = [*needed_by_owns(tool, self._owned), *(id_ for id_ in used_ids(tool, args) if id_ in self._owned)]
             sources = sources_of(tool, args, self._passages)
             return SessionState().merged(SessionState(tainted=self._tainted, owned=(*owned,), passages=(*sources,)))
+
+    def state_for_script(self, tools: Sequence[AnyTool]) -> SessionState:
+        """What the verdict on any call of these tools can depend on."""
+        with self._lock:
+            return self.state().merged(SessionState(passages=(*self._passages,) if self._split_for(tools) else ()))
+
+    def _split_for(self, tools: Sequence[AnyTool]) -> bool:
+        """Bring the passages up to date, and return True, if one of the tools has sensitive arguments."""
+        needed = any(tool.sensitive is not None for tool in tools)
+        while needed and self._unsplit:
+            source, given, result, tainted = self._unsplit.popleft()
+            self._passages += passages_of(source, given, result, self._passages, tainted=tainted)
+        return needed
 
     def _add_message(self, message: ToolMessage, earlier: Sequence[object]) -> None:
         result: JsonValue = message.text

@@ -10,12 +10,14 @@ from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.runtime import get_runtime
 from pydantic_core import to_jsonable_python
 
+from countermand.application.calls.details import calling_agent
 from countermand.application.calls.step import StepCall, Task, running_tool, show_in_stream
 from countermand.application.calls.transaction import Terms, Transaction
 from countermand.application.engine.caller import AsyncCaller, SyncCaller
 from countermand.saga.model.errors import NoTransaction, ToolDeclarationError
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject
+from countermand.saga.policy.simulated_values import is_simulated
 from countermand.saga.policy.taint import untrusted_values
 from countermand.tools.langchain.invocation import error_in
 from countermand.tools.langchain.results import as_json
@@ -91,11 +93,11 @@ class CallScope:
 
     def note_undeclared(self, name: str, *, has_run: bool = False) -> None:
         """Note a tool that is no step. Raises ``ToolDeclarationError`` if it is about to run, but may not."""
-        terms = [scope.terms for scope in (self, *self.outer)]
+        terms = [self.transaction.terms, *(scope.terms for scope in (self, *self.outer))]
         # What a declared tool does is covered by its undo.
         if self._calling_tool() or any(fnmatchcase(name, read) for each in terms for read in each.reads):
             return
-        if not has_run and any(each.undeclared == "refuse" for each in terms):
+        if not has_run and any(each.undeclared == "refuse" or each.dry_run for each in terms):
             error = ToolDeclarationError(
                 f"tool {name!r} is not declared: decorate it, or if it has no effect, list it in wrap(reads=[...])"
             )
@@ -111,7 +113,8 @@ class CallScope:
         results: list[object] = []
         step = None
         (task or self.block).show_messages(transaction)
-        if self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
+        planned = transaction.terms.dry_run and is_simulated(args)
+        if planned or self._is_step(invocation.tool) or self._may_be_tainted(tool, args):
             step = StepCall(transaction, self._checked(task, tool), invocation, args, excused=self.may_continue)
         elif tool.untrusted_output:
             transaction.apply_terms()
@@ -153,6 +156,8 @@ class CallScope:
         ruled = policy is not None and (
             tool.name in policy.ruled_tools or (policy.tools is not None and tool.name not in policy.tools)
         )
+        if agent := calling_agent.get():
+            ruled |= tool.name in agent.limits or (agent.tools is not None and tool.name not in agent.tools)
         parameters = tool.definition.parameters
         guarded = declared.approval == "always" or any(declared.argument_ids.values())
         needs_step = tool.definition.on_worker or bool(parameters.keys | parameters.contexts)

@@ -19,6 +19,7 @@ from pydantic import BaseModel, RootModel
 from pydantic_core import to_jsonable_python
 
 from countermand.application.calls.approvals import Answer, Edit, Questions
+from countermand.application.calls.details import caller_of, script_tools_of
 from countermand.application.calls.ledger import Position
 from countermand.application.calls.repeats import REPEAT
 from countermand.application.calls.transaction import Transaction, logger
@@ -51,7 +52,7 @@ from countermand.saga.policy.arguments import parse_arguments, stored_arguments
 from countermand.tools.langchain.call_context import CallContext
 from countermand.tools.langchain.declaring import record_result
 from countermand.tools.langchain.invocation import is_async, message_in, parse, text_of
-from countermand.tools.langchain.results import ExternalResult
+from countermand.tools.langchain.results import ExternalResult, as_plain
 from countermand.tools.langchain.saga_tool import Invocation
 from countermand.tools.refusals import is_refusal
 
@@ -102,6 +103,10 @@ class StepCall:
         transaction.check_open()
         self._transaction, self._task, self._invocation = transaction, task, invocation
         self._tool, call_id = invocation.tool.declaration, invocation.call_id
+        self._script_tools = [each.tool for each in invocation.tool.definition.script_tools]
+        # The ledger counts a script as one effect.
+        self._is_read = self._tool.effect is Effect.READ and not self._script_tools
+        self._agent = caller_of(invocation.config)
         self._by_model = call_id is not None or task.calls_of(self._tool.name) > 0
         self._entry = entry = transaction.ledger.enter(
             task.position,
@@ -146,7 +151,7 @@ class StepCall:
             raise
         finally:
             entry.running = False
-            entry.superseded |= self._tool.effect is Effect.READ or self._reply.repeated
+            entry.superseded |= self._is_read or self._reply.repeated
 
     async def run(self, caller: Caller) -> None:
         """On the engine's loop: send the call until it no longer waits for an approval, or for its provider."""
@@ -180,8 +185,9 @@ class StepCall:
     def result(self) -> object:
         """The tool's result, or its refusal as the caller expects it."""
         transaction, reply, saga_id = self._transaction, self._reply, self._transaction.remote.id
-        if self._tool.effect is not Effect.READ and not interrupts(self._raised):
+        if not self._is_read and not interrupts(self._raised):
             outcome = "failed" if reply.result is None else "queued" if self._tool.outbox else "done"
+            outcome = "planned" if transaction.terms.dry_run and reply.result is not None else outcome
             event = {"countermand": "step", "saga": saga_id, "tool": self._tool.name, "call": self._entry.shown}
             show_in_stream({**event, "outcome": outcome})
         if reply.ended is not None:
@@ -218,23 +224,27 @@ class StepCall:
             raise NoTransaction(self._tool.name)
         for answer in answers:
             invocation = _edited(invocation, answer) if isinstance(answer, Edit) else invocation
-        args, last = _recorded_arguments(invocation), answers[-1] if answers else None
+        dry_run, definition, reads = transaction.terms.dry_run, invocation.tool.definition, transaction.reads
+        args, last = _recorded_arguments(invocation, dry_run=dry_run), answers[-1] if answers else None
         if refusal := transaction.remains.why_not(self._tool.name, args):
             transaction.ledger.decision.abort_reason = refusal
             raise PolicyRefused(REPEAT, refusal)
-        entry.pivots = self._tool.effect is Effect.IRREVERSIBLE and not self._tool.outbox
+        tools = self._script_tools or [self._tool]
+        entry.pivots = any(tool.effect is Effect.IRREVERSIBLE and not tool.outbox for tool in tools)
         if entry.pivots and not entry.done:
             self._check_pivot()
         checked = transaction.reads.with_id_checks(self._tool, args) if self._by_model else self._tool
         details = CallDetails(
             identity=entry.identity,
-            tool=describe(checked),
+            tool=describe(checked, definition.results.schema() if dry_run else None),
             queue=transaction.engine.own_queue,
             environment=(*transaction.engine.environment.items(),),
-            seen=transaction.reads.state_for(self._tool, args),
+            seen=reads.state_for_script(tools) if self._script_tools else reads.state_for(self._tool, args),
             reason=last.message if isinstance(last, Answer) else "",
             context=self._context.recorded(transaction.engine.activities.listed, transaction.remote.start.principal),
-            ask=REPEAT if self._tool.name in transaction.remains.tools else None,
+            ask=REPEAT if any(tool.name in transaction.remains.tools for tool in tools) else None,
+            caller=self._agent,
+            script_tools=script_tools_of(definition),
             notes=transaction.ledger.changes(),
         )
         request = CallRequest(
@@ -250,6 +260,7 @@ class StepCall:
         )
         reply = await transaction.showing_undos(transaction.remote.call(request, handoff), caller, lambda: self._raised)
         entry.interrupts = len(self._answers.places) or entry.interrupts
+        entry.pivots = reply.pivoted if self._script_tools else entry.pivots
         return reply
 
     def _check_pivot(self) -> None:
@@ -343,6 +354,10 @@ class StepCall:
         tool, call_id, returned = self._invocation.tool, self._invocation.call_id, self._returned
         if returned:
             return returned[0]
+        if self._script_tools:
+            return recorded
+        if self._transaction.terms.dry_run:
+            return _simulated(self._invocation, recorded)
         if self._tool.outbox:
             queued = recorded if call_id else Queued()
             return (queued, None) if tool.response_format == "content_and_artifact" else queued
@@ -380,7 +395,7 @@ class StepCall:
         """Tells the model what the refusal will undo, so that it does not announce those calls as done."""
         transaction, entry = self._transaction, self._entry
         effects = [effect.shown for effect in transaction.ledger.effects()]
-        if not effects or entry.excused or self._tool.effect is Effect.READ:
+        if not effects or entry.excused or self._is_read:
             return ""
         same = f"the same arguments, apart from {', '.join(sorted(entry.may_differ))}" if entry.may_differ else ""
         arguments = (same or "the same arguments") if entry.args else "valid arguments"
@@ -410,13 +425,25 @@ def log_pending(pending: PendingStep, saga_id: str) -> None:
     logger.warning("%s: see 'countermand saga show %s'", pending.model_copy(update={"url": None}), saga_id)
 
 
-def _recorded_arguments(invocation: Invocation) -> JsonObject:
+def _simulated(invocation: Invocation, recorded: JsonObject) -> object:
+    """The result of a dry run's call. Plain code gets the tool's own type, if that accepts made-up values."""
+    tool, result = invocation.tool, as_plain(ExternalResult.model_validate(recorded))
+    if tool.response_format == "content_and_artifact":
+        return recorded, None
+    with suppress(ToolError, ValueError):
+        return (
+            result if invocation.call_id else tool.definition.results.restore(load(tool.declaration.result, recorded))
+        )
+    return result
+
+
+def _recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> JsonObject:
     """The arguments without the injected ones, as the undo will read them. Raises ``PolicyRefused``."""
     tool, given = invocation.tool.declaration, invocation.chosen
     # LangChain validates arguments only against a pydantic model, not against a JSON schema.
     has_json_schema = issubclass(tool.args, RootModel)
     if invocation.tool.definition.on_worker or has_json_schema:
-        args = parse_arguments(invocation.tool.declaration.args, to_jsonable_python(given))
+        args = parse_arguments(invocation.tool.declaration.args, to_jsonable_python(given), dry_run=dry_run)
     else:
         fields = tool.args.model_fields
         args = tool.args.model_construct(

@@ -69,6 +69,7 @@ class Terms:
     undeclared: OnUndeclared = "report"
     on_fork: OnFork = "tell"
     check: Check | None = None
+    dry_run: bool = False
 
     def __post_init__(self) -> None:
         """Reject what would otherwise be noticed after an effect."""
@@ -174,7 +175,7 @@ class Transaction:
 
     def next_deadline(self) -> datetime | None:
         """Until when the saga would wait for the next message if its run ended now; None if it would end too."""
-        effects, keep_open = self.ledger.effects(), self.terms.keep_open
+        effects, keep_open = self.ledger.effects(), None if self.terms.dry_run else self.terms.keep_open
         # After its pivot, neither silence nor a later failure could undo it.
         if keep_open is None or self.ledger.decision != Decision() or not effects or any(e.pivots for e in effects):
             return None
@@ -191,6 +192,8 @@ class Transaction:
             IdempotencyError: The key was used for another request.
             SagaRolledBack: The first request has left something in effect, or was revoked.
         """
+        if self.terms.dry_run:
+            raise ValueError("a dry run must not use up an idempotency_key: pass only one of them")
         if self.terms.keep_open:
             raise ValueError("a saga with keep_open takes several requests, so it can't have an idempotency_key")
         key, principal = request.key, request.principal
@@ -206,6 +209,11 @@ class Transaction:
     def join(self, inner: Terms) -> None:
         """Take on the principal and policy of a nested block or graph. Raises ``CountermandError``."""
         outer = self.terms
+        if inner.dry_run and not outer.dry_run:
+            self.fail(
+                error := CountermandError("a dry run is a whole saga: pass dry_run to the outermost run or block")
+            )
+            raise error
         if inner.policy not in (None, outer.policy) and (outer.policy or self._tools or self.key):
             raise CountermandError("a saga has one policy: pass it to the outermost wrap() or transaction()")
         are_fixed = isinstance(outer.principal, Principal) and isinstance(inner.principal, Principal)
@@ -226,13 +234,15 @@ class Transaction:
     def prepare(self, definition: Definition) -> None:
         """Before each step: check that it could be undone, and settle how the saga runs."""
         tool, policy = definition.tool, self.terms.policy or Policy()
+        for each in definition.script_tools:
+            self.prepare(each)
         if self.is_finished:
             raise NoTransaction(tool.name)
         if self._tools.setdefault(tool.name, tool) is not tool and catalog.tools().get(tool.name) is not tool:
             raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
         if definition.on_worker and has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
             raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
-        if self.terms.keep_open and not (self.threads or self.remote.started):
+        if self.terms.keep_open and not (self.threads or self.remote.started or self.terms.dry_run):
             raise CountermandError(
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
             )
@@ -251,7 +261,7 @@ class Transaction:
             self.check_principal(principal)
         if not self.remote.started:
             self.remote.start = OpenTransaction(
-                lease=self._lease, policy=policy, principal=principal, earlier=self.earlier
+                lease=self._lease, policy=policy, principal=principal, earlier=self.earlier, dry_run=self.terms.dry_run
             )
         self.check_principal(principal)
         self._principal = principal
@@ -398,6 +408,9 @@ class Transaction:
             return Cause(kind=CauseKind.CHECK if ledger.decision.failed_check else CauseKind.ABORTED, message=reason)
         if forgotten := ledger.forgotten():
             message = f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
+            return Cause(kind=CauseKind.NOT_COMMITTED, message=message)
+        if undone := ledger.taken_for_done():
+            message = f"the part of the run that undid {undone[0].tool} failed, or was repeated without undo_to"
             return Cause(kind=CauseKind.NOT_COMMITTED, message=message)
         if self.terms.on_refusal != "continue" and (refused := ledger.refused()):
             kind = CauseKind.REFUSED if ledger.effects() else CauseKind.NO_EFFECT

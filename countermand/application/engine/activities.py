@@ -46,7 +46,7 @@ class ToolActivities:
 
     def remember(self, saga_id: str, request_id: str, handoff: Handoff) -> None:
         """Keep what the undo of a call needs from this process."""
-        self.used.setdefault(saga_id, {})[handoff.tool.name] = handoff.tool
+        self.used.setdefault(saga_id, {}).update({tool.name: tool for tool in (handoff.tool, *handoff.script_tools)})
         self.contexts.setdefault(saga_id, {})[request_id] = handoff.context
 
     def forget(self, saga_id: str) -> None:
@@ -58,8 +58,9 @@ class ToolActivities:
         """The tool that a step of the running workflow names."""
         if workflow.in_workflow():
             return self.tools_of(workflow.info().workflow_id).get(name)
-        # Outside a workflow, only a tool's options are read.
-        return ChainMap(catalog.tools(), *self.used.values()).get(name)
+        # Outside a workflow, only a tool's options and models are read.
+        own = self.used.get(activity.info().workflow_id or "", {}) if activity.in_activity() else {}
+        return ChainMap(own, catalog.tools(), *self.used.values()).get(name)
 
     @activity.defn(dynamic=True)
     async def own(self, given: Sequence[RawValue]) -> object:
@@ -76,7 +77,7 @@ class ToolActivities:
 
     @activity.defn(dynamic=True)
     async def recorded(self, given: Sequence[RawValue]) -> object:
-        """An undo, a probe, a price or a queued call, on the queue that all processes of the application share."""
+        """An undo, a probe, a price, or a queued or scripted call, on the queue that all processes share."""
         name = activity.info().activity_type
         tools = self.tools_of(activity.info().workflow_id or "").values()
         owners = [tool for tool in tools if name in {tool.name, tool.undo_name} or name.startswith(f"{tool.name}.")]

@@ -84,6 +84,16 @@ class RemoteSaga:
                 await self._hand_in(evidence)
         return reply
 
+    async def undo_to(self, request: CallRequest) -> Reply:
+        """Undo the saga's last steps."""
+        try:
+            reply = await self._request(lambda driven: driven.call(request))
+        except WorkflowFailureError:
+            reply = Reply(ended=self._terminated())
+        if reply.ended is not None:
+            self._release(reply.ended)
+        return reply
+
     async def begin(self, memo: Mapping[str, str] | None = None) -> None:
         """Start the saga without a call. Raises ``WorkflowAlreadyStartedError``."""
         self.started = True
@@ -195,7 +205,9 @@ class RemoteSaga:
 
     async def _request(self, send: Callable[[DrivenTransaction], Awaitable[T]]) -> T:
         client = await self._engine.client()
-        start = self.start.model_copy(update={"options": self._engine.options})
+        # Lists of sagas leave a dry run out, and recovery has nothing to undo.
+        options = self._engine.options.model_copy(update={"visibility": False} if self.start.dry_run else {})
+        start = self.start.model_copy(update={"options": options})
         driven = self._driven = self._driven or DrivenTransaction(
             client, self.id, start, task_queue=self._engine.task_queue
         )

@@ -59,13 +59,14 @@ class Run:
     Attributes:
         input: The input to run the graph with.
         owns: Whether the transaction ends with this run, and not with a block around it.
-        thread: None without a checkpointer, and for the turn of a served graph, which has no thread of its own.
+        thread: None without a checkpointer, in a dry run, and for the turn of a served graph.
         repeated: If it repeats a request, the result of the first. The graph is then not run.
     """
 
     def __init__(self, outer: CallScope, terms: Terms, start: Start, *, owns: bool) -> None:
         self.transaction, self.input, self.owns, config = outer.transaction, start.input, owns, start.config
-        self.thread = None if outer.block.position else Thread.of(start.graph, config)
+        # A dry run must not continue or settle the sagas of its thread.
+        self.thread = None if outer.block.position or self.transaction.terms.dry_run else Thread.of(start.graph, config)
         self.delivery = Delivery(self.transaction, self.thread, start, undoes=terms.on_fork == "undo")
         if not owns and self.delivery.key not in {None, self.transaction.key}:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
@@ -231,8 +232,10 @@ class Run:
         """Check the result of a run that has reached its end, and keep it for a repeat of its request."""
         transaction, ledger, output = self.transaction, self.transaction.ledger, self.watcher.output
         doomed = transaction.state.failure or transaction.remote.ended or ledger.decision.abort_reason
+        # A check would look for effects that a dry run has not had.
+        checked = ledger.effects() and not transaction.terms.dry_run
         try:
-            if self._terms.check and ledger.effects() and not (doomed or transaction.next_deadline()):
+            if self._terms.check and checked and not (doomed or transaction.next_deadline()):
                 await _check(self._terms.check, output, transaction, caller)
             if self.owns:
                 await self.delivery.keep(output, caller)

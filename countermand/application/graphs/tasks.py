@@ -20,7 +20,9 @@ from countermand.application.calls.scope import TASK, CallScope
 from countermand.application.calls.step import Task
 from countermand.application.calls.transaction import Terms
 from countermand.application.graphs.keep_open import KeepOpenMiddleware
+from countermand.application.graphs.undo_to import undo_to
 from countermand.application.langgraph_internals import interrupts, is_called, is_error_handler, subgraph_number
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import Effect
 from countermand.tools.langchain import catalog
@@ -259,6 +261,12 @@ class TaskWatcher(GraphCallbackHandler):
         """A subgraph shows itself only by its first task."""
         outer = cast("_Execution", self._within[run_id])
         if (number := subgraph_number(task_id)) is None:
+            if self._transaction.terms.dry_run:
+                error = CountermandError(
+                    "a dry run can't run a graph with a thread of its own, which would remember it"
+                )
+                self._transaction.fail(error)
+                raise error
             name, outer.detached = f"{DETACHED}{outer.detached}", outer.detached + 1
         else:
             name = str(number - outer.first_subgraph)
@@ -309,7 +317,7 @@ class TaskWatcher(GraphCallbackHandler):
 
     def _recall_undeclared(self, graph: GraphRun) -> None:
         """A run that was interrupted before its first step has left no notes, but its messages name its tools."""
-        known = catalog.names() | {tool.name for tool in KeepOpenMiddleware.tools}
+        known = catalog.names() | {tool.name for tool in (*KeepOpenMiddleware.tools, undo_to)}
         for message in takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages)):
             if isinstance(message, ToolMessage) and message.name and message.name not in known:
                 self.countermand_scope.note_undeclared(message.name, has_run=True)

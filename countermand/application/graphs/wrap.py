@@ -22,8 +22,15 @@ from countermand.application.graphs.deliveries import KeptResults, Result, Start
 from countermand.application.graphs.node_cache import CacheWithoutSteps
 from countermand.application.graphs.run import Run
 from countermand.application.graphs.tasks import MAY_CONTINUE
-from countermand.application.graphs.threads import WRITER
-from countermand.application.langgraph_internals import CACHE, Graph, as_output, check_supported, with_inherited
+from countermand.application.graphs.threads import WRITER, Thread
+from countermand.application.langgraph_internals import (
+    CACHE,
+    Graph,
+    as_output,
+    check_supported,
+    configured,
+    with_inherited,
+)
 from countermand.application.notices import closing_messages
 from countermand.saga.model.errors import SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
@@ -189,6 +196,7 @@ class _Stream:
         """The run; None within another graph, whose run is a saga already, or else lets no declared tool run."""
         outer, terms = self._opened_in or _open(current_scope(self._config)), self._wrapping.terms
         self._config = with_inherited(self._graph, self._config)
+        terms = replace(terms, dry_run=True) if configured(self._graph, self._config, "dry_run") else terms
         if task_ids(self._config):
             if outer is not None and terms.check:
                 outer.transaction.fail(error := ValueError("check= is for the outermost graph, whose end commits"))
@@ -199,6 +207,12 @@ class _Stream:
         owns, outer = outer is None, outer or CallScope(self._wrapping.begin(terms), terms)
         if owns and "custom" in self._modes:
             outer.transaction.shown_undos = set()
+        if (
+            outer.transaction.terms.dry_run
+            and not outer.block.position
+            and (thread := Thread.of(self._graph, self._config))
+        ):
+            self._config = self._config | {"configurable": self._config.get("configurable", {}) | thread.read_only()}
         context, results = self._options.get("context"), cast("_Wrapped", self._graph).countermand_results
         start = Start(self._graph, self._input, self._config, context, self._output_keys, results)
         return Run(outer, terms, start, owns=owns)

@@ -52,7 +52,7 @@ class GraphRunner:
     async def run(self, turn: TurnInput) -> GraphAnswer:
         """Answer a turn, and end its saga or leave it open for the next."""
         saga, tenant = activity.client().get_workflow_handle(activity.info().workflow_id or ""), turn.principal.tenant
-        transaction = self.begin(Terms(None, turn.team.policy, None, turn.team.keep_open))
+        transaction = self.begin(Terms(None, turn.team.policy, None, turn.team.keep_open, dry_run=turn.dry_run))
         transaction.remote = RemoteSaga(transaction.engine, saga.id, transaction_of(turn))
         transaction.remote.started = True
         async with heartbeats():

@@ -4,13 +4,13 @@ from textwrap import indent
 
 from rich.console import Console
 
-from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.graph_turn import INTERRUPT
 from countermand.cli.commands.chat.dry_run import plan_table
 from countermand.cli.terminal.escaping import one_line
 from countermand.cli.terminal.interruption import exit_requested
-from countermand.saga.model.reports import ApprovalRequest
-from countermand.tools.builtin.plan_script import PlanScript, run_plan_script
+from countermand.saga.model.reports import ApprovalRequest, PlanLine
+from countermand.saga.model.scripts import PlanScript
+from countermand.tools.builtin.plan_script import run_plan_script
 
 
 def ask(console: Console, request: ApprovalRequest) -> tuple[bool, str]:

@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from rich.console import Console
 from rich.table import Table
 
-from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.workflow import TurnResult
+from countermand.saga.model.reports import PlanLine
 
 NOTHING_DONE = "Dry run: nothing was done."
 

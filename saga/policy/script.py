@@ -1,25 +1,37 @@
 """Runs a model's script: planned without effects, approved once, and then run call by call as steps of the saga."""
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from typing import Any
 
 from pydantic import JsonValue
 from temporalio import workflow
 from temporalio.common import RetryPolicy
 from temporalio.exceptions import ActivityError
 
-from countermand.agents.team.builtin_tools import BUILTINS
-from countermand.agents.turn.dry_run import DryRun, PlanLine
+from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import PolicyRefused, SagaFailed, ToolRefused, ToolUnavailable
-from countermand.saga.model.reports import Cause, CauseKind
-from countermand.saga.model.types import Effect, Frozen
+from countermand.saga.model.reports import Cause, CauseKind, PlanLine
+from countermand.saga.model.scripts import (
+    CHECK_ARGUMENTS,
+    CONTINUE_SCRIPT,
+    MAX_CALLS,
+    RUN_PLAN_SCRIPT,
+    AnsweredCall,
+    Continuation,
+    HostCall,
+    PlanScript,
+    ScriptProgress,
+)
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Frozen
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
+from countermand.saga.policy.dry_run import DryRun
 from countermand.saga.policy.guard import Guard
+from countermand.saga.policy.ownership import id_fields
 from countermand.saga.policy.session import SessionState
 from countermand.saga.policy.simulated_values import is_simulated
-from countermand.tools.builtin.plan_script import Continuation, PlanScript, continue_script, run_plan_script
-from countermand.tools.scripts.progress import MAX_CALLS, AnsweredCall, HostCall, ScriptProgress
 
 
 class ScriptResult(Frozen):
@@ -30,12 +42,24 @@ class ScriptResult(Frozen):
 
 
 @dataclass
-class _Plan:
-    """The calls of a dry run, with the lines of those that have an effect."""
+class ScriptPlan:
+    """The calls of a script's dry run, with the lines of those that have an effect, and its result."""
 
+    script: str
+    result: ScriptResult = field(default_factory=lambda: ScriptResult(output=None, printed=""))
     calls: list[AnsweredCall] = field(default_factory=list)
     lines: dict[int, PlanLine] = field(default_factory=dict)
     consent: Consent | None = None
+
+    @property
+    def asks(self) -> str | None:
+        """The rule by which one of its calls needs an approval, if any."""
+        return next((line.asks for line in self.lines.values() if line.asks), None)
+
+    def added_to(self, call: Call) -> Call:
+        """The script's call with this plan among its arguments, so that an approval covers both."""
+        args = PlanScript(script=self.script, plan=tuple(line.model_dump(mode="json") for line in self.lines.values()))
+        return replace(call, args=args.model_dump(mode="json"))
 
     def result_of_read(self, number: int, call: HostCall) -> AnsweredCall | None:
         """What the dry run read with the same call: the run uses it again, so that it does what was approved."""
@@ -53,31 +77,35 @@ class _Plan:
 
 @dataclass
 class ScriptRunner:
-    """Runs the scripts of one turn.
+    """Runs a script.
 
     Attributes:
-        dry_run: Receives the plan if the whole turn is a dry run, in which no script has effects; otherwise None.
+        dry_run: Receives the plan if the whole saga is a dry run, in which no script has effects; otherwise None.
+        described: The only tools that a graph's script may call; None for a team's, which calls the worker's.
+        registered: Gets each step before it runs.
     """
 
     guard: Guard
     dry_run: DryRun | None
+    described: Mapping[str, AnyTool] | None = None
+    registered: Callable[[Step], None] = lambda _: None
 
     async def run(self, call: Call) -> ScriptResult:
-        """Plan a script, let a person approve it if one of its calls needs that, and run it.
+        """Plan a script, let a person approve it if one of its calls needs that, and run it. Raises as ``execute``."""
+        plan = await self.plan(call)
+        if self.dry_run is not None:
+            return plan.result
+        return await self.execute(plan, self.guard.admit(plan.added_to(call), ask=plan.asks))
+
+    async def execute(self, plan: ScriptPlan, admitted: Admitted) -> ScriptResult:
+        """Run the step that records a plan, and then its script.
 
         Raises:
-            ToolRefused: It was not run; or it failed, and everything that it did was undone.
+            ToolRefused: It was not run; or it failed, and everything that it did was undone if that was possible.
             SagaFailed: The saga can only be rolled back now.
         """
-        script = PlanScript.model_validate(call.args).script
-        plan, planned = await self._plan(call.caller, script)
-        if self.dry_run is not None:
-            return planned
-        args = PlanScript(script=script, plan=tuple(line.model_dump(mode="json") for line in plan.lines.values()))
-        asks = next((line.asks for line in plan.lines.values() if line.asks), None)
-        admitted = self.guard.admit(replace(call, args=args.model_dump(mode="json")), ask=asks)
         await self.guard.run(admitted)
-        plan.consent = admitted.consent
+        script, call, plan.consent = plan.script, admitted.call, admitted.consent
         answered: list[AnsweredCall] = []
         progress = await self._continue(script, answered)
         while progress.call is not None and len(answered) < MAX_CALLS:
@@ -88,9 +116,10 @@ class ScriptRunner:
             await self._undo(admitted, progress.error or _TOO_MANY)
         return ScriptResult(output=progress.output, printed=progress.printed)
 
-    async def _plan(self, caller: Caller, script: str) -> tuple[_Plan, ScriptResult]:
+    async def plan(self, call: Call) -> ScriptPlan:
         """Run a script without effects. What it reads is really read, so that prices are true."""
-        planner, outline, plan = self.guard.for_dry_run(), self.dry_run or DryRun(), _Plan()
+        script, caller = str(call.args["script"]), call.caller
+        planner, outline, plan = self.guard.for_dry_run(), self.dry_run or DryRun(), ScriptPlan(script)
         progress = await self._continue(script, [])
         while progress.call is not None and len(plan.calls) < MAX_CALLS:
             before = len(outline.plan)
@@ -103,22 +132,47 @@ class ScriptRunner:
             self.guard.seen = self.guard.seen.merged(SessionState(tainted=planner.seen.tainted))
         if progress.call is not None or progress.error:
             raise ToolRefused(f"the script was not run, because it would fail: {progress.error or _TOO_MANY}")
-        return plan, ScriptResult(output=progress.output, printed=progress.printed)
+        plan.result = ScriptResult(output=progress.output, printed=progress.printed)
+        return plan
 
     async def _plan_call(self, caller: Caller, request: HostCall, planner: Guard, outline: DryRun) -> JsonValue:
-        call = await _prepare(planner, caller, request)
+        call = await self._prepare(planner, caller, request)
         asks = planner.judge(call)
-        if call.tool.effect is not Effect.READ or is_simulated(call.args) or (asks and self.dry_run is not None):
+        if outline.skips(call, asks if self.dry_run else None):
             return await outline.simulate(planner, call, asks)
-        return (await planner.run(planner.admit(call))).model_dump(mode="json")
+        return await self._step(planner, call, None)
 
-    async def _run_call(self, caller: Caller, request: HostCall, plan: _Plan, number: int) -> JsonValue:
-        call = await _prepare(self.guard, caller, request)
+    async def _run_call(self, caller: Caller, request: HostCall, plan: ScriptPlan, number: int) -> JsonValue:
+        call = await self._prepare(self.guard, caller, request)
         if (read := plan.result_of_read(number, request)) is not None:
             self.guard.remember(call, read.result)
             return read.result
-        admitted = self.guard.admit(call, consent=plan.consent_to(number, call))
-        return (await self.guard.run(admitted)).model_dump(mode="json")
+        return await self._step(self.guard, call, plan.consent_to(number, call))
+
+    async def _step(self, guard: Guard, call: Call, consent: Consent | None) -> JsonValue:
+        if self.described is not None and consent is None and (rule := guard.judge(call)):
+            # A graph can't be interrupted in the middle of its script, so nobody would see the question.
+            with guard.recording_refusal(call.tool, call.args, call.caller):
+                raise PolicyRefused(rule, "it needs an approval of its own: call it outside a script")
+        admitted = guard.admit(call, consent=consent)
+        self.registered(admitted.step)
+        return (await guard.run(admitted)).model_dump(mode="json")
+
+    async def _prepare(self, guard: Guard, caller: Caller, call: HostCall) -> Call:
+        with guard.recording_refusal(call.tool, call.args, caller):
+            if call.tool in _ACT_ON_SAGA or (self.described is not None and call.tool not in self.described):
+                raise PolicyRefused("script", f"a script can't call {call.tool}")
+            args = call.args
+            if self.described is not None:
+                args = await self._activity(CHECK_ARGUMENTS, [call, guard.simulated is not None], call.tool)
+                if isinstance(args, str):
+                    raise PolicyRefused("schema", args)
+        if self.described is None:
+            return await guard.prepare(call.tool, args, caller)
+        # As in a graph's own calls, an id must come from a tool if tools have returned ids of its kind.
+        tool, kinds = self.described[call.tool], {id_.partition("/")[0] for id_ in guard.seen.owned}
+        ids = {name: kind for name, kind, _ in id_fields(tool, args) if kind in kinds}
+        return await guard.prepare(replace(tool, argument_ids={**ids, **tool.argument_ids}), args, caller)
 
     async def _undo(self, script: Admitted, error: str) -> None:
         """Undo the steps of a failed script. Always raises."""
@@ -129,11 +183,17 @@ class ScriptRunner:
         raise ToolRefused(f"the script failed, and everything that it did was undone: {error}")
 
     async def _continue(self, script: str, answered: list[AnsweredCall]) -> ScriptProgress:
+        given = Continuation(script=script, answered=tuple(answered))
+        summary = f"the script continues after {len(answered)} calls"
+        return await self._activity(CONTINUE_SCRIPT, [given], summary, ScriptProgress)
+
+    async def _activity(self, name: str, args: list[object], summary: str, result_type: type | None = None) -> Any:  # noqa: ANN401 - of that type
         try:
             return await workflow.execute_activity(
-                continue_script,
-                Continuation(script=script, answered=tuple(answered)),
-                summary=f"the script continues after {len(answered)} calls",
+                name,
+                args=args,
+                result_type=result_type,
+                summary=summary,
                 start_to_close_timeout=timedelta(seconds=15),
                 retry_policy=RetryPolicy(maximum_attempts=3),
             )
@@ -142,14 +202,8 @@ class ScriptRunner:
             raise SagaFailed(self.guard.saga.cancel_cause() or cause) from error
 
 
+_ACT_ON_SAGA = {"commit", "abort", "undo_to", RUN_PLAN_SCRIPT}
 _TOO_MANY = f"it makes more than {MAX_CALLS} calls"
-
-
-async def _prepare(guard: Guard, caller: Caller, call: HostCall) -> Call:
-    if call.tool in {*BUILTINS, run_plan_script.name}:
-        with guard.recording_refusal(call.tool, call.args, caller):
-            raise PolicyRefused("script", f"a script can't call {call.tool}")
-    return await guard.prepare(call.tool, call.args, caller)
 
 
 async def _answered(call: HostCall, result: Awaitable[JsonValue]) -> AnsweredCall:

@@ -6,39 +6,12 @@ from pydantic import JsonValue
 
 from countermand.saga.execution.activity_calls import call_price
 from countermand.saga.model.errors import ToolRefused
-from countermand.saga.model.money import Money
-from countermand.saga.model.types import Effect, Frozen, JsonObject
+from countermand.saga.model.reports import PlanLine
+from countermand.saga.model.types import Effect
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.policy.calls import Call
 from countermand.saga.policy.guard import Guard
-
-
-class PlanLine(Frozen):
-    """A step that a dry run would have made.
-
-    Attributes:
-        no: Its position in the plan, from 1.
-        agent: The agent that chose the call.
-        tool: The tool's name.
-        args: The call's arguments.
-        price: Its price, if known.
-        undo: How it would be undone, in words.
-        asks: The policy's rule that would require an approval first, if any.
-        point_of_no_return: Whether it is the pivot, after which the saga can't be rolled back.
-
-    Example::
-
-        need_approval = [line.tool for line in turn.plan if line.asks]
-    """
-
-    no: int
-    agent: str
-    tool: str
-    args: JsonObject
-    price: Money | None
-    undo: str
-    asks: str | None
-    point_of_no_return: bool
+from countermand.saga.policy.simulated_values import is_simulated
 
 
 @dataclass
@@ -46,6 +19,11 @@ class DryRun:
     """The plan so far."""
 
     plan: list[PlanLine] = field(default_factory=list)
+
+    @staticmethod
+    def skips(call: Call, asks: str | None) -> bool:
+        """Whether a call is simulated. Only a read that needs no approval and has true arguments is made."""
+        return bool(asks) or call.tool.effect is not Effect.READ or is_simulated(call.args)
 
     async def simulate(self, guard: Guard, call: Call, asks: str | None) -> JsonValue:
         """Return the result that the model receives instead, and add the call to the plan.

@@ -1,0 +1,131 @@
+# pyright: reportMissingTypeStubs=false
+"""Dry runs of graphs and blocks, and the agent that a call names."""
+
+from typing import Any
+
+import pytest
+from langchain.agents.middleware import wrap_tool_call
+from langchain_core.tools import tool
+from langgraph.checkpoint.memory import InMemorySaver
+from pydantic import BaseModel
+
+from countermand import (
+    Countermand,
+    CountermandError,
+    Limit,
+    Policy,
+    SagaRolledBack,
+    ToolDeclarationError,
+    compensable,
+    irreversible,
+    read_only,
+)
+from countermand.agents.conversation.client import Chat
+from countermand.application.calls.details import calling_agent
+from countermand.saga.model.scope import bound
+from countermand.saga.policy.calls import Caller
+from tests.support.own_graphs import GO, THREAD, Desk, chain
+
+DRY: Any = {"configurable": {"thread_id": "1", "dry_run": True}}
+
+
+class Seat(BaseModel):
+    seat_id: str
+
+
+def test_a_dry_run_has_a_plan_and_leaves_provider_and_thread_alone(sagas: Countermand, desk: Desk) -> None:
+    @irreversible
+    def announce(what: str) -> str:
+        desk.made.append(what)
+        return "sent"
+
+    graph = desk.agent("book:a", "announce:b", tools=[announce], checkpointer=InMemorySaver(), name="travel desk")
+    agent = sagas.wrap(graph, check=lambda _state, _report: False)
+    agent.update_state(THREAD, {"messages": [("user", "hello"), ("ai", "hi")]}, "model")
+    before = [*agent.get_state_history(THREAD)]
+    result = agent.invoke(GO, DRY)
+    report = sagas.report(result)
+    assert report
+    assert [(line.agent, line.tool, line.args, bool(line.asks), line.point_of_no_return) for line in report.plan] == [
+        ("travel-desk", "book", {"what": "a"}, False, False),
+        ("travel-desk", "announce", {"what": "b"}, True, True),
+    ]
+    assert [result["messages"][place].text for place in (0, -2)] == ["hello", "planned-2"]
+    assert (desk.made, report.steps, [*agent.get_state_history(THREAD)]) == ([], (), before)
+
+
+def test_a_block_gets_typed_results_and_reads_only_what_is_real(sagas: Countermand) -> None:
+    read: list[str] = []
+
+    @compensable(undo=lambda result: None)
+    def reserve(row: int) -> Seat:
+        raise AssertionError(row)
+
+    @read_only
+    def look_up(seat: str) -> str:
+        read.append(seat)
+        return "free"
+
+    with sagas.transaction(dry_run=True) as saga:
+        assert (seat := reserve(1)) == Seat(seat_id="planned-1")
+        look_up("7a")
+        look_up(seat.seat_id)
+    assert saga.report
+    assert ([line.tool for line in saga.report.plan], read) == (["reserve"], ["7a"])
+
+
+def test_the_policy_judges_a_dry_run(sagas: Countermand, desk: Desk) -> None:
+    result = sagas.wrap(desk.agent("book:a"), policy=Policy(tools=())).invoke(GO, DRY)
+    assert "policy allows" in result["messages"][2].text
+
+
+def test_a_dry_run_refuses_what_could_have_an_effect(sagas: Countermand, desk: Desk) -> None:
+    @tool
+    def wire(what: str) -> str:
+        """Has no declaration."""
+        desk.made.append(what)
+        return "sent"
+
+    graph = desk.agent("wire:a", tools=[wire])
+    with pytest.raises(ToolDeclarationError, match="'wire' is not declared"):
+        sagas.wrap(graph).invoke(GO, DRY)
+    with pytest.raises(ValueError, match="idempotency_key"):
+        sagas.wrap(graph).invoke(GO, {"configurable": {"dry_run": True, "idempotency_key": "k"}})
+    with pytest.raises(CountermandError, match="whole saga"), sagas.transaction():
+        sagas.wrap(desk.agent("book:a")).invoke(GO, DRY)
+    inner = desk.agent("book:a", checkpointer=InMemorySaver())
+
+    def delegate(_state: object) -> None:
+        inner.invoke(GO, {"configurable": {"thread_id": "own"}})
+
+    with pytest.raises(CountermandError, match="thread of its own"):
+        sagas.wrap(chain(delegate)).invoke(GO, DRY)
+    assert desk.made == []
+    sagas.wrap(graph, reads=["wire"]).invoke(GO, DRY)
+    assert desk.made == ["a"]
+
+
+async def test_a_served_graph_has_a_dry_run(sagas: Countermand, desk: Desk) -> None:
+    team = sagas.serve(desk.agent("book:a"), name="planner")
+    chat = Chat(client=await sagas.client(), task_queue=sagas.task_queue, session="dry", model="", team=team)
+    result = await chat.plan("go")
+    assert ([(line.agent, line.tool) for line in result.plan], desk.made) == ([("planner", "book")], [])
+
+
+@pytest.mark.parametrize(
+    ("caller", "refusal"),
+    [(Caller("clerk", limits={"book": Limit(count=1)}), "1 times"), (Caller("clerk", ("other",)), "unknown tool")],
+)
+def test_an_agent_is_held_to_its_own_tools_and_limits(
+    sagas: Countermand, desk: Desk, caller: Caller, refusal: str
+) -> None:
+    @wrap_tool_call
+    def as_clerk(request: Any, handler: Any) -> Any:
+        with bound(calling_agent, caller):
+            return handler(request)
+
+    clerk = desk.agent("book:b", "book:c", middleware=[as_clerk])
+    with pytest.raises(SagaRolledBack, match=refusal) as failure:
+        sagas.wrap(chain(desk.agent("book:a", name="boss"), lambda _: clerk.invoke(GO))).invoke(GO)
+    assert [step.agent for step in failure.value.report.steps] == ["boss", "clerk"][: len(desk.made)]
+    assert "c" not in desk.made
