@@ -155,7 +155,7 @@ class ApplicationSaga(DrivenSaga):
             await asyncio.sleep(0)  # lets a new question's task register it
             pending = (approval for approval in self._guard.approvals.pending if approval.id == question[0])
             return reply.model_copy(update={"approval": next(pending, None)})
-        if "script_tools" in request.details:
+        if request.details.get("script_tools"):
             return reply.model_copy(update={"pivoted": self._saga.pivoted})
         step = self._identities.get(str(request.details["identity"]))
         return (

@@ -56,4 +56,4 @@ async def check_arguments(call: HostCall, planning: bool) -> JsonObject | str:
     try:
         return stored_arguments(parse_arguments(served_tools().named(call.tool).args, call.args, dry_run=planning))
     except PolicyRefused as refusal:
-        return str(refusal)
+        return str(refusal).removeprefix("not run: ")

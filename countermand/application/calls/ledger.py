@@ -318,27 +318,31 @@ class Ledger:
         with self._lock:
             return [entry for entry in self.effects() if self._is_loose(entry)]
 
-    def taken_for_done(self) -> list[Entry]:
-        """The calls that are undone, although the graph knows only that they were made."""
+    def why_misjudged(self) -> str:
+        """Why the graph is wrong about what is in effect: it has forgotten a call, or an undo. Empty if it is not."""
         with self._lock:
-            undone = (entry for entry in self.entries if entry.undone_by and not self._is_loose(entry))
-            return [entry for entry in undone if self._has_forgotten_undo(entry)]
+            if forgotten := self.forgotten():
+                return f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
+            for entry in self.entries:
+                if entry.undone_by and not self._is_loose(entry) and self._has_forgotten_undo(entry):
+                    return f"the part of the run that undid {entry.tool} failed, or was repeated without undo_to"
+            return ""
 
-    def around(self, undo: Entry) -> tuple[list[Entry], list[Entry]]:
-        """The effects that the caller of an ``undo_to`` knows of, and the calls that are parallel to it."""
+    def around(self, undo: Entry) -> tuple[set[str], set[str]]:
+        """The identities of the effects that the caller of an ``undo_to`` knows of, and of the calls parallel to it."""
         with self._lock:
             known = [entry for entry in self.entries if entry is not undo and not self._is_loose(entry)]
-            beside = [entry for entry in known if entry.running or _are_parallel(entry.position, undo.position)]
-            return [entry for entry in self.effects() if entry in known and entry not in beside], beside
+            beside = {each.identity for each in known if each.running or _are_parallel(each.position, undo.position)}
+            return {each.identity for each in self.effects() if not self._is_loose(each)} - beside, beside
 
     def note_undone(self, undo: Entry, identities: Collection[str]) -> None:
         """Count calls as undone. A run that has gone back before all its effects starts over, without its refusals."""
         with self._lock:
             for entry in self.entries:
                 entry.undone_by = undo.identity if entry.identity in identities else entry.undone_by
-            before, beside = self.around(undo)
-            for entry in self.entries if identities and not before else ():
-                entry.superseded |= entry.is_refused and entry not in beside
+            if identities and all(map(self._is_loose, self.effects())):
+                for entry in self.entries:
+                    entry.superseded |= entry.is_refused and not _are_parallel(entry.position, undo.position)
 
     def _has_forgotten_undo(self, undone: Entry) -> bool:
         return any(entry.identity == undone.undone_by and self._is_loose(entry) for entry in self.entries)

@@ -354,14 +354,12 @@ class StepCall:
         tool, call_id, returned = self._invocation.tool, self._invocation.call_id, self._returned
         if returned:
             return returned[0]
-        if self._script_tools:
-            return recorded
-        if self._transaction.terms.dry_run:
+        if self._transaction.terms.dry_run and not self._script_tools:
             return _simulated(self._invocation, recorded)
         if self._tool.outbox:
             queued = recorded if call_id else Queued()
             return (queued, None) if tool.response_format == "content_and_artifact" else queued
-        if tool.definition.on_worker and call_id:
+        if self._script_tools or (tool.definition.on_worker and call_id):
             return recorded
         result = tool.definition.results.restore(load(self._tool.result, recorded))
         if (message := message_in(result)) and call_id:

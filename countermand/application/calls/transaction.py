@@ -406,11 +406,7 @@ class Transaction:
             return Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
         if reason := ledger.decision.failed_check or ledger.decision.abort_reason:
             return Cause(kind=CauseKind.CHECK if ledger.decision.failed_check else CauseKind.ABORTED, message=reason)
-        if forgotten := ledger.forgotten():
-            message = f"the part of the run that called {forgotten[0].tool} failed, or was repeated without that call"
-            return Cause(kind=CauseKind.NOT_COMMITTED, message=message)
-        if undone := ledger.taken_for_done():
-            message = f"the part of the run that undid {undone[0].tool} failed, or was repeated without undo_to"
+        if message := ledger.why_misjudged():
             return Cause(kind=CauseKind.NOT_COMMITTED, message=message)
         if self.terms.on_refusal != "continue" and (refused := ledger.refused()):
             kind = CauseKind.REFUSED if ledger.effects() else CauseKind.NO_EFFECT

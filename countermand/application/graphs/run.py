@@ -207,7 +207,8 @@ class Run:
         if pauses and root.resumable:
             self._note_pause()
         elif pauses and transaction.remote.started and not root.parent:
-            transaction.fail(CountermandError("the run was interrupted, and can't be resumed without a checkpointer"))
+            why = "as a dry run" if transaction.terms.dry_run else "without a checkpointer"
+            transaction.fail(CountermandError(f"the run was interrupted, and can't be resumed {why}"))
         if self.owns and is_failure(error):
             # The error is the cause anyway, and after a pivot the run may be resumed.
             transaction.ledger.stopped_by_error(root.name, root.step)

@@ -24,6 +24,7 @@ from countermand.application.graphs.undo_to import undo_to
 from countermand.application.langgraph_internals import interrupts, is_called, is_error_handler, subgraph_number
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
+from countermand.saga.model.scripts import RUN_PLAN_SCRIPT
 from countermand.saga.model.types import Effect
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.invocation import error_in, message_in
@@ -350,4 +351,5 @@ def _only_call(inputs: object) -> str | None:
 
 
 def _has_effect(name: str) -> bool:
-    return name in catalog.names() and all(tool.effect is not Effect.READ for tool in catalog.namesakes(name))
+    effects = (tool.effect is not Effect.READ or name == RUN_PLAN_SCRIPT for tool in catalog.namesakes(name))
+    return name in catalog.names() and all(effects)

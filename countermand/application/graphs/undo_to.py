@@ -63,15 +63,15 @@ async def _undo(transaction: Transaction, entry: Entry, step_no: int, caller: Ca
         if before:
             raise CountermandError(f"undo_to repeats that of saga {entry.committed_in}, but after other calls")
         return
-    if any(other.committed_in and other.done and not (other.superseded or other.undone_by) for other in ledger.entries):
+    if any(each.committed_in and not (each.released or each.superseded or each.undone_by) for each in ledger.entries):
         raise ToolRefused("calls of this run are final already: there is no way back, only forward")
     if not transaction.remote.started:
         return
     details = UndoDetails(
         identity=entry.identity,
         back_to=step_no,
-        before=tuple(other.identity for other in before),
-        beside=tuple(other.identity for other in beside),
+        before=tuple(before),
+        beside=tuple(beside),
         notes=ledger.changes(),
         caller=caller,
     )

@@ -1,6 +1,7 @@
 # pyright: reportMissingTypeStubs=false
 """Dry runs of graphs and blocks, and the agent that a call names."""
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -33,7 +34,10 @@ class Seat(BaseModel):
     seat_id: str
 
 
-def test_a_dry_run_has_a_plan_and_leaves_provider_and_thread_alone(sagas: Countermand, desk: Desk) -> None:
+@pytest.mark.parametrize("asynchronous", [False, True])
+def test_a_dry_run_has_a_plan_and_leaves_provider_and_thread_alone(
+    sagas: Countermand, desk: Desk, asynchronous: bool
+) -> None:
     @irreversible
     def announce(what: str) -> str:
         desk.made.append(what)
@@ -43,7 +47,7 @@ def test_a_dry_run_has_a_plan_and_leaves_provider_and_thread_alone(sagas: Counte
     agent = sagas.wrap(graph, check=lambda _state, _report: False)
     agent.update_state(THREAD, {"messages": [("user", "hello"), ("ai", "hi")]}, "model")
     before = [*agent.get_state_history(THREAD)]
-    result = agent.invoke(GO, DRY)
+    result = asyncio.run(agent.ainvoke(GO, DRY)) if asynchronous else agent.invoke(GO, DRY)
     report = sagas.report(result)
     assert report
     assert [(line.agent, line.tool, line.args, bool(line.asks), line.point_of_no_return) for line in report.plan] == [
@@ -57,7 +61,7 @@ def test_a_dry_run_has_a_plan_and_leaves_provider_and_thread_alone(sagas: Counte
 def test_a_block_gets_typed_results_and_reads_only_what_is_real(sagas: Countermand) -> None:
     read: list[str] = []
 
-    @compensable(undo=lambda result: None)
+    @compensable(undo=lambda result: read.append(result.seat_id))
     def reserve(row: int) -> Seat:
         raise AssertionError(row)
 
@@ -67,7 +71,8 @@ def test_a_block_gets_typed_results_and_reads_only_what_is_real(sagas: Counterma
         return "free"
 
     with sagas.transaction(dry_run=True) as saga:
-        assert (seat := reserve(1)) == Seat(seat_id="planned-1")
+        seat = reserve(1)
+        assert seat == Seat(seat_id="planned-1")
         look_up("7a")
         look_up(seat.seat_id)
     assert saga.report

@@ -92,7 +92,7 @@ def test_a_script_that_would_fail_is_never_run(sagas: Countermand, desk: Desk, l
     def other(what: str) -> dict[str, int]:
         return desk.reserve(what)
 
-    with pytest.raises(ToolRefused, match=why), sagas.transaction():
+    with pytest.raises(SagaRolledBack, match=why), sagas.transaction():
         plan_script_tool(desk.book)(script=f"book(what='a')\n{line}")
     assert (desk.made, other.name) == ([], "other")
 
@@ -179,5 +179,5 @@ def test_the_sandbox_asks_first(sagas: Countermand) -> None:
     graph = sagas.wrap(chain(node, checkpointer=InMemorySaver()))
     assert "__interrupt__" in graph.invoke(GO, THREAD)
     graph.invoke(APPROVE, THREAD)
-    # A machine without the programs of a sandbox says which to install.
-    assert outcomes == ["hi\n"] or "install" in outcomes[0]
+    # A machine without the programs of a sandbox says what it lacks.
+    assert outcomes == ["hi\n"] or "docs/guides/agents.md" in outcomes[0]

@@ -1,15 +1,17 @@
 # pyright: reportMissingTypeStubs=false
 """A graph goes back within its saga."""
 
+from datetime import timedelta
 from typing import Any
 
 import pytest
+from langchain.agents import create_agent
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.types import Command, RetryPolicy, interrupt
 
-from countermand import Countermand, SagaRolledBack, undo_to
-from tests.support.own_graphs import GO, THREAD, Desk, chain
+from countermand import Countermand, KeepOpenMiddleware, SagaRolledBack, SagaState, undo_to
+from tests.support.own_graphs import GO, THREAD, Desk, Obedient, chain
 
 RETRY = RetryPolicy(initial_interval=0, jitter=False, retry_on=LookupError)
 
@@ -27,6 +29,18 @@ def test_a_call_after_its_undo_is_a_new_step_and_the_saga_commits(sagas: Counter
         assert back_to(1).endswith("2. book(what='b'): undone")
         desk.book("b")
     assert (desk.made, desk.cancelled) == (["a", "b", "b"], [1])
+
+
+async def test_a_model_goes_back_also_to_an_earlier_message(sagas: Countermand, desk: Desk) -> None:
+    agent = create_agent(
+        Obedient(script=()), [desk.book, undo_to], middleware=[KeepOpenMiddleware()], checkpointer=InMemorySaver()
+    )
+    agent = sagas.wrap(agent, keep_open=timedelta(minutes=1), undeclared="refuse")
+    for text in ("book:a book:b", "undo_to:1 book:c", "undo_to:2 book:b commit_transaction:"):
+        message: Any = {"messages": [text]}
+        await agent.ainvoke(message, THREAD)
+    report = await sagas.athread_report(agent, THREAD)
+    assert (report and report.state, desk.booked, desk.cancelled) == (SagaState.COMMITTED, ["a", "b"], [1, 2])
 
 
 @pytest.mark.parametrize("how", ["retry", "resume"])

@@ -42,6 +42,7 @@ from countermand.saga.driven.messages import CallRequest, EndRequest, OpenTransa
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.waiting import until
+from countermand.tools.builtin.plan_script import run_plan_script
 from tests.support.models.chat_orders import BYE, COMMIT, calls
 from tests.support.providers.bank import BANK
 
@@ -97,7 +98,7 @@ class OwnWorkflow:
 class EntryPoints:
     """Each method runs a job to its end, and sets ``saga_id`` before its first call."""
 
-    NAMES: ClassVar = ("team", "script", "swarm", "plan", "transaction", "driven")
+    NAMES: ClassVar = ("team", "script", "swarm", "plan", "transaction", "driven", "driven_script")
 
     client: Client
     queue: str
@@ -109,8 +110,7 @@ class EntryPoints:
         await self._chat(job, *(calls(*group) for group in job.groups))
 
     async def script(self, job: Job) -> None:
-        lines = [f"try: {tool}(**{args})\nexcept RuntimeError: pass" for group in job.groups for tool, args in group]
-        await self._chat(job, calls(("run_plan_script", {"script": "\n".join(lines)})))
+        await self._chat(job, calls(("run_plan_script", _script(job))))
 
     async def swarm(self, job: Job) -> None:
         self.saga_id.set_result(f"{job.id}/line")
@@ -131,26 +131,34 @@ class EntryPoints:
         await self.client.execute_workflow(OwnWorkflow.run, job, id=job.id, task_queue=self.queue)
 
     async def driven(self, job: Job) -> None:
-        self.saga_id.set_result(job.id)
-        start = OpenTransaction(lease=timedelta(minutes=5), policy=job.policy, principal=job.principal)
-        driven = DrivenTransaction(self.client, job.id, start, task_queue=self.queue)
+        driven = self._open(job)
         for group in job.groups:
-            await asyncio.gather(*(self._drive(driven, tool, args) for tool, args in group))
+            await asyncio.gather(*(self._drive(driven, self.request(BANK[tool], args)) for tool, args in group))
         await driven.end(EndRequest(commit=True))
 
-    def request(self, tool: AnyTool, args: JsonObject) -> CallRequest:
+    async def driven_script(self, job: Job) -> None:
+        driven = self._open(job)
+        await self._drive(driven, self.request(run_plan_script, _script(job), *BANK.values()))
+        await driven.end(EndRequest(commit=True))
+
+    def _open(self, job: Job) -> DrivenTransaction:
+        self.saga_id.set_result(job.id)
+        start = OpenTransaction(lease=timedelta(minutes=5), policy=job.policy, principal=job.principal)
+        return DrivenTransaction(self.client, job.id, start, task_queue=self.queue)
+
+    def request(self, tool: AnyTool, args: JsonObject, *script_tools: AnyTool) -> CallRequest:
         """A new call, as a graph's process sends it."""
-        details = CallDetails(identity=uuid.uuid4().hex, tool=describe(tool), queue=self.queue)
+        described = tuple(describe(each, each.result.model_json_schema()) for each in script_tools)
+        details = CallDetails(identity=uuid.uuid4().hex, tool=describe(tool), queue=self.queue, script_tools=described)
         return CallRequest(id=details.identity, tool=tool.name, args=args, details=details.model_dump(mode="json"))
 
     async def grant(self, approval_id: str, by: str = "ada") -> None:
         await decide_approval(self.client, approval_id, granted=True, by=by, signer=load_approver(self.settings))
 
-    async def _drive(self, driven: DrivenTransaction, tool: str, args: JsonObject) -> None:
+    async def _drive(self, driven: DrivenTransaction, request: CallRequest) -> None:
         async def decided() -> bool:
             return not (await driven.status()).approvals
 
-        request = self.request(BANK[tool], args)
         if (await driven.call(request)).approval:
             await until(decided)
             await driven.call(request.model_copy(update={"id": f"{request.id}.again"}))
@@ -167,6 +175,11 @@ class EntryPoints:
             tenant=principal.tenant,
         )
         await chat.result(await chat.say(Say(turn_id="first", text="Go.", by=principal.user)))
+
+
+def _script(job: Job) -> JsonObject:
+    lines = [f"try: {tool}(**{args})\nexcept RuntimeError: pass" for group in job.groups for tool, args in group]
+    return {"script": "\n".join(lines)}
 
 
 def _team(job: Job) -> Team:
