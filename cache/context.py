@@ -3,13 +3,14 @@
 from collections import Counter
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from typing import Self
 
 from cachetools import LRUCache
 
 from countermand.cache.connection import Connection
 from countermand.cache.encoding import Encoding
-from countermand.cache.values import NAME, CacheCounters, Context, ContextRef, Facts
+from countermand.cache.values import NAME, CacheCounters, Context, ContextRef, Facts, Snapshot
 from countermand.cache.versioned_values import CounterName, VersionedStore
 
 FACTS_TTL = 60.0
@@ -17,7 +18,7 @@ FACTS_TTL = 60.0
 
 
 class ContextCache:
-    """Contexts and facts of one tenant, shared by all workers. A Redis failure is a counted miss, never an exception.
+    """A tenant's contexts, checkpoints and facts, for all workers. A Redis failure is a counted miss, not an error.
 
     Args:
         connection: The connection to Redis.
@@ -45,32 +46,24 @@ class ContextCache:
         self._near = LRUCache[str, bytes](near_bytes, getsizeof=len)
         self._counts = Counter[CounterName]()
         encoding = encoding or Encoding(cipher=connection.cipher)
-        self._contexts = VersionedStore(
-            connection, Context, "ctx", tenant=tenant, ttl=ttl, refresh_ttl=True, encoding=encoding, counts=self._counts
-        )
-        self._facts = VersionedStore(
-            connection,
-            Facts,
-            "facts",
-            tenant=tenant,
-            ttl=FACTS_TTL,
-            refresh_ttl=False,
-            encoding=encoding,
-            counts=self._counts,
-        )
+        store = partial(VersionedStore, connection, tenant=tenant, encoding=encoding, counts=self._counts)
+        self._contexts: VersionedStore[Context] = store(Context, "ctx", ttl=ttl, refresh_ttl=True)
+        self._snapshots: VersionedStore[Snapshot] = store(Snapshot, "checkpoint", ttl=ttl, refresh_ttl=True)
+        self._facts: VersionedStore[Facts] = store(Facts, "facts", ttl=FACTS_TTL, refresh_ttl=False)
 
     def for_tenant(self, tenant: str) -> Self:
         """The cache of another tenant, with the same connection, memory and counters."""
         cache = copy(self)
         cache.tenant = NAME.validate_python(tenant)
         cache._contexts = replace(self._contexts, tenant=tenant)  # noqa: SLF001 - of this class
+        cache._snapshots = replace(self._snapshots, tenant=tenant)  # noqa: SLF001
         cache._facts = replace(self._facts, tenant=tenant)  # noqa: SLF001
         return cache
 
     async def erase(self, session: str) -> None:
-        """Delete a session's context and facts from Redis. Raises ``RedisUnavailable``."""
-        await self._contexts.remove(session)
-        await self._facts.remove(session)
+        """Delete a session's context, checkpoint and facts from Redis. Raises ``RedisUnavailable``."""
+        for store in (self._contexts, self._snapshots, self._facts):
+            await store.remove(session)
 
     def counters(self) -> CacheCounters:
         """The counters since the start."""
@@ -118,6 +111,19 @@ class ContextCache:
             return False
         self._keep_near(ref.digest, context.canonical)
         return await self._contexts.write(context)
+
+    async def snapshot(self, session: str, digest: str) -> Snapshot | None:
+        """Exactly the checkpoint that a session names by its digest, or None: then read it from the database."""
+        stored = await self._snapshots.read(session)
+        if stored is None:
+            return None
+        self._counts["hits_redis" if stored.digest == digest else "misses_digest"] += 1
+        return stored.value if stored.digest == digest else None
+
+    async def put_snapshot(self, snapshot: Snapshot) -> bool:
+        """Store a checkpoint unless Redis has that of a later turn. Returns whether it was stored."""
+        self._require_tenant(snapshot.tenant, "checkpoint")
+        return self._snapshots.fits(snapshot) and await self._snapshots.write(snapshot)
 
     async def facts(self, session: str) -> Facts | None:
         """A session's facts in Redis, possibly a minute behind the workflow. If None, read them from the workflow."""

@@ -46,14 +46,25 @@ class Versioned(Frozen):
 
 
 class Context(Versioned):
-    """A session's conversation. Messages are JSON objects, which the cache does not interpret."""
+    """A session's conversation. Messages are JSON objects, which the cache does not interpret.
+
+    ``state`` is the output of the session's graph besides its messages. It never has the graph's private state.
+    """
 
     messages: tuple[JsonObject, ...]
+    state: JsonObject = Field(default={}, exclude_if=lambda state: not state)
 
     @property
     def ref(self) -> ContextRef:
         """The reference to exactly this context."""
         return ContextRef(session=self.session, version=self.version, digest=self.digest)
+
+
+class Snapshot(Versioned):
+    """The checkpoint with which a session's turn has ended: ``data`` is what its serializer wrote, in Base64."""
+
+    kind: str
+    data: str
 
 
 class Fact(Frozen):

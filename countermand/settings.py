@@ -203,6 +203,11 @@ class Settings(BaseSettings):
         gt=0,
         description="Maximum model calls per second, over all workers; chats and swarms each have this limit.",
     )
+    drain_seconds: float = Field(
+        default=20,
+        ge=0,
+        description="How long a worker that exits lets model and tool calls finish before others take over.",
+    )
     provider_rates: Annotated[str, AfterValidator(_rates)] = Field(
         default="",
         description="Maximum calls per second to providers, over all workers, such as stripe=20,route53=4.",
@@ -229,7 +234,10 @@ class Settings(BaseSettings):
         description="A command that receives each head of the audit log as JSON, to keep it out of reach of the log.",
     )
     record_days: float = Field(
-        default=180, gt=0, le=36_500, description="Days for which a closed saga can be listed, shown and revoked."
+        default=180,
+        gt=0,
+        le=36_500,
+        description="Days for which a closed saga can be shown and revoked, and an idle conversation continued.",
     )
     oidc_issuer: Annotated[str, AfterValidator(_issuer)] = Field(
         default="", description="The OpenID Connect provider that signs users in, exactly as its tokens name it."

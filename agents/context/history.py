@@ -1,6 +1,7 @@
 """The content of a session's context: the agents' instructions, a summary of the older turns, and the newest ones."""
 
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Annotated
 
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolMessage
@@ -84,5 +85,6 @@ def drop_oldest_turns(context: Sequence[AnyMessage]) -> list[AnyMessage]:
     """A context within ``MAX_CONVERSATION_BYTES``, even if no model summarized it. The last turn is always kept."""
     starts = turn_starts(context)
     sizes = [len(Messages.dump_json([message])) for message in context]
-    kept = [place for place in starts if sum(sizes[place:]) <= MAX_CONVERSATION_BYTES] or starts[-1:]
+    before = [0, *accumulate(sizes)]
+    kept = [place for place in starts if before[-1] - before[place] <= MAX_CONVERSATION_BYTES] or starts[-1:]
     return [*context[: starts[0]], *context[kept[0] :]] if kept else [*context]

@@ -8,6 +8,7 @@ from temporalio import activity
 from countermand.agents.context.messages import as_json, from_json
 from countermand.cache.context import ContextCache
 from countermand.cache.values import Context, ContextRef
+from countermand.saga.model.types import JsonObject
 
 
 class ContextReader:
@@ -31,14 +32,16 @@ class ContextReader:
             await self._put(context)
         return from_json(context.messages)
 
-    async def cache_next(self, ref: ContextRef, tenant: str, messages: Sequence[AnyMessage]) -> None:
+    async def cache_next(
+        self, ref: ContextRef, tenant: str, messages: Sequence[AnyMessage], state: JsonObject | None = None
+    ) -> None:
         """Cache the conversation as it will be if the turn ends with these messages.
 
         If the turn ends otherwise, the next turn's reference has another digest, so this entry is never read.
         """
         if self._cache is not None:
-            version = ref.version + 1
-            await self._put(Context(tenant=tenant, session=ref.session, version=version, messages=as_json(messages)))
+            content = {"messages": as_json(messages), "state": state or {}}
+            await self._put(Context(tenant=tenant, session=ref.session, version=ref.version + 1, **content))
 
     async def _put(self, context: Context) -> None:
         if self._cache is not None:

@@ -65,7 +65,7 @@ class Editing:
         newest = newest or (await session.query(ChatSession.status)).turns[-1].turn
         # What an earlier edit of this message has left is listed again.
         first = said.withdrawn.first if said.withdrawn else turn
-        edit = Edit(turn=turn, newest=newest, withdrawn=Withdrawn(first=first), graph_state=said.graph_state)
+        edit = Edit(turn=turn, newest=newest, withdrawn=Withdrawn(first=first), thread=said.thread)
         if problem := await session.query(ChatSession.why_not_editable, edit):
             return cls(chat, edit, said.attachments, problem)
         turns = await bounded_gather(lambda number: _input_of(chat, number), range(newest, first - 1, -1))

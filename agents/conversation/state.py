@@ -13,7 +13,7 @@ from countermand.agents.context.attachments import Attachments
 from countermand.agents.context.messages import Message
 from countermand.agents.context.withdrawn import Withdrawn
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.request import BudgetUsed, GraphState
+from countermand.agents.turn.request import BudgetUsed, InThread, ThreadState
 from countermand.cache.values import Fact
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import Masked
@@ -42,13 +42,13 @@ class Edit(Frozen):
     Attributes:
         turn: The message that is replaced.
         newest: The last turn whose effects the user has seen listed; the edit is refused if another has followed.
-        graph_state: As it was before that message.
+        thread: As it was before that message.
     """
 
     turn: int
     newest: int
     withdrawn: Withdrawn
-    graph_state: GraphState = Field(default={})
+    thread: InThread = ThreadState()
 
 
 class Say(Frozen):
@@ -88,6 +88,7 @@ class SessionInput(Frozen):
     tenant: str = Field(default="default", pattern=ID_PATTERN)
     turns_per_run: int = Field(default=TURNS_PER_RUN, ge=1)
     conversation: tuple[Message, ...] = ()
+    said: int = Field(default=0, description="How many messages it has had, with those that were dropped.")
     version: int = 0
     turn_ids: tuple[str, ...] = ()
     contents: tuple[str, ...] = Field(default=(), description="The ``Say.content`` of each turn.")
@@ -101,7 +102,7 @@ class SessionInput(Frozen):
     facts: tuple[Fact, ...] = ()
     session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
-    graph_state: GraphState = Field(default={})
+    thread: InThread = ThreadState()
 
 
 class SessionStatus(Frozen):

@@ -83,7 +83,7 @@ class ChatSession:
         self._facts = {fact.name: fact for fact in start.facts}
         self._session_state = start.session_state
         self._budget_used = start.budget_used
-        self._graph_state = start.graph_state
+        self._thread, self._said = start.thread, start.said
         self._ref: ContextRef = self._context().ref
 
     @workflow.run
@@ -169,6 +169,7 @@ class ChatSession:
             ]
             if self._open_since and any(report.id == self._saga_id(self._open_since) for report in self._settled):
                 self._open_since = None
+            self._said += len(self._settled)
             self._settled.clear()
             self._version += 1
             self._ref = self._context().ref
@@ -267,7 +268,8 @@ class ChatSession:
             principal=Principal(user=message.by, tenant=self._start.tenant),
             session_state=self._session_state,
             budget_used=self._budget_used,
-            graph_state=self._graph_state,
+            thread=self._thread,
+            said=self._said,
             confirmed=message.confirmed,
             relay=relay,
             withdrawn=message.edit and message.edit.withdrawn,
@@ -288,9 +290,10 @@ class ChatSession:
 
     def _cut_back(self, edit: Edit) -> None:
         place = self._kept_turns.index(edit.turn)
-        self._conversation = cut_back(self._conversation, len(self._kept_turns) - place, edit.withdrawn)
+        kept = cut_back(self._conversation, len(self._kept_turns) - place, edit.withdrawn)
+        self._conversation, self._said = kept, self._said - len(self._conversation) + len(kept)
         del self._kept_turns[place:]
-        self._graph_state, self._open_since = edit.graph_state, None
+        self._thread, self._open_since = edit.thread, None
         self._asked_tools |= {effect.tool for effect in edit.withdrawn.remains}
         self._version += 1
         self._ref = self._context().ref
@@ -346,7 +349,7 @@ class ChatSession:
     def _continue_from(self, request: TurnInput, result: TurnResult) -> None:
         self._session_state = result.session_state
         self._budget_used = result.budget_used
-        self._graph_state = result.graph_state
+        self._thread, self._said = result.thread, self._said + 1 + len(result.messages)
         # A file that the provider did not accept would make every later turn fail too.
         said = user_message(request.text, request.attachments if result.usage else ())
         earlier = result.compaction.of_earlier(self._conversation)
@@ -361,6 +364,7 @@ class ChatSession:
             session=workflow.info().workflow_id,
             version=self._version,
             messages=as_json([*instruction_messages(self._start.team), *self._conversation]),
+            state=self._thread.values,
         )
 
     def _next_input(self) -> SessionInput:
@@ -380,6 +384,7 @@ class ChatSession:
                 "facts": tuple(self._facts.values()),
                 "session_state": self._session_state,
                 "budget_used": self._budget_used,
-                "graph_state": self._graph_state,
+                "thread": self._thread,
+                "said": self._said,
             }
         )

@@ -125,7 +125,7 @@ class ServedGraph(Frozen):
     Attributes:
         name: The graph's name.
         task_queue: The application's task queue.
-        lease: How long after its process has died a turn is rolled back.
+        lease: How long a call whose worker has died waits for another one.
 
     Example::
 

@@ -1,48 +1,46 @@
 """``GraphTurn``: one or several turns, or a line of a batch, that an application's own graph answers."""
 
 import asyncio
+import json
+from collections.abc import Awaitable, Sequence
 from datetime import datetime, timedelta
 from typing import Any
 
 from langchain_core.messages import AIMessage
-from pydantic import Field
+from pydantic import Field, JsonValue
 from temporalio import workflow
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
-from temporalio.exceptions import ActivityError
+from temporalio.exceptions import ActivityError, ApplicationError, CancelledError
 from typing_extensions import override
 
 from countermand.agents.context.messages import Message
-from countermand.agents.models.usage import Usage
 from countermand.agents.turn.batch_waits import report_waits
-from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.request import ThreadState, TurnInput
 from countermand.agents.turn.saga_turns import SagaTurns
 from countermand.agents.turn.workflow import TurnResult, describe_rollback
-from countermand.saga.driven.application import ApplicationSaga
+from countermand.saga.driven.application import RISK, ApplicationSaga
 from countermand.saga.driven.described import DescribedTool
-from countermand.saga.driven.messages import OpenTransaction
+from countermand.saga.driven.messages import EndRequest, OpenTransaction
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import initial_state
-from countermand.saga.model.reports import SagaState, undid_nothing
+from countermand.saga.model.reports import PendingStep, SagaState, undid_nothing
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, JsonObject
-from countermand.saga.policy.approvals import ClosedApproval
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
 from countermand.saga.policy.calls import Call
 from countermand.saga.policy.session import SessionState
 
-RUN_GRAPH, ASK = "run_graph", "countermand.ask"
+RUN_GRAPH = "run_graph"
 
 INTERRUPT = "interrupt"
 """The approval rule of a graph's interrupts, and the tool of those that are not about a call."""
 
+MAX_LOSSES = 10
+"""How many runs of one turn may be lost. The turn itself may be what kills its workers."""
+
+_FIRST_PAUSE = timedelta(milliseconds=100)
 _LONGEST_RUN = timedelta(days=365)
-
-
-class GraphAnswer(Frozen):
-    """What a run added to the conversation, the rest of its state, and what it has read."""
-
-    messages: tuple[Message, ...] = ()
-    state: JsonObject | None = None
-    usage: dict[str, Usage] = Field(default={})
-    seen: SessionState = SessionState()
 
 
 class Question(Frozen):
@@ -52,10 +50,60 @@ class Question(Frozen):
     args: JsonObject
 
 
+class Waits(Frozen):
+    """What a run has stopped for; nothing if its worker is about to exit.
+
+    Attributes:
+        approvals: The ids of its calls' requests for approval.
+        pending: Its calls whose results come later.
+        questions: The graph's own interrupts. One that asks for a review has a question for each call.
+    """
+
+    approvals: tuple[str, ...] = ()
+    pending: tuple[PendingStep, ...] = ()
+    questions: dict[str, tuple[Question, ...]] = Field(default={})
+
+
+class RunInput(Frozen):
+    """A run of the graph for a turn.
+
+    Attributes:
+        name: Identifies the turn in its thread, even if an earlier conversation had the same id.
+        client: Counts the runs of the saga, which takes requests only from the last one.
+        checkpoint: Where the turn's last run has stopped. It is empty for the first run, and None after a loss.
+        answers: To the ``questions`` of that run.
+        has_waited: Whether the run directly follows a wait.
+        has_committed: Whether the run that was lost had asked for the commit, so that only its answer is missing.
+    """
+
+    turn: TurnInput
+    name: str
+    client: int = 0
+    checkpoint: str | None = ""
+    answers: JsonObject = Field(default={})
+    has_waited: bool = False
+    has_committed: bool = False
+
+
+class RunOutput(Frozen):
+    """What a turn has added to the conversation so far, and what its run has read.
+
+    Attributes:
+        is_complete: Whether the graph has reached its end, so that the next turn can continue its ``thread``.
+        waits: None if the run was the turn's last.
+    """
+
+    messages: tuple[Message, ...] = ()
+    thread: ThreadState = ThreadState()
+    is_complete: bool = False
+    waits: Waits | None = None
+    seen: SessionState = SessionState()
+
+
 def transaction_of(turn: TurnInput) -> OpenTransaction:
-    """How a turn's saga runs. The heartbeats of its graph take the place of a lease."""
+    """How a turn's saga runs."""
     return OpenTransaction(
-        lease=_LONGEST_RUN,
+        lease=turn.team.graph.lease if turn.team.graph else HEARTBEAT_TIMEOUT,
         agent=turn.team.name.rpartition(".")[2] or None,
         session=turn.session,
         policy=turn.team.policy,
@@ -68,14 +116,17 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
 
 @workflow.defn(name="GraphTurn")
 class GraphTurn(ApplicationSaga):
-    """Starts its own client: for each message, an activity runs the graph, which drives this saga."""
+    """Starts its own clients: activities run the graph, which drives this saga.
+
+    A run ends when it has to wait, and another one continues from its checkpoint; so does one after a lost worker.
+    """
 
     @workflow.init
     def __init__(self, turn: TurnInput) -> None:
         super().__init__(transaction_of(turn))
         self._turns = SagaTurns(self._saga, turn)
-        self._graph_answer, self._earlier_verdicts = GraphAnswer(), 0
-        self._committed_state = self._graph_state = turn.graph_state
+        self._output, self._earlier_verdicts = RunOutput(), 0
+        self._committed_thread = self._thread = turn.thread
         self._running: asyncio.Task[None] | None = None
 
     @workflow.run
@@ -90,69 +141,132 @@ class GraphTurn(ApplicationSaga):
         await self._turns.close()
         return self._result()
 
-    @workflow.update(name=ASK)
-    async def ask(self, question: Question) -> ClosedApproval:
-        """Put an interrupt into the inbox, and wait for the decision."""
-        identity = f"{INTERRUPT}/{self._asked}"
-        self._ask(identity, Call(question.tool.as_tool(), question.args, self._caller), INTERRUPT)
-        return await self._questions[identity][2]
-
     @override
     async def _wait_for_end(self) -> None:
         while True:
             self._turns.admit()
             turn, self._awaits_message = self._turns.current, False
             self._guard.seen = self._guard.seen.merged(SessionState(tainted=bool(turn.attachments)))
-            running = self._running = asyncio.create_task(self._run_graph(turn))
+            running = self._running = asyncio.create_task(self._answer_turn(turn))
             await workflow.wait_condition(lambda running=running: self._is_over() or running.done())
             if self._is_over():
                 return
             await self._turns.advance(self._result(workflow.now() + self._lease), self._lease)
-            self._graph_answer, self._earlier_verdicts = GraphAnswer(), len(self._guard.verdicts)
+            self._output, self._earlier_verdicts = RunOutput(), len(self._guard.verdicts)
 
-    async def _run_graph(self, turn: TurnInput) -> None:
-        graph = turn.team.graph
+    async def _answer_turn(self, turn: TurnInput) -> None:
+        name = f"{workflow.info().first_execution_run_id}/{turn.turn}"
+        run, losses = RunInput(turn=turn.model_copy(update={"thread": self._thread}), name=name), 0
+        while True:
+            try:
+                self._output = output = await self._run_graph(run)
+            except ActivityError as error:
+                losses += 1
+                if losses == MAX_LOSSES or _is_final(error):
+                    self._give_up(f"the graph could not be run: {as_one_line(str(error.cause))}")
+                    return
+                run = await self._after_loss(run, error, losses)
+            else:
+                self._guard.seen = self._guard.seen.merged(output.seen)
+                if output.waits is None:
+                    break
+                answers, has_waited = await self._wait_for(output.waits), output.waits != Waits()
+                stopped = {"checkpoint": output.thread.checkpoint, "answers": answers, "has_waited": has_waited}
+                run = run.model_copy(update=stopped)
+            if risk := self._notes.get(RISK):
+                self._give_up(f"the run was cut off, and can't continue: {risk}")
+            if self._is_over() and not run.has_committed:
+                return
+        if output.is_complete:
+            self._thread = output.thread.model_copy(update={"messages": turn.said + 1 + max(len(output.messages), 1)})
+        if turn.relay is None:
+            self._give_up("the agent did not call commit_transaction, and a line of a batch gets no further message")
+
+    async def _after_loss(self, run: RunInput, error: ActivityError, losses: int) -> RunInput:
+        if isinstance(error.cause, ApplicationError):
+            # Its worker is alive, but can't reach something.
+            await workflow.sleep(_FIRST_PAUSE * 2**losses)
+        has_committed = self._end is not None and self._end.commit
+        return run.model_copy(update={"checkpoint": None, "has_waited": False, "has_committed": has_committed})
+
+    async def _run_graph(self, run: RunInput) -> RunOutput:
+        graph = run.turn.team.graph
+        return await workflow.execute_activity(
+            RUN_GRAPH,
+            run.model_copy(update={"client": self._replace_client()}),
+            result_type=RunOutput,
+            task_queue=graph and graph.run_queue,
+            start_to_close_timeout=_LONGEST_RUN,
+            heartbeat_timeout=HEARTBEAT_TIMEOUT,
+            # This workflow has to know of each loss: it decides whether the turn can continue, and where.
+            retry_policy=RetryPolicy(maximum_attempts=1),
+            cancellation_type=workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED,
+        )
+
+    async def _wait_for(self, waits: Waits) -> JsonObject:
+        """Wait until another run can get further, and return the answers for it."""
+        if waits.questions:
+            asked = {key: [*map(self._put_to_inbox, questions)] for key, questions in waits.questions.items()}
+            return {key: await self._answer_to(waits.questions[key], decisions) for key, decisions in asked.items()}
+
+        def has_changed() -> bool:
+            still_open = [*(approval.id for approval in self._guard.approvals.pending), *self._saga.pending]
+            return self._is_over() or any(awaited not in still_open for awaited in (*waits.approvals, *waits.pending))
+
+        if waits != Waits():
+            await workflow.wait_condition(has_changed)
+        return {}
+
+    def _put_to_inbox(self, question: Question) -> asyncio.Task[ClosedApproval]:
+        identity = f"{INTERRUPT}/{self._asked}"
+        self._ask(identity, Call(question.tool.as_tool(), question.args, self._caller), INTERRUPT)
+        return self._questions[identity][2]
+
+    async def _answer_to(self, questions: Sequence[Question], asked: Sequence[Awaitable[ClosedApproval]]) -> JsonValue:
+        """The value that resumes an interrupt: a person's words, or decisions as LangChain's middleware reads them."""
+        decisions = [await decision for decision in asked]
+        if [question.tool.options["name"] for question in questions] != [INTERRUPT]:
+            return {"decisions": [_as_review(decision) for decision in decisions]}
+        (decision,) = decisions
+        if decision.answer is not ApprovalStatus.GRANTED and not self._is_over():
+            self._end = EndRequest(commit=False, reason=f"the graph's question was not answered ({decision.answer})")
         try:
-            self._graph_answer = await workflow.execute_activity(
-                RUN_GRAPH,
-                turn.model_copy(update={"graph_state": self._graph_state}),
-                result_type=GraphAnswer,
-                task_queue=graph and graph.run_queue,
-                start_to_close_timeout=_LONGEST_RUN,
-                heartbeat_timeout=graph and graph.lease,
-                # A second run would repeat the effects that are not declared, and may choose other declared ones.
-                retry_policy=RetryPolicy(maximum_attempts=1),
-                cancellation_type=workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED,
-            )
-        except ActivityError:
-            self._gone = "the process that ran the graph failed"
-            return
-        self._guard.seen = self._guard.seen.merged(self._graph_answer.seen)
-        if self._graph_answer.state is not None:
-            self._graph_state = self._graph_answer.state
-        if not self._awaits_message:
-            self._gone = "the graph stopped without ending its saga"
-        elif turn.relay is None:
-            self._gone = "the agent did not call commit_transaction, and a line of a batch gets no further message"
+            return json.loads(decision.reason or "true")
+        except ValueError:
+            return decision.reason
+
+    def _give_up(self, why: str) -> None:
+        self._gone = self._gone or why
 
     def _result(self, open_until: datetime | None = None) -> TurnResult:
-        turn, report, messages = self._turns.current, self._saga.report(), [*self._graph_answer.messages]
+        turn, report, messages = self._turns.current, self._saga.report(), [*self._output.messages]
         committed = report.state is SagaState.COMMITTED
-        if not (committed or open_until or (undid_nothing(report) and messages)):
+        stands = committed or open_until or (undid_nothing(report) and messages)
+        if not stands:
             messages.append(AIMessage(describe_rollback(report)))
         return TurnResult(
             session=turn.session,
             turn=turn.turn,
             saga=report,
             verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
-            usage=self._graph_answer.usage,
             # The session gets neither the spending nor the state of an open saga, which silence would undo.
             session_state=self._guard.seen if open_until else self._guard.session_state(),
-            graph_state=self._graph_state if committed or undid_nothing(report) else self._committed_state,
+            thread=self._thread if stands and not open_until else self._committed_thread,
             no_effect=committed and not any(step.may_be_in_effect for step in self._saga.steps),
             open_until=open_until,
             messages=messages or [AIMessage(f"The transaction is {report.state}, but the graph gave no answer.")],
         )
+
+
+def _is_final(error: ActivityError) -> bool:
+    """Whether a run was cancelled, or has failed in a way that another would too."""
+    cause = error.cause
+    return isinstance(cause, CancelledError) or (isinstance(cause, ApplicationError) and cause.non_retryable)
+
+
+def _as_review(decision: ClosedApproval) -> JsonObject:
+    granted = decision.answer is ApprovalStatus.GRANTED
+    return {"type": "approve"} if granted else {"type": "reject", "message": decision.reason}
 
 
 async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHandle[Any, TurnResult]:

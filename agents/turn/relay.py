@@ -42,7 +42,7 @@ class RelayedTurn:
             return result
         # Acting on "yes, book it" in a new saga would confirm what no longer exists.
         notice = AIMessage(f"{describe_rollback(result.saga)} Your last message came too late, and was not acted on.")
-        kept = result.model_dump(include={"session", "saga", "session_state", "budget_used", "graph_state"})
+        kept = result.model_dump(include={"session", "saga", "session_state", "budget_used", "thread"})
         return TurnResult(**kept, turn=request.turn, messages=[notice])
 
     @workflow.signal(name=ANSWERED)

@@ -19,8 +19,29 @@ from countermand.saga.policy.session import SessionState
 BudgetUsed = Annotated[Used, Field(exclude_if=lambda used: used == Used())]
 """Not serialised without a budget."""
 
-GraphState = Annotated[JsonObject, Field(exclude_if=lambda state: not state)]
-"""The state of an application's graph besides its messages, after its last turn that committed."""
+
+class ThreadState(Frozen):
+    """The point in its graph's thread that a conversation has reached: the end of its last turn that stands.
+
+    Attributes:
+        checkpoint: The checkpoint's id; empty before the first turn.
+        digest: That of the checkpoint's copy in the cache.
+        messages: How many of the conversation's messages the checkpoint has seen.
+        values: The graph's output besides its messages, as far as it fits into 100 kB.
+
+    Example::
+
+        structured = turn.thread.values["structured_response"]
+    """
+
+    checkpoint: str = ""
+    digest: str = ""
+    messages: int = 0
+    values: JsonObject = Field(default={})
+
+
+InThread = Annotated[ThreadState, Field(exclude_if=lambda thread: thread == ThreadState())]
+"""Not serialised before the first turn."""
 
 
 class Relay(Frozen):
@@ -35,7 +56,7 @@ class TurnInput(Frozen):
     """A user's message, the settings of the turn, and the state of the session that it continues.
 
     ``session_state`` is what the policy remembers of earlier turns; ``budget_used`` is what their model calls used
-    since the session's budget was last extended.
+    since the session's budget was last extended; ``said`` counts the conversation's messages, also the dropped ones.
     """
 
     text: Masked
@@ -50,7 +71,8 @@ class TurnInput(Frozen):
     dry_run: bool = Field(default=False, description="Simulate effects, and return them as a plan.")
     session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
-    graph_state: GraphState = Field(default={})
+    thread: InThread = ThreadState()
+    said: int = Field(default=0, exclude_if=lambda said: not said)
     options: SagaOptions = SagaOptions()
     relay: Relay | None = Field(default=None, exclude_if=lambda relay: relay is None)
     withdrawn: Withdrawn | None = Field(default=None, exclude_if=lambda withdrawn: withdrawn is None)

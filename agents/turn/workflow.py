@@ -13,7 +13,7 @@ from countermand.agents.models.usage import Usage
 from countermand.agents.turn.batch_waits import report_waits
 from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.ending import Ending, ending_of
-from countermand.agents.turn.request import BudgetUsed, GraphState, TurnInput
+from countermand.agents.turn.request import BudgetUsed, InThread, ThreadState, TurnInput
 from countermand.agents.turn.saga_turns import SagaTurns
 from countermand.agents.turn.turn import COMMITTED_BEFORE, Turn
 from countermand.saga.execution.activities import heartbeats
@@ -42,7 +42,7 @@ class TurnResult(Frozen):
         usage: Requests, tokens and cost, by model.
         session_state: What the policy remembers for the next turn.
         budget_used: How much of its model budget the session has used.
-        graph_state: The state of your own graph, apart from its messages.
+        thread: The checkpoint that the next turn continues from, with the graph's output.
         compaction: How the prompt was shortened, if it was.
         plan: What a dry run would do.
         no_effect: Whether it committed without a lasting effect.
@@ -62,7 +62,7 @@ class TurnResult(Frozen):
     usage: dict[str, Usage] = Field(default={})
     session_state: SessionState = SessionState()
     budget_used: BudgetUsed = Used()
-    graph_state: GraphState = Field(default={})
+    thread: InThread = ThreadState()
     compaction: Compacted = Compaction()
     plan: tuple[PlanLine, ...] = ()
     no_effect: bool = Field(default=False, exclude_if=lambda no_effect: not no_effect)

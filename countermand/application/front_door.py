@@ -10,6 +10,7 @@ import uuid
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -252,7 +253,8 @@ class Countermand:
 
         Args:
             graph: A compiled graph with ``messages``, or an ``@entrypoint`` that takes a text or messages. It runs on
-                an event loop of its own, without its checkpointer, and is wrapped if it is not yet.
+                an event loop of its own, and is wrapped if it is not yet. Each conversation is a thread in its
+                checkpointer; in Countermand's database if it has none, or one in memory.
             name: The same in all processes that serve this graph.
             policy: By default the one that it was wrapped with.
 
@@ -270,10 +272,11 @@ class Countermand:
         from countermand.application.turns.host import GraphHost
 
         served, wrapping = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), wrapping_of(graph)
-        chat_graph, engine = as_chat_graph(graph), self._running_engine()
-        chat_graph = chat_graph if wrapping_of(chat_graph) else self.wrap(chat_graph)
-        engine.submit(GraphHost(chat_graph, served.run_queue, self._begin).start(engine, self.settings)).result()
-        terms = wrapping.terms if wrapping else Terms()
+        wrapping = wrapping or Wrapping(self, self._begin, Terms(), "raise")
+        chat_graph, engine, terms = as_chat_graph(graph), self._running_engine(), wrapping.terms
+        chat_graph = chat_graph if wrapping_of(chat_graph) else wrap(chat_graph, wrapping)
+        host = GraphHost(chat_graph, replace(wrapping, begin=self._begin), served.run_queue, self.settings)
+        engine.submit(host.start(engine)).result()
         return Team(agents=(), graph=served, policy=policy or terms.policy or Policy(), keep_open=terms.keep_open)
 
     def chat(

@@ -4,13 +4,18 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import cache, partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from countermand.payloads.encryption import load_cipher
 from countermand.saga.audit.database import LogTables, open_database
 from countermand.saga.audit.errors import AuditError
 from countermand.saga.audit.keys import KEYRING_FILE, Keyring, load_signer, trusted_keys
 from countermand.saga.audit.log import LOG_FILE, SALTS_FILE, AuditLog
 from countermand.saga.records.store import Records
 from countermand.settings import Settings
+
+if TYPE_CHECKING:
+    from countermand.cache.checkpoints import SqlSaver
 
 
 def open_audit_log(settings: Settings) -> AuditLog:
@@ -37,6 +42,14 @@ def open_records(settings: Settings) -> Records:
         partial(_trusted_keys, settings.state_folder),
         timedelta(days=settings.record_days),
     )
+
+
+def open_checkpoints(settings: Settings) -> "SqlSaver":
+    """The threads of served graphs. On SQLite they have their own file, so that they don't delay the log."""
+    from countermand.cache.checkpoints import SqlSaver  # noqa: PLC0415 - it loads LangGraph
+
+    place = settings.audit_database or settings.state_folder / "checkpoints.db"
+    return SqlSaver(place, load_cipher(settings.state_folder))
 
 
 def _trusted_keys(folder: Path) -> Keyring:

@@ -1,6 +1,7 @@
 """Erases a user's conversations, batches and sagas from Temporal, Redis and the database."""
 
 import asyncio
+from typing import TYPE_CHECKING
 
 from pydantic import BaseModel
 from temporalio.api.common.v1 import WorkflowExecution as RunName
@@ -27,6 +28,9 @@ from countermand.saga.model.workflow_ids import AUDIT, COMPLETION, LATE, saga_id
 from countermand.saga.records.store import records_of
 from countermand.saga.recovery.sagas import read_recorded_saga
 
+if TYPE_CHECKING:
+    from countermand.cache.checkpoints import SqlSaver
+
 _SESSION, _SWARM = "ChatSession", "Swarm"
 
 
@@ -42,7 +46,9 @@ class Erased(Frozen):
     sagas: int
 
 
-async def forget(client: Client, redis: Connection, salts: Salts, *, user: str, tenant: str = "default") -> Erased:
+async def forget(
+    client: Client, redis: Connection, salts: Salts, threads: "SqlSaver", *, user: str, tenant: str = "default"
+) -> Erased:
     """Erase what is stored about a user. It can be repeated, and continues where an interrupted call has stopped.
 
     The audit log keeps its entries and stays verifiable. Without their salts, its digests say nothing about the data.
@@ -71,11 +77,12 @@ async def forget(client: Client, redis: Connection, salts: Salts, *, user: str, 
             await Feed(redis, tenant=tenant).erase(session)
     except RedisUnavailable as error:
         raise NotErased("Redis is unavailable: run the command again when it is back") from error
+    await asyncio.to_thread(threads.delete_threads, [*sessions, *sagas])
     salted = {saga for saga in sagas if await asyncio.to_thread(salts.forget, saga)}
     await records_of(client).erase(owner)
     # The listed runs are last: a repeated call finds everything else through them.
     listed = {(run.id, run.run_id) for run in runs}
-    turns = [run for run in newest if run.parent_id in sessions or run.workflow_type == "AgentSaga"]
+    turns = [run for run in newest if run.parent_id in sessions or run.workflow_type in {"AgentSaga", "GraphTurn"}]
     await _delete(client, await _pages(client, owner, swarms) | await _files(client, tenant, turns))
     await _delete(client, {(run.id, run.run_id) for run in newest} - listed)
     await _delete(client, listed)

@@ -176,7 +176,7 @@ class SaltRow(SaltTables):
     salt: Mapped[bytes] = mapped_column(LargeBinary)
 
 
-def open_database(where: str | Path, tables: type[LogTables | SaltTables], *, create: bool) -> Engine:
+def open_database(where: str | Path, tables: type[DeclarativeBase], *, create: bool) -> Engine:
     """Open a database by path (SQLite) or SQLAlchemy URL. ``create`` also creates the tables that it lacks.
 
     Raises:
@@ -210,10 +210,10 @@ def open_database(where: str | Path, tables: type[LogTables | SaltTables], *, cr
 
 
 @contextmanager
-def writing(engine: Engine) -> Generator[Connection]:
-    """A write transaction, exclusive among all writers; committed on exit."""
+def writing(engine: Engine, *, exclusive: bool = True) -> Generator[Connection]:
+    """A write transaction, committed on exit. On PostgreSQL, only an ``exclusive`` one waits for the others."""
     with engine.connect().execution_options(**{_WRITE: True}) as connection, connection.begin():
-        if engine.dialect.name == "postgresql":
+        if exclusive and engine.dialect.name == "postgresql":
             connection.execute(select(func.pg_advisory_xact_lock(_WRITERS_LOCK)))
         yield connection
 

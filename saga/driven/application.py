@@ -9,7 +9,7 @@ from temporalio import workflow
 from typing_extensions import override
 
 from countermand.saga.driven.described import AnyObject, DescribedTool
-from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
+from countermand.saga.driven.messages import CallRequest, ClientNumber, Ended, OpenTransaction, Reply
 from countermand.saga.driven.workflow import DrivenSaga, result_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, ToolRefused
@@ -28,7 +28,10 @@ from countermand.saga.policy.calls import Admitted, Call, Consent
 from countermand.saga.policy.session import SessionState
 
 UNDECLARED = "undeclared"
-"""The only note that the saga reads itself: the names of the tools that its client has run outside it."""
+"""A note that the saga reads itself: the names of the tools that its client has run outside it."""
+
+RISK = "risk"
+"""The other such note: why no other client could continue from this one's checkpoint, if that is so."""
 
 
 class CallDetails(Frozen):
@@ -65,6 +68,7 @@ class Pause(Frozen):
     seen: SessionState
     deadline: timedelta | None = None
     for_message: bool = False
+    client: ClientNumber = 0
 
 
 class Progress(Frozen):
@@ -100,7 +104,7 @@ class ApplicationSaga(DrivenSaga):
         super().__init__(start)
         self._notes: JsonObject = {}
         self._identities: dict[str, Step] = {}
-        self._in_flight: set[str] = set()
+        self._in_flight: dict[str, asyncio.Task[JsonObject | None]] = {}
         self._questions: dict[str, tuple[str, Call, asyncio.Task[ClosedApproval]]] = {}
         self._asked = 0
         self._paused = self._awaits_message = False
@@ -128,6 +132,8 @@ class ApplicationSaga(DrivenSaga):
     @workflow.signal(name="countermand.pause")
     def pause(self, pause: Pause) -> None:
         """Keep the client's notes, and wait for it longer than its lease."""
+        if pause.client != self._client:
+            return
         self._learn(pause.notes, pause.seen)
         self._lease = pause.deadline or self._lease
         self._paused, self._awaits_message = pause.deadline is not None, pause.for_message
@@ -147,7 +153,9 @@ class ApplicationSaga(DrivenSaga):
     @workflow.query(name="countermand.progress")
     def progress(self) -> Progress:
         """What ``resume`` returns, also after the end."""
-        done = tuple(identity for identity, step in self._identities.items() if result_of(step) is not None)
+        # An orphan may have its effect at any time, so the client has to account for it.
+        steps = self._identities.items()
+        done = tuple(identity for identity, step in steps if step.orphaned or result_of(step) is not None)
         ended = self._ended.result() if self._ended.done() else None
         return Progress(
             notes=self._notes,
@@ -169,6 +177,13 @@ class ApplicationSaga(DrivenSaga):
         await super()._wait_for_end()
         if self._gone and self._awaits_message:
             raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(workflow.now())}"))
+
+    def _replace_client(self) -> int:
+        """Take requests only from a new client, and return its number. The calls of the last one are now orphans."""
+        self._client += 1
+        for step in self._identities.values():
+            step.orphaned = step.outcome is None and step.call.queue is not None and step.wait is None
+        return self._client
 
     def _learn(self, notes: JsonObject, seen: SessionState) -> None:
         self._notes |= notes
@@ -211,21 +226,29 @@ class ApplicationSaga(DrivenSaga):
     async def _run(self, request: CallRequest) -> JsonObject | None:
         details = CallDetails.model_validate(request.details)
         self._learn(details.notes, details.seen)
+        earlier = self._identities.get(details.identity)
+        if earlier is not None and earlier.orphaned:
+            earlier.adopt(queue=details.queue, request=request.id)
+            if earlier.tool.repeatable and details.identity in self._in_flight:
+                self._steps[request.id] = earlier
+                return await asyncio.shield(self._in_flight[details.identity])
         while details.identity in self._in_flight:
             await workflow.wait_condition(lambda: details.identity not in self._in_flight)
         earlier = self._identities.get(details.identity)
         if earlier is not None and (result := result_of(earlier)) is not None:
             return result
-        self._in_flight.add(details.identity)
+        call = self._in_flight[details.identity] = asyncio.create_task(super()._run(request))
         try:
-            return await super()._run(request)
+            return await call
         finally:
-            self._in_flight.remove(details.identity)
+            del self._in_flight[details.identity]
 
     @override
     async def _admit(self, request: CallRequest) -> Admitted:
         details = CallDetails.model_validate(request.details)
         call = await self._guard.prepare(details.tool.as_tool(), AnyObject(request.args), self._caller)
+        if request.client != self._client:
+            raise ToolRefused("not run, because its worker was lost")
         rule = self._guard.judge(call)
         rule = (None if call.repeated else details.ask) or rule or ("user" if request.approved is False else None)
         consent = self._consent(request, details, call)
@@ -240,7 +263,7 @@ class ApplicationSaga(DrivenSaga):
         # Another process may commit, so any can make a queued call.
         caller = {} if step.tool.outbox else {"queue": details.queue, "environment": details.environment}
         step.call = step.call.model_copy(update={"request": request.id, "context": details.context, **caller})
-        step.lease = self._start.lease
+        step.lease, step.adoptable = self._start.lease, bool(self._client)
         return admitted
 
     def _consent(self, request: CallRequest, details: CallDetails, call: Call) -> Consent | None:

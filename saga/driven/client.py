@@ -61,6 +61,7 @@ class DrivenTransaction:
 
     async def call(self, request: CallRequest) -> Reply:
         """Run a call as a step. Cancelling this stops the call and undoes it."""
+        request = request.model_copy(update={"client": self._start.client})
         async with self._slots:
             try:
                 return await self._reply(request)
@@ -71,6 +72,7 @@ class DrivenTransaction:
 
     async def end(self, request: EndRequest) -> Ended:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""
+        request = request.model_copy(update={"client": self._start.client})
         ending = self.handle.execute_update("countermand.end", request, result_type=Ended)
         return await if_found(ending) or await self.handle.result()
 

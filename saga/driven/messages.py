@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 from operator import not_
+from typing import Annotated
 
 from pydantic import Field
 
@@ -11,6 +12,8 @@ from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingSt
 from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, SagaOptions
 from countermand.saga.policy.session import SessionState
 
+ClientNumber = Annotated[int, Field(exclude_if=not_)]
+
 
 class OpenTransaction(Frozen):
     """How a transaction runs.
@@ -19,6 +22,7 @@ class OpenTransaction(Frozen):
         lease: How long the client may be silent until it counts as gone.
         agent: The client's name in steps and in the audit log.
         earlier: What the client's earlier transactions did.
+        client: The client's number, if the saga starts its clients itself. Each request has it too.
     """
 
     lease: timedelta = Field(gt=timedelta())
@@ -28,6 +32,7 @@ class OpenTransaction(Frozen):
     principal: Principal = Principal()
     earlier: SessionState = SessionState()
     options: SagaOptions = SagaOptions()
+    client: ClientNumber = 0
 
 
 class CallRequest(Frozen):
@@ -44,6 +49,7 @@ class CallRequest(Frozen):
     args: JsonObject
     approved: bool | None = None
     details: JsonObject = Field(default={})
+    client: ClientNumber = 0
 
 
 class EndRequest(Frozen):
@@ -52,6 +58,7 @@ class EndRequest(Frozen):
     commit: bool
     reason: str = ""
     kind: CauseKind = CauseKind.ABORTED
+    client: ClientNumber = 0
     answer: JsonObject = Field(default={}, exclude_if=not_)
 
 

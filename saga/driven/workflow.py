@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from temporalio import workflow
+from temporalio.exceptions import ApplicationError
 
 from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
 from countermand.saga.execution.executor import Executor
@@ -34,7 +35,7 @@ class DrivenSaga(ABC):
         self._guard = Guard(self._saga, start.policy, served_tools(), start.earlier)
         self._caller = Caller(start.agent)
         self._end: EndRequest | None = None
-        self._gone = ""
+        self._gone, self._client = "", 0
         self._ended: asyncio.Future[Ended] = asyncio.get_running_loop().create_future()
         self._steps: dict[str, Step] = {}
         self._cancelled: set[str] = set()
@@ -62,18 +63,32 @@ class DrivenSaga(ABC):
         """Run one tool call as a step."""
         return await self._answer(request)
 
+    @call.validator
+    def _check_call(self, request: CallRequest) -> None:
+        self._check_client(request.client)
+
     @workflow.update(name="countermand.end")
     async def end(self, request: EndRequest) -> Ended:
         """Commit the transaction or roll it back. Ending it again returns the same report."""
         self._end = self._end or request
         return await asyncio.shield(self._ended)
 
+    @end.validator
+    def _check_end(self, request: EndRequest) -> None:
+        self._check_client(request.client)
+
+    def _check_client(self, number: int) -> None:
+        """A client that was given up may still be running, and its model may have chosen other calls."""
+        if number != self._client:
+            raise ApplicationError("another worker has taken this run over")
+
     @workflow.signal(name="countermand.cancel_call")
     def cancel_call(self, request_id: str) -> None:
         """Stop one call and undo it; the transaction stays open."""
         self._cancelled.add(request_id)
         step = self._steps.get(request_id)
-        if step is not None and step.task is not None and not step.irreversible:
+        is_its_own = step is not None and step.call.request == request_id and not step.orphaned
+        if step is not None and is_its_own and step.task is not None and not step.irreversible:
             # This way the executor undoes only this step, and not the whole saga.
             step.tool = replace(step.tool, on_failure="continue")
             step.withdrawn = True

@@ -56,9 +56,10 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
     # Temporal takes 0 for no limit.
     attempts = max(1, (policy.max_attempts or max_attempts) - step.stray_attempt) if step.tool.repeatable else 1
     queue = step.call.queue
-    # No other process could repeat the call, and a tool that holds the GIL also holds up its heartbeats.
-    silence = HEARTBEAT_TIMEOUT if attempts > 1 and not queue else max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
-    return await workflow.execute_activity(
+    # Where no other process could repeat the call, wait longer: a tool that holds the GIL holds up its heartbeats too.
+    patience = _ONLY_ATTEMPT_LOST_AFTER if step.adoptable else max(_ONLY_ATTEMPT_LOST_AFTER, step.lease)
+    silence = HEARTBEAT_TIMEOUT if attempts > 1 and (step.adoptable or not queue) else patience
+    step.attempts = workflow.start_activity(
         step.tool.name,
         StepInput(call=step.call, args=step.args, repeated=step.stray_attempt),
         result_type=StepOutput,
@@ -71,6 +72,7 @@ async def call_forward(step: Step, *, max_attempts: int) -> StepOutput:
         retry_policy=_retries(policy, attempts),
         cancellation_type=_WAIT,
     )
+    return await step.attempts
 
 
 async def call_probe(step: Step) -> ProbeOutput:

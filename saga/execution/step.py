@@ -11,7 +11,7 @@ from temporalio import workflow
 from countermand.saga.execution.healing import Healing
 from countermand.saga.execution.wait import Wait
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.model.activity_inputs import Evidence
+from countermand.saga.model.activity_inputs import Evidence, StepOutput
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.reports import Cause, CauseKind, Compensation, Residual, ResidualStatus, StepReport
 from countermand.saga.model.tool import AnyTool
@@ -39,6 +39,9 @@ class Step:
         partly_done: Its tool has said so.
         caller_gone: The process that made the call takes no more work.
         lease: How long that process may be silent before it counts as dead.
+        adoptable: If that process is lost, another one sends the call again.
+        orphaned: That process is lost, and no other has sent the call yet.
+        attempts: The activity of its forward call.
         wait: Set while the call or its undo is pending.
         completed_by: Who reported the call's outcome, for the audit log.
         queued: The call is in the outbox, or was when the saga ended.
@@ -70,6 +73,9 @@ class Step:
     partly_done: bool = False
     caller_gone: bool = False
     lease: timedelta = timedelta()
+    adoptable: bool = False
+    orphaned: bool = False
+    attempts: "asyncio.Task[StepOutput] | None" = field(default=None, repr=False)
     wait: Wait | None = None
     completed_by: str = "executor"
     queued: bool = False
@@ -201,6 +207,12 @@ class Step:
         answered = self.result is not None or bool(self.left_out and self.left_out.result)
         identified = answered or self.tool.undoes_without_result(self.call) or self.tool.probe is not None
         return self.outcome is Outcome.UNKNOWN and not identified
+
+    def adopt(self, *, queue: str, request: str) -> None:
+        """Move an orphan to another process, which repeats its call if that is safe."""
+        self.call, self.orphaned = self.call.model_copy(update={"queue": queue, "request": request}), False
+        if self.attempts is not None and self.tool.repeatable:
+            self.attempts.cancel()
 
     def wait_for(self, pending: Pending, *, undo: bool = False) -> None:
         """Record that the call, or its undo, is pending, or still is."""

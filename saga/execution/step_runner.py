@@ -123,11 +123,12 @@ class StepRunner:
         except Exception as error:  # noqa: BLE001 - a bug must fail the saga, not retry the workflow task forever
             self._ledger.fail(step.fail(Outcome.UNKNOWN, CauseKind.BUG, f"{type(error).__name__}: {error}"))
         finally:
+            step.orphaned = False
             self._in_flight.release(step)
 
     async def _call_forward(self, step: Step) -> None:
         try:
-            record_answer(step, await self._call_until_not_busy(step))
+            record_answer(step, await self._call_until_answered(step))
         except ActivityError as error:
             await find_outcome(step, error)
         else:
@@ -138,6 +139,20 @@ class StepRunner:
             await await_outcome(step)
         if step.failure and not step.stopped:
             await self._apply_failure_policy(step, step.failure)
+
+    async def _call_until_answered(self, step: Step) -> StepOutput:
+        """A call whose process is lost is repeated, with the same key, by the process that adopts it."""
+        while True:
+            request = step.call.request
+            try:
+                return await self._call_until_not_busy(step)
+            except ActivityError:
+                if step.orphaned and step.tool.repeatable and not step.stopped:
+                    with suppress(TimeoutError):
+                        await workflow.wait_condition(lambda: not step.orphaned or step.stopped, timeout=step.lease)
+                if step.call.request == request or step.stopped or not step.tool.repeatable:
+                    raise
+                step.stray_attempt = True
 
     async def _call_until_not_busy(self, step: Step) -> StepOutput:
         """A call that its provider has turned away had no effect, so it can be made again even without a key."""

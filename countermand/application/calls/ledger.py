@@ -16,7 +16,7 @@ from typing import NamedTuple, Self, cast
 from pydantic import BaseModel, Field
 
 from countermand.saga.audit.entries import digest
-from countermand.saga.driven.application import UNDECLARED, Progress
+from countermand.saga.driven.application import RISK, UNDECLARED, Progress
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import JsonObject, Text
 
@@ -120,6 +120,7 @@ class Ledger:
         self.entries: list[Entry] = []
         self.decision = Decision()
         self.undeclared: set[str] = set()
+        self.risk = ""
         self.running_graphs: set[tuple[Position, str]] = set()
         self._runs = _Runs()
         self._failed: set[tuple[Position, str]] = set()
@@ -147,6 +148,7 @@ class Ledger:
         notes = dict(progress.notes)
         self._runs = _Runs.model_validate(notes.pop("runs", {}))
         self.decision = Decision.model_validate(notes.pop("decision", {}))
+        notes.pop(RISK, None)
         undeclared = cast("list[str]", notes.pop(UNDECLARED, []))
         self.undeclared.update(() if committed_in else undeclared)
         for entry in map(Entry.model_validate, notes.values()):
@@ -181,6 +183,8 @@ class Ledger:
                 notes["decision"] = decision
             if self.undeclared:
                 notes[UNDECLARED] = [*sorted(self.undeclared)]
+            if self.risk or RISK in self._sent:
+                notes[RISK] = self.risk
             for entry in self.entries:
                 notes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {
                     "released": self._is_loose(entry) and not entry.is_refused
@@ -307,6 +311,12 @@ class Ledger:
             entry.done and not entry.superseded for entry in calls
         )
 
+    def objections(self) -> tuple[object, ...]:
+        """All that stands in the way of a commit, in a form that can be compared."""
+        with self._lock:
+            refused = [entry.identity for entry in self.entries if entry.is_refused and entry.refusal]
+            return self.decision.model_copy(), refused, [entry.identity for entry in self.forgotten()]
+
     def forgotten(self) -> list[Entry]:
         """The effects that the graph no longer knows."""
         with self._lock:
@@ -366,10 +376,8 @@ def _without_alternative(entries: list[Entry]) -> list[Entry]:
     return unmatched
 
 
-def _run_of(entry: Entry) -> tuple[str, int]:
-    graph, step, path = entry.position[0] if entry.position else Level("", 0, "")
-    # The runs of a served graph are the steps of a level without a path.
-    return graph, 0 if path else step
+def _run_of(entry: Entry) -> str:
+    return entry.position[0].graph if entry.position else ""
 
 
 def _fingerprint(args: JsonObject | None) -> str:

@@ -43,6 +43,11 @@ class Reads:
         self._unsplit = deque[tuple[AnyTool, JsonValue, JsonValue, bool]]()
         self._lock = threading.RLock()
 
+    @property
+    def is_tainted(self) -> bool:
+        """Whether the run has read text that a third party may have written."""
+        return self._tainted
+
     def add(self, tool: AnyTool, args: JsonValue, result: JsonValue, *, failed: bool = False) -> None:
         """Note a result, or the text of an error. An error may repeat an id, but does not return it."""
         with self._lock:

@@ -89,12 +89,16 @@ class CallScope:
             entry.running, entry.refusal = False, f"{name}: its arguments are invalid"
             entry.call_id, entry.excused = call_id, self.may_continue
 
-    def note_undeclared(self, name: str, *, has_run: bool = False) -> None:
-        """Note a tool that is no step. Raises ``ToolDeclarationError`` if it is about to run, but may not."""
+    def note_undeclared(self, name: str, *, has_run: bool = False) -> bool:
+        """Note a tool that is no step, and return whether it may have an effect that no undo covers.
+
+        Raises:
+            ToolDeclarationError: It is about to run, but may not.
+        """
         terms = [scope.terms for scope in (self, *self.outer)]
         # What a declared tool does is covered by its undo.
         if self._calling_tool() or any(fnmatchcase(name, read) for each in terms for read in each.reads):
-            return
+            return False
         if not has_run and any(each.undeclared == "refuse" for each in terms):
             error = ToolDeclarationError(
                 f"tool {name!r} is not declared: decorate it, or if it has no effect, list it in wrap(reads=[...])"
@@ -102,6 +106,7 @@ class CallScope:
             self.transaction.fail(error)
             raise error
         self.transaction.ledger.undeclared.add(name)
+        return True
 
     @contextmanager
     def _calling(self, invocation: Invocation) -> Generator[tuple[StepCall | None, Callable[[Any], object]]]:

@@ -2,7 +2,7 @@
 
 import inspect
 import uuid
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
@@ -173,6 +173,9 @@ class StepCall:
                 return
             elif questions is None:
                 await self._await_approval(reply.approval, caller)
+            elif transaction.served:
+                # The decision comes from the inbox, and the turn then starts another run.
+                raise await self._suspension({"countermand_approval": reply.approval.id}, questions)
             else:
                 await caller.call(questions.ask, None, entry, reply.approval)
                 await transaction.save()
@@ -325,12 +328,11 @@ class StepCall:
     async def _await_pending(self, pending: PendingStep, caller: Caller) -> None:
         """Wait until a pending step changes; or interrupt the run, if its user has to act or the wait may be long."""
         transaction, shown = self._transaction, {"pending": pending.model_dump(mode="json")}
-        if self._task.questions is not None and (pending.url or pending.deadline - datetime.now(UTC) > _LONGEST_BLOCK):
-            await transaction.save()
-            # Not by ``interrupt``: this takes no resume value, and so must not count among the task's questions.
-            raise GraphInterrupt((Interrupt.from_ns(shown, self._task.questions.task_id),))
+        is_long = transaction.served or pending.url or pending.deadline - datetime.now(UTC) > _LONGEST_BLOCK
+        if self._task.questions is not None and is_long:
+            raise await self._suspension(shown, self._task.questions)
         caller.send({"countermand": "pending", "saga": transaction.remote.id, **shown})
-        if transaction.remote.start.agent is None:  # The chat or batch of a served graph shows it itself.
+        if not transaction.served:  # The chat or batch of a served graph shows it itself.
             log_pending(pending, transaction.remote.id)
         pause = _FIRST_PAUSE
         while await transaction.remote.still_awaits(pending, after=pause):
@@ -338,6 +340,11 @@ class StepCall:
                 raise CallerLeft
             transaction.check_open()
             pause = min(1.5 * pause, _LONGEST_PAUSE)
+
+    async def _suspension(self, shown: Mapping[str, object], questions: Questions) -> GraphInterrupt:
+        """Not by ``interrupt``: this takes no resume value, and so must not count among the task's questions."""
+        await self._transaction.save()
+        return GraphInterrupt((Interrupt.from_ns(shown, questions.task_id),))
 
     def _restored(self, recorded: JsonObject) -> object:
         tool, call_id, returned = self._invocation.tool, self._invocation.call_id, self._returned

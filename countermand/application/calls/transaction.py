@@ -125,6 +125,23 @@ class Finished:
         return error
 
 
+@dataclass
+class Served:
+    """A run that a worker makes for a turn. Its saga exists already, and outlives it.
+
+    Attributes:
+        name: The name of the turn's runs in the positions of their calls.
+        continues: Whether it starts from a checkpoint of an earlier run of its turn.
+        is_lost: Whether the saga has given it up, or will. It must then leave the saga to the next run.
+        cut_short: Returns why one of its agents has stopped before it was done, if so.
+    """
+
+    name: str
+    continues: bool = False
+    is_lost: bool = False
+    cut_short: Callable[[], str] = str
+
+
 class Reader(Protocol):
     """A thread on which a transaction has run."""
 
@@ -143,6 +160,7 @@ class Transaction:
         first: If it repeats a request, the outcome of the first. It then makes no call.
         answer: What a repeat of its request will get.
         shown_undos: The steps whose undos a ``custom`` stream has shown; None if there is no such stream.
+        served: Set if a worker makes its run for a turn.
     """
 
     def __init__(self, engine: Engine, terms: Terms, *, lease: timedelta, resume_within: timedelta) -> None:
@@ -158,6 +176,7 @@ class Transaction:
         self.first: FirstOutcome | None = None
         self.answer: JsonObject = {}
         self.shown_undos: set[int] | None = None
+        self.served: Served | None = None
         self._tools: dict[str, AnyTool] = {}
         self._principal: Principal | None = None
         engine.transactions.add(self)
@@ -294,6 +313,8 @@ class Transaction:
         """
         remote, failure = self.remote, error or self.state.failure
         self.state = Finished(self.state.failure)
+        if self.served and (self.served.is_lost or isinstance(self.state.failure, TemporalUnreachable)):
+            return self.state
         if self.first is not None:
             failure = failure or self.first.left_over()
             self.state = Finished(failure, None if failure else self.first.report)

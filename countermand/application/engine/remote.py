@@ -141,6 +141,7 @@ class RemoteSaga:
 
     async def pause(self, pause: Pause) -> None:
         """Send notes; with a deadline, leave the saga to whoever resumes it."""
+        pause = pause.model_copy(update={"client": self.start.client})
         if pause.deadline is not None:
             self._paused = True
             self._release(None, pause.deadline)
@@ -220,8 +221,8 @@ class RemoteSaga:
             request.cancel()
 
     async def hold(self) -> None:
-        """Renew the lease until the saga is paused or ended."""
-        if self._renewing is None and not self._paused:
+        """Renew the lease until the saga is paused or ended. A saga that starts its own clients needs none."""
+        if self._renewing is None and not (self._paused or self.start.client):
             self._renewing = asyncio.create_task(self._renew())
             self._engine.before_exit[self] = lambda: self.end(
                 Cause(kind=CauseKind.CANCELLED, message="its process exited")

@@ -65,15 +65,18 @@ class Run:
 
     def __init__(self, outer: CallScope, terms: Terms, start: Start, *, owns: bool) -> None:
         self.transaction, self.input, self.owns, config = outer.transaction, start.input, owns, start.config
-        self.thread = None if outer.block.position else Thread.of(start.graph, config)
+        # The session of a served run keeps track of its thread's sagas.
+        served = self.transaction.served if owns else None
+        self.thread = None if served else Thread.of(start.graph, config)
         self.delivery = Delivery(self.transaction, self.thread, start, undoes=terms.on_fork == "undo")
         if not owns and self.delivery.key not in {None, self.transaction.key}:
             raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
         self.repeated: Result | None = None
-        # The runs of a served graph's turn continue one another.
-        name = "0" if outer.block.position else uuid.uuid4().hex[:8]
-        self._root = GraphRun(outer.block.position, name, resumable=self.thread is not None)
+        name = served.name if served else uuid.uuid4().hex[:8]
+        self._root = GraphRun((), name, resumable=bool(served or self.thread))
         self.watcher = TaskWatcher(outer, terms, self._root)
+        if served:
+            self.watcher.continues, served.cut_short = served.continues, self.watcher.cut_short
         self.scope, self._config, self._paused = self.watcher.countermand_scope, config, False
         self._terms = terms
         self._run_id = (ensure_config().get("metadata", {}) | (config.get("metadata") or {})).get("run_id")
@@ -205,7 +208,7 @@ class Run:
         pauses = interrupts(error) or isinstance(error, GraphDrained) or (error is None and root.stopped)
         if pauses and root.resumable:
             self._note_pause()
-        elif pauses and transaction.remote.started and not root.parent:
+        elif pauses and transaction.remote.started:
             transaction.fail(CountermandError("the run was interrupted, and can't be resumed without a checkpointer"))
         if self.owns and is_failure(error):
             # The error is the cause anyway, and after a pivot the run may be resumed.

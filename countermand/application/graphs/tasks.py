@@ -108,6 +108,12 @@ class TaskWatcher(GraphCallbackHandler):
         self._parents: dict[UUID | None, UUID | None] = {}
         self._unanswered: dict[str | None, bool] = {}
 
+    def cut_short(self) -> str:
+        """Why an agent that is still running has stopped before it was done; empty if none has."""
+        running = self._ledger.running_graphs
+        graphs = [graph for graph in [*self._graphs.values()] if (graph.parent, graph.name) in running]
+        return next((graph.cut_short for graph in (self.root, *graphs) if graph.cut_short), "")
+
     @override
     def on_chain_start(
         self,

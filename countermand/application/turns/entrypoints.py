@@ -29,7 +29,7 @@ def as_chat_graph(graph: Any) -> ChatGraph:  # noqa: ANN401 - LangGraph's graphs
         return {"messages": AIMessage(result) if isinstance(result, str) else result or []}
 
     builder = StateGraph(MessagesState, context_schema=graph.context_schema)
-    return builder.add_node(agent).add_edge(START, "agent").compile(store=graph.store)
+    return builder.add_node(agent).add_edge(START, "agent").compile(graph.checkpointer, store=graph.store)
 
 
 def _input_for(graph: Any) -> Callable[[MessagesState], object]:  # noqa: ANN401 - as above

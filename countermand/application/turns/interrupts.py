@@ -1,52 +1,55 @@
-"""A graph's own interrupts, as approvals of its turn."""
+"""What an interrupted run waits for: calls of its saga, or people's answers to the graph's own interrupts."""
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from langgraph.types import Command, Interrupt
+from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
-from temporalio.client import WorkflowHandle
 
-from countermand.agents.turn.graph_turn import ASK, INTERRUPT, Question
+from countermand.agents.turn.graph_turn import INTERRUPT, Question, Waits
+from countermand.saga.audit.entries import digest
 from countermand.saga.driven.described import DescribedTool, describe
-from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.reports import PendingStep
 from countermand.saga.model.types import JsonObject
-from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
 from countermand.tools.langchain import catalog
 
 
-async def resumption(turn: WorkflowHandle[Any, Any], interrupts: Sequence[Interrupt]) -> Command[Any] | None:
-    """Ask a person, and return the input that resumes the graph. Raises ``ToolRefused`` if nobody answers."""
-    if not interrupts:
-        await _answer(turn, "The graph has reached a breakpoint. Continue?")
-        return None
-    return Command(resume={interrupt.id: await _answer(turn, interrupt.value) for interrupt in interrupts})
+def waits_of(interrupts: Sequence[Interrupt]) -> Waits:
+    """What has to happen before a run can continue. A breakpoint has no interrupts."""
+    approvals: list[str] = []
+    pending: list[PendingStep] = []
+    questions = {} if interrupts else {"breakpoint": _question("The graph has reached a breakpoint. Continue?")}
+    for interrupt in interrupts:
+        match value := to_jsonable_python(interrupt.value, fallback=str):
+            case {"countermand_approval": str(approval)}:
+                approvals.append(approval)
+            case {"pending": {"key": str(), "step_no": int()}}:
+                pending.append(PendingStep.model_validate(value["pending"]))
+            case {"action_requests": _, "review_configs": _}:
+                actions = value["action_requests"]
+                questions[_key(interrupt)] = tuple(_about(action["name"], action["args"]) for action in actions)
+            case _:
+                questions[_key(interrupt)] = _question(value)
+    return Waits(approvals=tuple(approvals), pending=tuple(pending), questions=questions)
 
 
-async def _answer(turn: WorkflowHandle[Any, Any], value: object) -> object:
-    request = to_jsonable_python(value, fallback=str)
-    match request:
-        case {"action_requests": _, "review_configs": _}:
-            return {"decisions": [await _review(turn, action) for action in request["action_requests"]]}
-        case _:
-            closed = await _ask(turn, INTERRUPT, {"question": request})
-    if closed.answer is not ApprovalStatus.GRANTED:
-        raise ToolRefused(f"the graph's question was not answered ({closed.answer})")
-    try:
-        return json.loads(closed.reason or "true")
-    except ValueError:
-        return closed.reason
+def resumption(answers: Mapping[str, JsonValue], interrupts: Sequence[Interrupt]) -> Command[Any] | None:
+    """The input that answers a thread's interrupts. A lost run may have used an answer, and asked something else."""
+    resume = {interrupt.id: answers[key] for interrupt in interrupts if (key := _key(interrupt)) in answers}
+    return Command(resume=resume) if resume else None
 
 
-async def _review(turn: WorkflowHandle[Any, Any], action: dict[str, Any]) -> JsonObject:
-    """A decision in the format of LangChain's human-in-the-loop middleware."""
-    closed = await _ask(turn, action["name"], action["args"])
-    granted = closed.answer is ApprovalStatus.GRANTED
-    return {"type": "approve"} if granted else {"type": "reject", "message": closed.reason}
+def _key(interrupt: Interrupt) -> str:
+    return digest([interrupt.id, json.dumps(to_jsonable_python(interrupt.value, fallback=str), sort_keys=True)])
 
 
-async def _ask(turn: WorkflowHandle[Any, Any], name: str, args: JsonObject) -> ClosedApproval:
+def _question(value: JsonValue) -> tuple[Question, ...]:
+    return (_about(INTERRUPT, {"question": value}),)
+
+
+def _about(name: str, args: JsonObject) -> Question:
     declared, options = catalog.tools().get(name), {"name": name, "effect": "compensable"}
     tool = describe(declared) if declared else DescribedTool(options={**options}, functions=("undo",), undo="unknown")
-    return await turn.execute_update(ASK, Question(tool=tool, args=args), result_type=ClosedApproval)
+    return Question(tool=tool, args=args)

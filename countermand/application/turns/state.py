@@ -1,72 +1,77 @@
+# pyright: reportMissingTypeStubs=false
 """A graph's input from a conversation, and the conversation's next part from its state."""
 
-import uuid
-from collections.abc import Sequence
-from typing import Any, NotRequired, Required, TypeAlias, get_args, get_origin, get_type_hints
+import json
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, TypeAlias, get_type_hints
 
-from langchain_core.messages import AIMessage, AnyMessage, ToolMessage, convert_to_messages
-from langgraph.graph.state import CompiledStateGraph  # pyright: ignore[reportMissingTypeStubs]
-from pydantic import TypeAdapter
+from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage, convert_to_messages
+from langgraph.graph.state import CompiledStateGraph
+from pydantic_core import to_jsonable_python
 
-from countermand.agents.context.messages import refuse_open_calls
-from countermand.agents.models.prices import usage_of
-from countermand.agents.models.usage import Usage
-from countermand.agents.turn.graph_turn import GraphAnswer
+from countermand.agents.context.messages import as_json, cut_text, from_json, refuse_open_calls
 from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ijson import map_texts, violation, well_formed_texts
+from countermand.saga.model.masking import masked_json
 from countermand.saga.model.types import JsonObject, Principal
 
 ChatGraph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
 
-_MAX_BYTES = 500_000
-"""Of an answer; a payload holds 2 MB, and a session's also has its conversation."""
+_MESSAGES_BYTES, _VALUES_BYTES = 300_000, 100_000
+"""How much of its thread a turn's result shows. A payload holds 2 MB, and a session's also has its conversation."""
+
+_SHORTEST_TEXT = 200
 
 
-class StateCodec:
-    """Carries the keys of a graph's input from turn to turn. Raises ``CountermandError`` if it has no messages."""
+def check_converses(graph: ChatGraph) -> None:
+    """Raise ``CountermandError`` unless a graph takes messages."""
+    if "messages" not in {*graph.builder.schemas[graph.builder.input_schema]} & graph.channels.keys():
+        raise CountermandError("to hold a conversation, the graph must have 'messages' as input")
 
-    def __init__(self, graph: ChatGraph) -> None:
-        keys = {*graph.builder.schemas[graph.builder.input_schema]} & graph.channels.keys()
-        if "messages" not in keys:
-            raise CountermandError("to hold a conversation, the graph must have 'messages' as input")
-        self._channels: dict[str, Any] = {key: graph.channels[key] for key in keys - {"messages"}}
-        self._context = get_type_hints(graph.context_schema) if graph.context_schema else None
 
-    def input(self, messages: Sequence[AnyMessage], state: JsonObject) -> dict[str, Any]:
-        """A run's input. Ids distinguish its messages from the new ones."""
-        kept = {key: self._adapter(key).validate_python(state[key]) for key in self._channels.keys() & state.keys()}
-        return kept | {"messages": [message.model_copy(update={"id": uuid.uuid4().hex}) for message in messages]}
+def context_for(graph: ChatGraph, principal: Principal) -> dict[str, object] | None:
+    """The fields that the graph's runtime context asks for by name."""
+    if graph.context_schema is None:
+        return None
+    known = {"user_id": principal.user, "tenant": principal.tenant, "principal": principal}
+    return {name: known[name] for name in known.keys() & get_type_hints(graph.context_schema).keys()}
 
-    def context(self, principal: Principal) -> dict[str, object] | None:
-        """The fields that the graph's runtime context asks for by name."""
-        known = {"user_id": principal.user, "tenant": principal.tenant, "principal": principal}
-        return None if self._context is None else {name: known[name] for name in known if name in self._context}
 
-    def answer(self, given: dict[str, Any], values: dict[str, Any]) -> GraphAnswer:
-        """What a run made of its input. Raises if that can't be stored."""
-        earlier = {message.id for message in given["messages"]}
-        messages: list[AnyMessage] = []
-        usage: dict[str, Usage] = {}
-        for message in convert_to_messages(values["messages"]):
-            if message.id not in earlier and isinstance(message, ToolMessage):
-                messages.append(message.model_copy(update={"artifact": None}))
-            elif message.id not in earlier and isinstance(message, AIMessage):
-                messages.append(message)
-                model = message.response_metadata.get("model_name", "model")
-                provider = message.response_metadata.get("model_provider", "")
-                usage[model] = usage.get(model, Usage()).plus(usage_of(message, f"{provider}:{model}", None))
-        answer = GraphAnswer(
-            messages=tuple(refuse_open_calls(messages, "the run ended before this call had a result")),
-            state={
-                key: self._adapter(key).dump_python(values[key], mode="json") for key in self._channels if key in values
-            },
-            usage=usage,
-        )
-        if (size := len(answer.model_dump_json().encode())) > _MAX_BYTES:
-            raise CountermandError(
-                f"the turn's messages and state have {size:,} bytes, but the limit is {_MAX_BYTES:,}"
-            )
-        return answer
+def added_messages(values: Mapping[str, Any], message_id: str) -> list[AnyMessage]:
+    """A copy of the messages that follow the user's, in which long texts are cut. The thread has all of them."""
+    messages = convert_to_messages(values.get("messages", ()))
+    # A summary may have replaced the user's message.
+    asked = [place for place, message in enumerate(messages) if message.id == message_id] or [
+        place for place, message in enumerate(messages) if isinstance(message, HumanMessage)
+    ]
+    added: list[AnyMessage] = [
+        message.model_copy(update={"artifact": None}) if isinstance(message, ToolMessage) else message
+        for message in messages[max(asked, default=-1) + 1 :]
+        if isinstance(message, AIMessage | ToolMessage)
+    ]
+    whole: Any = well_formed_texts([*as_json(refuse_open_calls(added, "the run ended before this call had a result"))])
+    shown, longest = whole, _MESSAGES_BYTES
+    while _size(shown) > _MESSAGES_BYTES and longest > _SHORTEST_TEXT:
+        longest //= 4
+        shown = map_texts(whole, partial(cut_text, longest=longest))
+    return from_json(shown if _size(shown) <= _MESSAGES_BYTES else [_last_answer(shown)])
 
-    def _adapter(self, key: str) -> TypeAdapter[Any]:
-        hint = self._channels[key].ValueType
-        return TypeAdapter(get_args(hint)[0] if get_origin(hint) in {Required, NotRequired} else hint)
+
+def shown_values(graph: ChatGraph, values: Mapping[str, Any]) -> JsonObject:
+    """The graph's output besides its messages, masked, and as far as it fits. Private state is not part of it."""
+    shown: JsonObject = {}
+    for key in graph.output_channels:
+        if key != "messages" and values.get(key) is not None:
+            value = well_formed_texts(to_jsonable_python(values[key], fallback=str, bytes_mode="base64"))
+            if _size([shown, value]) <= _VALUES_BYTES and not violation(value):
+                shown[key] = masked_json(value)
+    return shown
+
+
+def _last_answer(messages: Sequence[JsonObject]) -> JsonObject:
+    return {"type": "ai", "content": messages[-1]["content"] if messages[-1]["type"] == "ai" else ""}
+
+
+def _size(value: object) -> int:
+    return len(json.dumps(value))

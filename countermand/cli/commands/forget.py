@@ -9,7 +9,7 @@ from countermand.agents.team.loading import load_tools
 from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cli.terminal.console import Json, print_json, print_progress, stdout
 from countermand.runtime import erasure
-from countermand.runtime.audit_log import salts_location
+from countermand.runtime.audit_log import open_checkpoints, salts_location
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.saga.audit.salts import Salts
@@ -32,8 +32,13 @@ async def forget(
         Connection(endpoints.redis_url, ConnectionOptions(budget=5)) as redis,
     ):
         client = await connect(endpoints, settings=settings, tools=load_tools(settings.tools))
-        with closing(Salts(salts_location(settings), create=False)) as salts:
-            erased = await erasure.forget(client, redis, salts, user=account_named(user), tenant=account_named(tenant))
+        with (
+            closing(Salts(salts_location(settings), create=False)) as salts,
+            closing(open_checkpoints(settings)) as threads,
+        ):
+            erased = await erasure.forget(
+                client, redis, salts, threads, user=account_named(user), tenant=account_named(tenant)
+            )
     if json_output:
         print_json(erased.model_dump(mode="json"))
     elif erased.conversations or erased.batches or erased.sagas:

@@ -50,7 +50,7 @@ def test_the_last_message_decides_about_all(
     turn = sagas.chat(team, session=chat.session, principal=Principal(user=user)).say(last)
 
     ended = ("committed", [], ["mail a"], {"runs": 3}) if commits else ("compensated", [1, 0], [], {})
-    assert (turn.ending, desk.cancelled, bank.log, turn.graph_state) == ended
+    assert (turn.ending, desk.cancelled, bank.log, turn.thread.values) == ended
 
 
 async def test_silence_undoes_the_effects_and_the_state(sagas: Countermand, desk: Desk) -> None:
@@ -59,7 +59,7 @@ async def test_silence_undoes_the_effects_and_the_state(sagas: Countermand, desk
 
     assert "no reply came by" in str(await client.get_workflow_handle(chat.session).query(ChatSession.context))
     turn = await chat.asay("commit_transaction:")
-    assert (turn.ending, turn.graph_state, desk.booked) == ("no_effect", {"runs": 1}, [])
+    assert (turn.ending, turn.thread.values, desk.booked) == ("no_effect", {"runs": 1}, [])
     assert "Nothing is open" in turn.messages[1].text
 
 

@@ -11,6 +11,7 @@ from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.swarm.batch_store import load_lines
 from countermand.agents.swarm.status import handle_of
+from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.connection import Connection
 from countermand.runtime.erasure import Erased, NotErased, forget
 from countermand.saga.audit.keys import KEYRING_FILE, read_keyring
@@ -66,16 +67,19 @@ async def test_a_user_is_erased_once_their_sagas_have_ended(
         ]
 
     async with Connection(page_valkey.url, PATIENT) as redis:
-        with closing(Salts(tmp_path / SALTS_FILE)) as salts:
+        with (
+            closing(Salts(tmp_path / SALTS_FILE)) as salts,
+            closing(SqlSaver(tmp_path / "checkpoints.db", None)) as threads,
+        ):
             with pytest.raises(NotErased, match="has not ended, so nothing was erased"):
-                await forget(client, redis, salts, user="ada", tenant=shop.tenant)
+                await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
             await shop.post("/api/stop", {"saga": order})
             await until(ended)
             await in_the_log(tmp_path, order, SagaState.COMPENSATED)
             assert await redis.redis.keys(f"*{session}*")
             assert b"small environment" in database_files(tmp_path)
 
-            erased = await forget(client, redis, salts, user="ada", tenant=shop.tenant)
+            erased = await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
 
             assert erased == Erased(conversations=2, batches=0, sagas=3)
             assert [saga for saga in (quote, order, bobs) if salts.find(saga)] == [bobs]
@@ -106,8 +110,11 @@ async def test_a_batch_is_erased_without_another_tenants_equal_lines(
 
     await until(listed)
     async with Connection(page_valkey.url, PATIENT) as redis:
-        with closing(Salts(tmp_path / SALTS_FILE)) as salts:
-            await forget(client, redis, salts, user="ada", tenant=shop.tenant)
+        with (
+            closing(Salts(tmp_path / SALTS_FILE)) as salts,
+            closing(SqlSaver(tmp_path / "checkpoints.db", None)) as threads,
+        ):
+            await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
 
     await until(deleted)
     assert [line.text for line in await load_lines(client, foreign)] == ["hello"]

@@ -9,6 +9,7 @@ import pytest
 
 from countermand import JsonObject, Policy, Principal, SagaState
 from countermand.agents.turn.workflow import AgentSaga
+from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.connection import Connection
 from countermand.runtime.erasure import NotErased, forget
 from countermand.saga.audit.log import SALTS_FILE
@@ -44,8 +45,12 @@ async def test_an_open_order_is_approved_and_stopped(
             run: JsonObject = {"threadId": "trip", "runId": item, "messages": []}
             run["resume"] = [{**grant, "interruptId": f"{request.id}@{request.digest}"}]
             assert f"{turn}:saga" in (await desk.post("/agui", run, "operator-own")).text
-        with closing(Salts(tmp_path / SALTS_FILE)) as salts, pytest.raises(NotErased):
-            await forget(client, redis, salts, user="ada", tenant=shop.tenant)
+        with (
+            closing(Salts(tmp_path / SALTS_FILE)) as salts,
+            closing(SqlSaver(tmp_path / "checkpoints.db", None)) as threads,
+            pytest.raises(NotErased),
+        ):
+            await forget(client, redis, salts, threads, user="ada", tenant=shop.tenant)
 
         assert (await desk.post("/api/stop", {"saga": turn})).is_success
 

@@ -1,0 +1,250 @@
+# pyright: reportMissingTypeStubs=false, reportTypedDictNotRequiredAccess=false
+"""A LangGraph checkpointer on Countermand's SQL database, for the threads of served graphs.
+
+LangGraph's own savers each need another driver, and they store metadata unencrypted; that for PostgreSQL also stores
+the texts and numbers of a state so.
+"""
+
+import asyncio
+import json
+import threading
+from collections.abc import AsyncIterator, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
+from datetime import UTC, datetime
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import (
+    WRITES_IDX_MAP,
+    BaseCheckpointSaver,
+    ChannelVersions,
+    Checkpoint,
+    CheckpointMetadata,
+    CheckpointTuple,
+    DeltaChannelHistory,
+    get_checkpoint_id,
+    get_checkpoint_metadata,
+)
+from sqlalchemy import Connection, Double, Index, LargeBinary, Text, delete, func, select
+from sqlalchemy.dialects import postgresql, sqlite
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
+from typing_extensions import override
+
+from countermand.cache.encoding import Cipher, Encoding, Undecodable
+from countermand.saga.audit.database import open_database, truncate_journal, writing
+
+_MAX_BYTES = 2**29
+"""Of one checkpoint or write. Both databases hold values of up to 1 GB."""
+
+# Checkpoints are ordered by their ids, byte by byte.
+_Key = Text().with_variant(Text(collation="C"), "postgresql")
+
+
+class _Tables(DeclarativeBase):
+    """Only ids and times are stored as plain text."""
+
+
+class _CheckpointRow(_Tables):
+    __tablename__ = "thread_checkpoints"
+    __table_args__ = (Index("thread_checkpoints_by_age", "thread", "written"),)
+
+    thread: Mapped[str] = mapped_column(_Key, primary_key=True)
+    namespace: Mapped[str] = mapped_column(_Key, primary_key=True)
+    checkpoint: Mapped[str] = mapped_column(_Key, primary_key=True)
+    written: Mapped[float] = mapped_column(Double)
+    body: Mapped[bytes] = mapped_column(LargeBinary)
+
+
+class _WriteRow(_Tables):
+    __tablename__ = "thread_writes"
+
+    thread: Mapped[str] = mapped_column(_Key, primary_key=True)
+    namespace: Mapped[str] = mapped_column(_Key, primary_key=True)
+    checkpoint: Mapped[str] = mapped_column(_Key, primary_key=True)
+    task: Mapped[str] = mapped_column(_Key, primary_key=True)
+    place: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    path: Mapped[str] = mapped_column(_Key)
+    body: Mapped[bytes] = mapped_column(LargeBinary)
+
+
+class BlockingSaver(BaseCheckpointSaver[Any]):
+    """A checkpointer whose async methods run its sync ones in a thread."""
+
+    @override
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        return await asyncio.to_thread(self.get_tuple, config)
+
+    @override
+    async def alist(self, config: RunnableConfig | None, **options: Any) -> AsyncIterator[CheckpointTuple]:
+        for saved in await asyncio.to_thread(lambda: [*self.list(config, **options)]):
+            yield saved
+
+    @override
+    async def aput(self, *given: Any, **named: Any) -> RunnableConfig:
+        return await asyncio.to_thread(self.put, *given, **named)
+
+    @override
+    async def aput_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        await asyncio.to_thread(self.put_writes, config, writes, task_id, task_path)
+
+    @override
+    async def adelete_thread(self, thread_id: str) -> None:
+        await asyncio.to_thread(self.delete_thread, thread_id)
+
+    @override
+    async def aget_delta_channel_history(self, **named: Any) -> Mapping[str, DeltaChannelHistory]:
+        return await asyncio.to_thread(self.get_delta_channel_history, **named)
+
+
+class SqlSaver(BlockingSaver):
+    """Keeps checkpoints in SQLite or PostgreSQL, compressed and encrypted.
+
+    Args:
+        database: A file or an SQLAlchemy URL. Missing tables are created.
+        cipher: None stores plain text.
+
+    Raises:
+        AuditError: The database can't be opened.
+    """
+
+    def __init__(self, database: str | Path, cipher: Cipher | None) -> None:
+        super().__init__()
+        self._engine = open_database(database, _Tables, create=True)
+        self._encoding = Encoding(max_bytes=_MAX_BYTES, compress_above=1024, cipher=cipher)
+        is_sqlite = self._engine.dialect.name == "sqlite"
+        self._insert: Any = sqlite.insert if is_sqlite else postgresql.insert
+        # SQLite's own wait for its single writer polls, with pauses of up to 100 ms.
+        self._one_writer = threading.Lock() if is_sqlite else nullcontext()
+
+    def close(self) -> None:
+        """Close its connections."""
+        self._engine.dispose()
+
+    @override
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        return next(self.list({"configurable": {"checkpoint_ns": "", **config["configurable"]}}, limit=1), None)
+
+    @override
+    def list(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> Iterator[CheckpointTuple]:
+        given, row = config["configurable"] if config else {}, _CheckpointRow
+        query = select(row.thread, row.namespace, row.checkpoint).order_by(row.checkpoint.desc())
+        for column, name in zip(query.selected_columns, ("thread_id", "checkpoint_ns", "checkpoint_id"), strict=True):
+            query = query if given.get(name) is None else query.where(column == str(given[name]))
+        if before and (newer := get_checkpoint_id(before)):
+            query = query.where(row.checkpoint < newer)
+        with self._engine.connect() as connection:
+            keys = connection.execute(query.limit(None if filter else limit)).all()
+        # Metadata is encrypted, so only this process can filter by it.
+        found = (saved for key in keys if (saved := self._read(*key)) and _matches(saved.metadata, filter or {}))
+        return islice(found, limit)
+
+    @override
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        key = _key_of(config) | {"checkpoint": checkpoint["id"]}
+        body = self._seal(key, [checkpoint, get_checkpoint_metadata(config, metadata), get_checkpoint_id(config)])
+        self._store(_CheckpointRow, [key | {"written": datetime.now(UTC).timestamp(), "body": body}], replace=True)
+        return _config_of(**key)
+
+    @override
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        key = _key_of(config)
+        rows = [
+            key | {"task": task_id, "path": task_path, "body": self._seal(key, [*write])}
+            | {"place": WRITES_IDX_MAP.get(write[0], place)}
+            for place, write in enumerate(writes)
+        ]  # fmt: skip
+        # As in LangGraph's savers, a task's first result stands, and only its errors and interrupts are replaced.
+        self._store(_WriteRow, rows, replace=all(channel in WRITES_IDX_MAP for channel, _ in writes))
+
+    @override
+    def delete_thread(self, thread_id: str) -> None:
+        self.delete_threads([str(thread_id)])
+
+    def delete_threads(self, threads: Sequence[str]) -> None:
+        """Erase threads, also from SQLite's write-ahead log."""
+        for thread in threads:
+            with self._writing() as connection:
+                for row in (_WriteRow, _CheckpointRow):
+                    connection.execute(delete(row).where(row.thread == thread))
+        if threads:
+            truncate_journal(self._engine)
+
+    def delete_idle(self, since: datetime) -> None:
+        """Erase the threads that have got no checkpoint since a time. A checkpoint may need all its ancestors."""
+        row = _CheckpointRow
+        idle = select(row.thread).group_by(row.thread).having(func.max(row.written) < since.timestamp())
+        with self._engine.connect() as connection:
+            threads = connection.scalars(idle).all()
+        self.delete_threads(threads)
+
+    def _read(self, thread: str, namespace: str, checkpoint: str) -> CheckpointTuple | None:
+        key = {"thread": thread, "namespace": namespace, "checkpoint": checkpoint}
+        order = (_WriteRow.path, _WriteRow.task, _WriteRow.place)
+        with self._engine.connect() as connection:
+            body = connection.scalar(select(_CheckpointRow.body).filter_by(**key))
+            rows = connection.execute(select(_WriteRow.task, _WriteRow.body).filter_by(**key).order_by(*order)).all()
+        if body is None:
+            return None
+        state, metadata, parent = self._open(key, body)
+        writes = [(task, *self._open(key, write)) for task, write in rows]
+        return CheckpointTuple(
+            _config_of(**key), state, metadata, parent and _config_of(thread, namespace, parent), writes
+        )
+
+    def _store(self, row: type[_Tables], rows: Sequence[Mapping[str, object]], *, replace: bool) -> None:
+        insert = self._insert(row)
+        if replace:
+            insert = insert.on_conflict_do_update([*row.__table__.primary_key], set_={"body": insert.excluded.body})
+        if rows:
+            with self._writing() as connection:
+                connection.execute(insert if replace else insert.on_conflict_do_nothing(), rows)
+
+    @contextmanager
+    def _writing(self) -> Generator[Connection]:
+        with self._one_writer, writing(self._engine, exclusive=False) as connection:
+            yield connection
+
+    def _seal(self, key: Mapping[str, str], value: object) -> bytes:
+        """The key is encrypted with the value, so that nobody can move a row to another thread."""
+        kind, data = self.serde.dumps_typed(value)
+        return self._encoding.encode(json.dumps([kind, key]).encode() + b"\n" + data)
+
+    def _open(self, key: Mapping[str, str], body: bytes) -> Any:  # noqa: ANN401 - whatever a graph has stored
+        header, _, data = self._encoding.decode(body).partition(b"\n")
+        kind, sealed_for = json.loads(header)
+        if sealed_for != key:
+            raise Undecodable(f"a checkpoint of thread {key['thread']!r} was copied from another place")
+        return self.serde.loads_typed((kind, data))
+
+
+def _matches(metadata: Mapping[str, object], wanted: Mapping[str, object]) -> bool:
+    return all(metadata.get(name) == value for name, value in wanted.items())
+
+
+def _key_of(config: RunnableConfig) -> dict[str, Any]:
+    given = config["configurable"]
+    thread, namespace = str(given["thread_id"]), given.get("checkpoint_ns", "")
+    return {"thread": thread, "namespace": namespace, "checkpoint": get_checkpoint_id(config)}
+
+
+def _config_of(thread: str, namespace: str, checkpoint: str) -> RunnableConfig:
+    return {"configurable": {"thread_id": thread, "checkpoint_ns": namespace, "checkpoint_id": checkpoint}}

@@ -1,0 +1,114 @@
+"""A served run outlives its worker (I16). All orders of a test are held in one worker, which is then stopped."""
+
+import asyncio
+import os
+import signal
+import sys
+import uuid
+from collections.abc import AsyncGenerator, Iterable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from temporalio.client import Client
+
+from countermand import Countermand, Team, TurnResult
+from countermand.agents.team.definition import ServedGraph
+from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.recovery.sagas import read_report
+from countermand.testing import until
+from tests.support.own_graphs import settings_for
+from tests.system.application import held_app
+
+
+@dataclass
+class Order:
+    folder: Path
+    session: str
+    turn: asyncio.Task[TurnResult]
+
+    def files(self, kind: str) -> list[str]:
+        return sorted(file.name.partition(".")[0] for file in self.folder.glob(f"*.{kind}"))
+
+
+@asynccontextmanager
+async def held(
+    client: Client, folder: Path, points: Iterable[str]
+) -> AsyncGenerator[tuple[asyncio.subprocess.Process, Countermand, dict[tuple[str, str], Order]]]:
+    """A worker that holds an order at each point, for each kind of agent; and a second one, which has just started."""
+    name, settings = uuid.uuid4().hex, settings_for(client, folder)
+    first = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", held_app.__name__, name),
+        env=os.environ | settings.environment,
+        cwd=Path(__file__).parents[3],
+    )
+    try:
+        async with Countermand(name=name, settings=settings) as sagas:
+            orders: dict[tuple[str, str], Order] = {}
+            for kind in held_app.KINDS:
+                graph = ServedGraph(name=kind, task_queue=sagas.task_queue, lease=timedelta(seconds=30))
+                for point in points:
+                    (place := folder / f"{kind}-{point}").mkdir()
+                    chat = sagas.chat(Team(agents=(), graph=graph))
+                    turn = asyncio.create_task(chat.asay(f"flight hotel:{place} {point}"))
+                    order = orders[kind, point] = Order(place, chat.session, turn)
+                    await until(lambda order=order: _is_held(client, order))
+            await asyncio.to_thread(held_app.serve_all, sagas)
+            yield first, sagas, orders
+    finally:
+        if first.returncode is None:
+            first.kill()
+        await first.wait()
+
+
+async def _approvals(client: Client, order: Order) -> list[str]:
+    report = await read_report(client, f"{order.session}/t1")
+    return [approval.id for approval in report.approvals] if report else []
+
+
+async def _is_held(client: Client, order: Order) -> bool:
+    assert not order.turn.done(), order.turn.result().text
+    return (order.folder / "held").exists() or bool(await _approvals(client, order))
+
+
+async def test_every_order_that_would_have_committed_commits_after_a_kill(
+    temporal_local: Client, tmp_path: Path
+) -> None:
+    commits = ("model", "approval", "after-undeclared", "before-effect", "after-effect", "probed")
+    async with held(temporal_local, tmp_path, ("undeclared", *commits, "undo")) as (first, sagas, orders):
+        first.kill()
+        for kind in held_app.KINDS:
+            (approval,) = await _approvals(await sagas.client(), orders[kind, "approval"])
+            await decide_approval(await sagas.client(), approval, granted=True, by="grace")
+        turns = {case: await order.turn for case, order in orders.items()}
+
+    for (kind, point), order in orders.items():
+        turn, case = turns[kind, point], f"{kind} at {point}: {turns[kind, point].text}"
+        expected = ("committed", ["flight", "hotel"]) if point in commits else ("compensated", [])
+        assert (turn.ending, order.files("booked")) == expected, case
+        # Only a call that was in flight, and has a key, is made again.
+        assert order.files("called") == ["flight", "hotel", *["hotel"] * point.endswith("-effect")], case
+        assert len(order.files("notified")) == ("undeclared" in point), case
+        assert turn.text == "Done." or point not in commits, case
+        assert ("notify would run again" in turn.text) is (point == "undeclared"), case
+
+
+@pytest.mark.parametrize("drain", [60, 0])
+async def test_a_worker_that_exits_hands_its_runs_over(
+    temporal_local: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, drain: int
+) -> None:
+    monkeypatch.setenv("COUNTERMAND_DRAIN_SECONDS", str(drain))
+    points = ("model", "after-effect", "undeclared") if drain else ("model", "after-effect")
+    async with held(temporal_local, tmp_path, points) as (first, _, orders):
+        first.send_signal(signal.SIGTERM)
+        if not drain:
+            await asyncio.wait([order.turn for order in orders.values()])
+        for order in orders.values():
+            (order.folder / "go").touch()
+        endings = {case: ((await order.turn).ending, order.files("booked")) for case, order in orders.items()}
+        assert await first.wait() == 0
+
+    assert endings == dict.fromkeys(orders, ("committed", ["flight", "hotel"]))
+    assert all(order.files("called") == ["flight", "hotel"] for order in orders.values()) or not drain
