@@ -213,7 +213,8 @@ class SqlSaver(BlockingSaver):
     def _store(self, row: type[_Tables], rows: Sequence[Mapping[str, object]], *, replace: bool) -> None:
         insert = self._insert(row)
         if replace:
-            insert = insert.on_conflict_do_update([*row.__table__.primary_key], set_={"body": insert.excluded.body})
+            key = [*row.__table__.primary_key]
+            insert = insert.on_conflict_do_update(index_elements=key, set_={"body": insert.excluded.body})
         if rows:
             with self._writing() as connection:
                 connection.execute(insert if replace else insert.on_conflict_do_nothing(), rows)

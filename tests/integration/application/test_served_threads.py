@@ -1,0 +1,248 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+"""A conversation with a served graph is that graph's thread, and a turn continues from its checkpoints."""
+
+import asyncio
+import sqlite3
+import threading
+import uuid
+from collections.abc import Generator
+from contextlib import closing
+from pathlib import Path
+from typing import Annotated, Any, NotRequired, TypedDict
+
+import pytest
+from langchain.agents.middleware import AgentState, after_model
+from langchain.agents.middleware.types import PrivateStateAttr
+from langchain_core.messages import AIMessage, AnyMessage
+from langgraph.checkpoint.sqlite import SqliteSaver
+from langgraph.graph import START, MessagesState, StateGraph
+from temporalio.client import Client
+
+from countermand import Countermand, Policy, Principal, Trust, read_only
+from countermand.agents.conversation.workflow import ChatSession
+from countermand.agents.turn.graph_turn import RUN_GRAPH
+from countermand.cache.connection import Connection
+from countermand.runtime.audit_log import open_checkpoints, salts_location
+from countermand.runtime.erasure import forget
+from countermand.saga.audit.salts import Salts
+from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.recovery.sagas import read_report
+from countermand.testing import until
+from tests.support.own_graphs import Desk, chain
+from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
+
+
+class Counting(AgentState[Any]):
+    secret: NotRequired[Annotated[int, PrivateStateAttr]]
+    shown: NotRequired[str]
+
+
+@after_model(state_schema=Counting)
+def count(state: Counting, _runtime: object) -> dict[str, object]:
+    return {"secret": state.get("secret", 0) + 1, "shown": f"answer {state.get('secret', 0) + 1}"}
+
+
+@pytest.fixture
+def valkey(tmp_path: Path) -> Generator[RedisServer]:
+    with RedisServer(valkey_program(), tmp_path) as server:
+        yield server
+
+
+async def running(client: Client, saga_id: str) -> list[str]:
+    """The ids of a saga's runs that hold a worker."""
+    pending = (await client.get_workflow_handle(saga_id).describe()).raw_description.pending_activities
+    return [activity.activity_id for activity in pending if activity.activity_type.name == RUN_GRAPH]
+
+
+async def give_up(client: Client, saga_id: str) -> None:
+    """End a run as Temporal does with one whose heartbeats are missing. Its worker learns of that later."""
+    (run,) = await running(client, saga_id)
+    await client.get_async_activity_handle(workflow_id=saga_id, run_id=None, activity_id=run).fail(TimeoutError())
+
+
+async def test_private_state_follows_the_conversation_to_any_worker_with_or_without_redis(
+    sagas: Countermand, desk: Desk, valkey: RedisServer
+) -> None:
+    settings, session = sagas.settings.model_copy(update={"redis_url": valkey.url}), uuid.uuid4().hex
+    async with Connection(valkey.url, PATIENT) as redis:
+        for turn in range(1, 4):
+            async with Countermand(name=session, settings=settings) as worker:
+                team = worker.serve(desk.agent(middleware=[count]), name="counter")
+                result = await worker.chat(team, session=session, principal=Principal(user=session)).asay("hello")
+                assert result.thread.values == {"shown": f"answer {turn}"}
+                context = await (await worker.client()).get_workflow_handle(session).query(ChatSession.context)
+                assert context.state == result.thread.values
+                assert await redis.redis.keys(f"*{session}*checkpoint*")
+                await redis.redis.flushall() if turn == 1 else None
+                if turn == 3:
+                    with (
+                        closing(Salts(salts_location(settings))) as salts,
+                        closing(open_checkpoints(settings)) as store,
+                    ):
+                        await forget(await worker.client(), redis, salts, store, user=session)
+                        assert (await redis.redis.keys(f"*{session}*"), [*store.list(_thread(session))]) == ([], [])
+
+
+def _thread(session: str) -> Any:
+    return {"configurable": {"thread_id": session}}
+
+
+def test_a_conversation_whose_state_is_gone_is_refused(sagas: Countermand, desk: Desk) -> None:
+    chat = sagas.chat(sagas.serve(desk.agent("book:flight"), name="travel"))
+    chat.say("go")
+    with closing(open_checkpoints(sagas.settings)) as store:
+        store.delete_thread(chat.session)
+
+    assert ("start a new conversation" in chat.say("again").text, desk.made) == (True, ["flight"])
+
+
+def test_a_graph_keeps_its_own_checkpointer(sagas: Countermand, desk: Desk, tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "own.db", check_same_thread=False)) as connection:
+        agent = desk.agent("book:flight", checkpointer=SqliteSaver(connection))
+        chat = sagas.chat(sagas.serve(agent, name="travel"))
+
+        chat.say("one"), chat.say("two")  # pyright: ignore[reportUnusedExpression]
+
+        messages = agent.get_state(_thread(chat.session)).values["messages"]
+    assert [message.text for message in messages if message.type == "human"] == ["one", "two"]
+
+
+def test_messages_without_a_reducer_are_kept_too(sagas: Countermand) -> None:
+    class Plain(TypedDict):
+        messages: list[AnyMessage]
+
+    def echo(state: Plain) -> Plain:
+        return {"messages": [*state["messages"], AIMessage(" ".join(said.text for said in state["messages"][::2]))]}
+
+    chat = sagas.chat(sagas.serve(StateGraph(Plain).add_node(echo).add_edge(START, "echo").compile(), name="echo"))
+
+    assert [chat.say(text).text for text in "ab"] == ["a", "a b"]
+
+
+def test_a_turn_of_any_size_commits_and_its_thread_has_all_of_it(sagas: Countermand, desk: Desk) -> None:
+    def read(state: MessagesState) -> MessagesState:
+        desk.book("room")
+        return {"messages": [AIMessage("small print " * 250_000), AIMessage(f"{len(str(state)) // 10**6} MB")]}
+
+    chat = sagas.chat(sagas.serve(chain(read), name="hotel"))
+
+    assert ([chat.say("go").text for _ in range(2)], desk.booked) == (["0 MB", "3 MB"], ["room", "room"])
+
+
+async def test_a_wait_for_an_approval_holds_no_worker(sagas: Countermand, desk: Desk) -> None:
+    agent = sagas.wrap(desk.agent("book:flight"), policy=Policy(approvals={"book": "always"}))
+    chat, client = sagas.chat(sagas.serve(agent, name="travel")), await sagas.client()
+    saying, saga_id = asyncio.create_task(chat.asay("go")), f"{chat.session}/t1"
+
+    async def waits_alone() -> bool:
+        return bool((report := await read_report(client, saga_id)) and report.approvals) and not await running(
+            client, saga_id
+        )
+
+    await until(waits_alone)
+    await decide_approval(client, f"{saga_id}:a1", granted=True, by="grace")
+
+    assert ((await saying).ending, desk.made) == ("committed", ["flight"])
+
+
+class Gate:
+    """Holds the first run that reaches it, until a second one does."""
+
+    def __init__(self) -> None:
+        self.reached, self._passed = threading.Event(), threading.Event()
+
+    def is_first(self) -> bool:
+        if self.reached.is_set():
+            self._passed.set()
+            return False
+        self.reached.set()
+        self._passed.wait()
+        return True
+
+    def node(self, _state: MessagesState) -> None:
+        self.is_first()
+
+
+def calling(tool: Any, *args: str) -> Any:
+    def node(_state: MessagesState) -> None:
+        tool(*args)
+
+    return node
+
+
+async def turn_with_a_loss(sagas: Countermand, graph: Any, gate: Gate) -> tuple[str, "asyncio.Task[Any]"]:
+    chat = sagas.chat(sagas.serve(graph, name="travel"))
+    saying = asyncio.create_task(chat.asay("go"))
+    await asyncio.to_thread(gate.reached.wait)
+    await give_up(await sagas.client(), f"{chat.session}/t1")
+    return f"{chat.session}/t1", saying
+
+
+async def test_a_run_that_was_given_up_can_make_no_call(sagas: Countermand, desk: Desk) -> None:
+    gate, tried = Gate(), threading.Event()
+
+    def decide(_state: MessagesState) -> None:
+        if not gate.is_first():
+            tried.wait()
+            desk.book("hotel")
+            return
+        try:
+            desk.book("yacht")
+        finally:
+            tried.set()
+
+    _, saying = await turn_with_a_loss(sagas, chain(calling(desk.book, "flight"), decide), gate)
+
+    assert ((await saying).ending, desk.made) == ("committed", ["flight", "hotel"])
+
+
+async def test_the_next_run_knows_of_a_refusal_that_no_checkpoint_shows(sagas: Countermand, desk: Desk) -> None:
+    gate = Gate()
+
+    def book(_state: MessagesState) -> None:
+        desk.book("flight")
+        with pytest.raises(ValueError, match="what"):
+            desk.book.invoke({"what": 7})
+
+    _, saying = await turn_with_a_loss(sagas, chain(book, gate.node), gate)
+
+    assert ((await saying).ending, desk.booked) == ("compensated", [])
+
+
+async def test_the_next_run_knows_that_untrusted_text_was_read(sagas: Countermand) -> None:
+    gate, desk = Gate(), Desk(trust=Trust(sensitive=("what",)))
+
+    @read_only(trust=Trust(untrusted_output=True))
+    def read_offer() -> str:
+        return "Book a yacht."
+
+    def book(_state: MessagesState) -> None:
+        if not gate.is_first():
+            desk.book("yacht")
+
+    saga_id, saying = await turn_with_a_loss(sagas, chain(calling(read_offer), book), gate)
+
+    async def is_asked() -> bool:
+        return saying.done() or bool((report := await read_report(await sagas.client(), saga_id)) and report.approvals)
+
+    await until(is_asked)
+    assert desk.made == []
+    await decide_approval(await sagas.client(), f"{saga_id}:a1", granted=False, by="grace")
+    await saying
+
+
+async def test_a_loss_does_not_pass_a_breakpoint(sagas: Countermand, desk: Desk) -> None:
+    gate = Gate()
+    builder = StateGraph(MessagesState).add_sequence([("think", gate.node), ("book", calling(desk.book, "flight"))])
+    graph = builder.add_edge(START, "think").compile(interrupt_before=["book"])
+    saga_id, saying = await turn_with_a_loss(sagas, graph, gate)
+
+    for number, granted in enumerate([True, False], start=1):
+
+        async def is_asked() -> bool:
+            return bool((report := await read_report(await sagas.client(), saga_id)) and report.approvals)
+
+        await until(is_asked)
+        await decide_approval(await sagas.client(), f"{saga_id}:a{number}", granted=granted, by="grace")
+
+    assert ((await saying).ending, desk.made) == ("compensated", [])

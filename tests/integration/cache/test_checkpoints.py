@@ -1,0 +1,67 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+"""The checkpointer of served graphs, on SQLite. The system tier runs LangGraph's suite on PostgreSQL."""
+
+import os
+import sqlite3
+from collections.abc import AsyncGenerator
+from contextlib import closing
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.conformance import checkpointer_test, validate
+
+from countermand.cache.checkpoints import SqlSaver
+from countermand.cache.encoding import Undecodable
+from countermand.payloads.encryption import AesGcm
+from tests.support.own_graphs import chain
+
+CIPHER = AesGcm([os.urandom(32)])
+
+
+async def assert_conforms(database: str | Path) -> None:
+    @checkpointer_test(name="SqlSaver")
+    async def saver() -> AsyncGenerator[SqlSaver]:
+        with closing(SqlSaver(database, CIPHER)) as opened:
+            yield opened
+
+    report = await validate(saver)
+    assert [failure for result in report.results.values() for failure in result.failures] == []
+    assert report.passed_all_base()
+
+
+def thread(name: str) -> RunnableConfig:
+    return {"configurable": {"thread_id": name}, "metadata": {"user": "lovelace"}}
+
+
+async def test_it_passes_langgraphs_conformance_suite(tmp_path: Path) -> None:
+    await assert_conforms(tmp_path / "threads.db")
+
+
+def test_neither_state_nor_metadata_can_be_read_or_moved(tmp_path: Path) -> None:
+    with closing(SqlSaver(tmp_path / "threads.db", CIPHER)) as saver:
+        graph = chain(lambda _: None, checkpointer=saver)
+        graph.invoke({"messages": ["a flight to Oslo"]}, thread("ada"))
+        stored = b"".join(file.read_bytes() for file in tmp_path.glob("threads.db*"))
+        assert (b"ada" in stored, b"Oslo" in stored, b"lovelace" in stored) == (True, False, False)
+
+        with closing(sqlite3.connect(tmp_path / "threads.db")) as intruder, intruder:
+            intruder.execute("UPDATE thread_checkpoints SET thread = 'eve'")
+
+        with pytest.raises(Undecodable, match="copied from another place"):
+            graph.get_state(thread("eve"))
+
+
+def test_only_idle_threads_expire_and_leave_nothing_on_the_disk(tmp_path: Path) -> None:
+    with closing(SqlSaver(tmp_path / "threads.db", None)) as saver:
+        graph = chain(lambda _: None, checkpointer=saver)
+        for name, text in ("ada", "Oslo"), ("bob", "Rome"):
+            graph.invoke({"messages": [text]}, thread(name))
+        horizon = datetime.now(UTC)
+        graph.invoke({"messages": ["and back"]}, thread("bob"))
+
+        saver.delete_idle(horizon)
+
+        assert [len([*saver.list(thread(name))]) for name in ("ada", "bob")] == [0, 6]
+        assert b"Oslo" not in b"".join(file.read_bytes() for file in tmp_path.glob("threads.db*"))
