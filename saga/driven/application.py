@@ -12,7 +12,7 @@ from temporalio import workflow
 from typing_extensions import override
 
 from countermand.saga.driven.described import AnyObject, DescribedTool
-from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
+from countermand.saga.driven.messages import CallRequest, ClientNumber, Ended, EndRequest, OpenTransaction, Reply
 from countermand.saga.driven.workflow import DrivenSaga, result_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, ToolRefused
@@ -33,7 +33,10 @@ from countermand.saga.policy.script import ScriptPlan, ScriptRunner
 from countermand.saga.policy.session import SessionState
 
 UNDECLARED = "undeclared"
-"""The only note that the saga reads itself: the names of the tools that its client has run outside it."""
+"""A note that the saga reads itself: the names of the tools that its client has run outside it."""
+
+RISK = "risk"
+"""The other such note: why no other client could continue from this one's checkpoint, if that is so."""
 
 
 class CallDetails(Frozen):
@@ -91,6 +94,7 @@ class Pause(Frozen):
     seen: SessionState
     deadline: timedelta | None = None
     for_message: bool = False
+    client: ClientNumber = 0
 
 
 class Progress(Frozen):
@@ -137,6 +141,7 @@ class ApplicationSaga(DrivenSaga):
         self._script_steps: list[range] = []
         self._half_done: dict[str, ToolRefused] = {}
         self._in_flight: set[str] = set()
+        self._calls: dict[str, asyncio.Task[JsonObject | None]] = {}
         self._alone: set[str] = set()
         self._questions: dict[str, tuple[str, Call, asyncio.Task[ClosedApproval]]] = {}
         self._asked = 0
@@ -167,6 +172,8 @@ class ApplicationSaga(DrivenSaga):
     @workflow.signal(name="countermand.pause")
     def pause(self, pause: Pause) -> None:
         """Keep the client's notes, and wait for it longer than its lease."""
+        if pause.client != self._client:
+            return
         self._learn(pause.notes, pause.seen)
         self._lease = pause.deadline or self._lease
         self._paused, self._awaits_message = pause.deadline is not None, pause.for_message
@@ -186,7 +193,10 @@ class ApplicationSaga(DrivenSaga):
     @workflow.query(name="countermand.progress")
     def progress(self) -> Progress:
         """What ``resume`` returns, also after the end."""
-        done = tuple(identity for identity in self._identities | self._results if self._result_of(identity) is not None)
+        # An orphan or a script may have its effect at any time, so the client has to account for it.
+        running = {identity for identity, step in self._identities.items() if step.orphaned} | self._alone
+        known = dict.fromkeys((*self._identities, *self._results, *self._alone))
+        done = tuple(identity for identity in known if identity in running or self._result_of(identity) is not None)
         ended = self._ended.result() if self._ended.done() else None
         return Progress(
             notes=self._notes,
@@ -214,6 +224,13 @@ class ApplicationSaga(DrivenSaga):
         await super()._wait_for_end()
         if self._gone and self._awaits_message:
             raise SagaFailed(Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(workflow.now())}"))
+
+    def _replace_client(self) -> int:
+        """Take requests only from a new client, and return its number. The calls of the last one are now orphans."""
+        self._client += 1
+        for step in self._identities.values():
+            step.orphaned = step.outcome is None and step.call.queue is not None and step.wait is None
+        return self._client
 
     def _learn(self, notes: JsonObject, seen: SessionState) -> None:
         self._notes |= notes
@@ -258,13 +275,20 @@ class ApplicationSaga(DrivenSaga):
             return await self._undo_to(request, UndoDetails.model_validate(request.details))
         details = CallDetails.model_validate(request.details)
         self._learn(details.notes, details.seen)
+        earlier = self._identities.get(details.identity)
+        if earlier is not None and earlier.orphaned:
+            earlier.adopt(queue=details.queue, request=request.id)
+            if earlier.tool.repeatable and details.identity in self._in_flight:
+                self._steps[request.id] = earlier
+                return await asyncio.shield(self._calls[details.identity])
         async with self._turn_of(details.identity, alone=bool(details.script_tools)):
             if (result := self._result_of(details.identity)) is not None:
                 return result
             if details.script_tools:
                 result = await self._run_script(request, details)
             elif (result := await self._simulate(request, details)) is None:
-                return await super()._run(request)
+                call = self._calls[details.identity] = asyncio.create_task(super()._run(request))
+                return await call
             self._results[details.identity] = result
             return result
 
@@ -334,6 +358,7 @@ class ApplicationSaga(DrivenSaga):
     async def _undo_to(self, request: CallRequest, details: UndoDetails) -> JsonObject:
         self._learn(details.notes, SessionState())
         async with self._turn_of(details.identity, alone=True):
+            self._check_sender(request)
             later = {
                 identity: result
                 for identity, step in self._identities.items()
@@ -350,10 +375,19 @@ class ApplicationSaga(DrivenSaga):
             if script := next((steps for steps in self._script_steps if details.back_to in steps), None):
                 raise ToolRefused(f"a script is undone as a whole: go back to step {script.start - 1} or {script.stop}")
             self._guard.allow_builtin(request.tool, request.args, self._caller(details.caller))
-            await self._saga.undo_to(details.back_to)
-            self._undone |= dict.fromkeys(later, details.identity)
+            # A client that takes over meanwhile must not take these calls for done.
+            before, self._undone = self._undone, self._undone | dict.fromkeys(later, details.identity)
+            try:
+                await self._saga.undo_to(details.back_to)
+            except ToolRefused:
+                self._undone = before
+                raise
             self._results |= {**later, details.identity: {"undone": [*later]}}
             return self._results[details.identity]
+
+    def _check_sender(self, request: CallRequest) -> None:
+        if request.client != self._client:
+            raise ToolRefused("not run, because its worker was lost")
 
     def _caller(self, caller: Caller) -> Caller:
         return replace(caller, agent=caller.agent or self._start.agent)
@@ -369,11 +403,12 @@ class ApplicationSaga(DrivenSaga):
         # Another process may commit, so any can make a queued call.
         caller = {} if step.tool.outbox else {"queue": details.queue, "environment": details.environment}
         step.call = step.call.model_copy(update={"request": request.id, "context": details.context, **caller})
-        step.lease = self._start.lease
+        step.lease, step.adoptable = self._start.lease, bool(self._client)
         return admitted
 
     def _decide(self, request: CallRequest, details: CallDetails, call: Call, ask: str | None) -> Admitted:
         """Register a call as a step, or ask for its approval and raise ``ToolRefused``."""
+        self._check_sender(request)
         rule = self._guard.judge(call)
         rule = (None if call.repeated else ask) or rule or ("user" if request.approved is False else None)
         consent = self._consent(request, details, call)

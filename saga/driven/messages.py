@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 from operator import not_
+from typing import Annotated
 
 from pydantic import Field
 
@@ -10,6 +11,8 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, SagaReport
 from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, SagaOptions
 from countermand.saga.policy.session import SessionState
+
+ClientNumber = Annotated[int, Field(exclude_if=not_)]
 
 
 class OpenTransaction(Frozen):
@@ -20,6 +23,7 @@ class OpenTransaction(Frozen):
         agent: The client's name in steps and in the audit log.
         earlier: What the client's earlier transactions did.
         dry_run: Its effects are simulated, and its report has the plan.
+        client: The client's number, if the saga starts its clients itself. Each request has it too.
     """
 
     lease: timedelta = Field(gt=timedelta())
@@ -30,6 +34,7 @@ class OpenTransaction(Frozen):
     earlier: SessionState = SessionState()
     options: SagaOptions = SagaOptions()
     dry_run: bool = Field(default=False, exclude_if=not_)
+    client: ClientNumber = 0
 
 
 class CallRequest(Frozen):
@@ -46,6 +51,7 @@ class CallRequest(Frozen):
     args: JsonObject
     approved: bool | None = None
     details: JsonObject = Field(default={})
+    client: ClientNumber = 0
 
 
 class EndRequest(Frozen):
@@ -54,6 +60,7 @@ class EndRequest(Frozen):
     commit: bool
     reason: str = ""
     kind: CauseKind = CauseKind.ABORTED
+    client: ClientNumber = 0
     answer: JsonObject = Field(default={}, exclude_if=not_)
 
 

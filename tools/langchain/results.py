@@ -130,7 +130,7 @@ class AnyResults(Results):
         if "properties" in schema:
             return schema
         # Where nothing is known of a result, a model still reads that the call was planned.
-        value = schema if schema.get("type", "object") != "object" else {"type": "string"}
+        value: JsonObject = schema if schema.get("type", "object") != "object" else {"type": "string"}
         return {"type": "object", "properties": {_WRAPPED: value}, "$defs": schema.get("$defs", {})}
 
     def _from_json(self, fields: JsonObject) -> object:

@@ -209,7 +209,7 @@ class _Stream:
             outer.transaction.shown_undos = set()
         if (
             outer.transaction.terms.dry_run
-            and not outer.block.position
+            and not (owns and outer.transaction.served)
             and (thread := Thread.of(self._graph, self._config))
         ):
             self._config = self._config | {"configurable": self._config.get("configurable", {}) | thread.read_only()}

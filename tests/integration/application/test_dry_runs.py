@@ -1,4 +1,4 @@
-# pyright: reportMissingTypeStubs=false
+# pyright: reportMissingTypeStubs=false, reportUnknownLambdaType=false
 """Dry runs of graphs and blocks, and the agent that a call names."""
 
 import asyncio
@@ -61,7 +61,10 @@ def test_a_dry_run_has_a_plan_and_leaves_provider_and_thread_alone(
 def test_a_block_gets_typed_results_and_reads_only_what_is_real(sagas: Countermand) -> None:
     read: list[str] = []
 
-    @compensable(undo=lambda result: read.append(result.seat_id))
+    def release(result: Seat) -> None:
+        raise AssertionError(result)
+
+    @compensable(undo=release)
     def reserve(row: int) -> Seat:
         raise AssertionError(row)
 

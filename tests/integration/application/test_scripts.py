@@ -1,6 +1,7 @@
 # pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
 """Plan scripts, and the sandbox, as tools of a user's graph."""
 
+import asyncio
 from contextvars import ContextVar
 from typing import Any
 
@@ -15,6 +16,7 @@ from typing_extensions import override
 from countermand import (
     Countermand,
     SagaRolledBack,
+    SagaState,
     ToolRefused,
     Trust,
     compensable,
@@ -25,6 +27,10 @@ from countermand import (
     undo_to,
 )
 from countermand.saga.model.scope import bound
+from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.recovery.described_tools import tools_for
+from countermand.saga.recovery.sagas import read_report
+from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Desk, Scripted, chain
 
 APPROVE: Any = Command(resume={"decisions": [{"type": "approve"}]})
@@ -131,18 +137,20 @@ def test_a_script_that_failed_after_its_pivot_is_not_run_again(sagas: Counterman
     assert desk.made == ["mail"]
 
 
-def test_a_script_has_its_callers_context_and_is_undone_as_a_whole(sagas: Countermand, desk: Desk) -> None:
+async def test_a_script_has_its_callers_context_and_is_undone_as_a_whole(sagas: Countermand, desk: Desk) -> None:
     tenant = ContextVar("tenant", default="nobody")
 
     @compensable(undo=desk.cancel)
     def rent() -> dict[str, int]:
         return desk.reserve(tenant.get())
 
-    with bound(tenant, "acme"), sagas.transaction():
+    with bound(tenant, "acme"), sagas.transaction() as saga:
         plan_script_tool(rent)(script="rent()\nrent()")
         assert "as a whole" in undo_to.invoke({"step_no": 2})
         undo_to.invoke({"step_no": 0})
     assert (desk.made, desk.booked) == (["acme", "acme"], [])
+    # A process without their code reads the steps by what the history describes.
+    assert (await tools_for(await sagas.client(), saga.id)).named("rent").dynamic
 
 
 def test_a_script_can_not_own_an_id_by_naming_it(sagas: Countermand, desk: Desk) -> None:
@@ -158,6 +166,19 @@ def test_a_script_can_not_own_an_id_by_naming_it(sagas: Countermand, desk: Desk)
 
     with pytest.raises(ToolRefused, match="was not returned"):
         sagas.wrap(chain(node)).invoke(GO)
+
+
+async def test_a_served_script_is_approved_in_the_inbox(sagas: Countermand) -> None:
+    desk, client = Desk(approval="always"), await sagas.client()
+    chat = sagas.chat(sagas.serve(programmer([desk.book], "book(what='a')\nbook(what='b')"), name="programmer"))
+    turn = asyncio.create_task(chat.asay("go"))
+
+    async def is_asked() -> bool:
+        return bool((report := await read_report(client, f"{chat.session}/t1")) and report.approvals)
+
+    await until(is_asked)
+    await decide_approval(client, f"{chat.session}/t1:a1", granted=True, by="grace")
+    assert ((await turn).saga.state, desk.booked) == (SagaState.COMMITTED, ["a", "b"])
 
 
 def test_a_dry_run_of_a_script_has_its_plan_and_no_effect(sagas: Countermand, desk: Desk) -> None:

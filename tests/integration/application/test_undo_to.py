@@ -1,4 +1,4 @@
-# pyright: reportMissingTypeStubs=false
+# pyright: reportMissingTypeStubs=false, reportUnknownLambdaType=false, reportUnknownVariableType=false
 """A graph goes back within its saga."""
 
 from datetime import timedelta
