@@ -29,7 +29,7 @@ from countermand.saga.model.types import (
 from countermand.saga.model.wording import as_time
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
-from countermand.saga.policy.script import ScriptPlan, ScriptRunner
+from countermand.saga.policy.script import ScriptPlan, ScriptRunner, checking_ids
 from countermand.saga.policy.session import SessionState
 
 UNDECLARED = "undeclared"
@@ -139,6 +139,7 @@ class ApplicationSaga(DrivenSaga):
         self._undone: dict[str, str] = {}
         self._plans: dict[str, ScriptPlan] = {}
         self._script_steps: list[range] = []
+        self._script_ids: set[str] = set()
         self._half_done: dict[str, ToolRefused] = {}
         self._in_flight: set[str] = set()
         self._calls: dict[str, asyncio.Task[JsonObject | None]] = {}
@@ -345,6 +346,7 @@ class ApplicationSaga(DrivenSaga):
         self._plans[details.identity] = plan
         admitted = self._decide(request, details, plan.added_to(call), details.ask or plan.asks)
         del self._plans[details.identity]
+        owned = {*self._guard.seen.owned}
         try:
             result = await runner.execute(plan, admitted)
         except ToolRefused as failure:
@@ -352,6 +354,8 @@ class ApplicationSaga(DrivenSaga):
                 # A repeat would have these effects again.
                 self._half_done[details.identity] = failure
             raise
+        finally:
+            self._script_ids |= {*self._guard.seen.owned} - owned
         self._script_steps.append(range(admitted.step.no, len(self._saga.steps)))
         return result.model_dump(mode="json")
 
@@ -372,8 +376,9 @@ class ApplicationSaga(DrivenSaga):
                 return self._results[details.identity]
             if later.keys() & details.beside:
                 raise ToolRefused("it would undo a call that was made at the same time: call it alone")
-            if script := next((steps for steps in self._script_steps if details.back_to in steps), None):
-                raise ToolRefused(f"a script is undone as a whole: go back to step {script.start - 1} or {script.stop}")
+            for steps in self._script_steps:
+                if details.back_to in steps:
+                    raise ToolRefused(f"a script is undone as a whole: name step {steps.start - 1} or {steps.stop}")
             self._guard.allow_builtin(request.tool, request.args, self._caller(details.caller))
             # A client that takes over meanwhile must not take these calls for done.
             before, self._undone = self._undone, self._undone | dict.fromkeys(later, details.identity)
@@ -393,7 +398,9 @@ class ApplicationSaga(DrivenSaga):
         return replace(caller, agent=caller.agent or self._start.agent)
 
     async def _prepare(self, request: CallRequest, details: CallDetails) -> Call:
-        return await self._guard.prepare(details.tool.as_tool(), AnyObject(request.args), self._caller(details.caller))
+        # The client does not know which kinds of ids the calls of its scripts have returned.
+        tool = checking_ids(details.tool.as_tool(), request.args, self._script_ids)
+        return await self._guard.prepare(tool, AnyObject(request.args), self._caller(details.caller))
 
     @override
     async def _admit(self, request: CallRequest) -> Admitted:

@@ -1,6 +1,6 @@
 """Runs a model's script: planned without effects, approved once, and then run call by call as steps of the saga."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any
@@ -25,7 +25,7 @@ from countermand.saga.model.scripts import (
     ScriptProgress,
 )
 from countermand.saga.model.tool import AnyTool
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
 from countermand.saga.policy.dry_run import DryRun
 from countermand.saga.policy.guard import Guard
@@ -169,10 +169,7 @@ class ScriptRunner:
                     raise PolicyRefused("schema", args)
         if self.described is None:
             return await guard.prepare(call.tool, args, caller)
-        # As in a graph's own calls, an id must come from a tool if tools have returned ids of its kind.
-        tool, kinds = self.described[call.tool], {id_.partition("/")[0] for id_ in guard.seen.owned}
-        ids = {name: kind for name, kind, _ in id_fields(tool, args) if kind in kinds}
-        return await guard.prepare(replace(tool, argument_ids={**ids, **tool.argument_ids}), args, caller)
+        return await guard.prepare(checking_ids(self.described[call.tool], args, guard.seen.owned), args, caller)
 
     async def _undo(self, script: Admitted, error: str) -> None:
         """Undo the steps of a failed script. Always raises."""
@@ -204,6 +201,13 @@ class ScriptRunner:
 
 _ACT_ON_SAGA = {"commit", "abort", "undo_to", RUN_PLAN_SCRIPT}
 _TOO_MANY = f"it makes more than {MAX_CALLS} calls"
+
+
+def checking_ids(tool: AnyTool, args: JsonObject, returned: Iterable[str]) -> AnyTool:
+    """A described tool whose call must own its ids of the kinds that were ``returned``; it has no result model."""
+    kinds = {id_.partition("/")[0] for id_ in returned}
+    ids = {name: kind for name, kind, _ in id_fields(tool, args) if kind in kinds} if kinds else {}
+    return replace(tool, argument_ids={**ids, **tool.argument_ids}) if ids else tool
 
 
 async def _answered(call: HostCall, result: Awaitable[JsonValue]) -> AnsweredCall:

@@ -18,7 +18,6 @@ from countermand import (
     SagaRolledBack,
     SagaState,
     ToolRefused,
-    Trust,
     compensable,
     irreversible,
     plan_script_tool,
@@ -153,19 +152,24 @@ async def test_a_script_has_its_callers_context_and_is_undone_as_a_whole(sagas: 
     assert (await tools_for(await sagas.client(), saga.id)).named("rent").dynamic
 
 
-def test_a_script_can_not_own_an_id_by_naming_it(sagas: Countermand, desk: Desk) -> None:
-    @compensable(undo=desk.cancel, trust=Trust(argument_ids={"order_id": "order_id"}))
+def test_only_the_ids_that_a_scripts_calls_return_are_owned(sagas: Countermand, desk: Desk) -> None:
+    @read_only
+    def find_order() -> dict[str, str]:
+        return {"order_id": "o1"}
+
+    @compensable(undo=desk.cancel)
     def ship(order_id: str) -> dict[str, int]:
         return desk.reserve(order_id)
 
-    script = plan_script_tool(ship)
-
-    def node(_state: object) -> None:
-        script(script="{'order_id': 'o1'}")
+    script = plan_script_tool(find_order, ship)
+    with sagas.transaction(on_refusal="continue"):
+        script(script="find_order()\n{'order_id': 'o2'}")
+        with pytest.raises(ToolRefused, match="was not returned"):
+            ship("o2")
+        with pytest.raises(ToolRefused, match="was not returned"):
+            script(script="ship(order_id='o2')")
         ship("o1")
-
-    with pytest.raises(ToolRefused, match="was not returned"):
-        sagas.wrap(chain(node)).invoke(GO)
+    assert desk.booked == ["o1"]
 
 
 async def test_a_served_script_is_approved_in_the_inbox(sagas: Countermand) -> None:
