@@ -1,12 +1,9 @@
 from countermand.agents.context.history import Compaction as Compaction
 from countermand.agents.models.failures import ModelUnavailable as ModelUnavailable
 from countermand.agents.models.prices import ModelPrice as ModelPrice
-from countermand.agents.models.usage import ModelCost as ModelCost
-from countermand.agents.models.usage import Usage as Usage
 from countermand.agents.swarm.report import LineReport as LineReport
 from countermand.agents.team.definition import Agent as Agent
 from countermand.agents.team.definition import ChatModel as ChatModel
-from countermand.agents.team.definition import ModelBudgets as ModelBudgets
 from countermand.agents.team.definition import ServedGraph as ServedGraph
 from countermand.agents.team.definition import Team as Team
 from countermand.agents.team.packs import BatchRecord as BatchRecord
@@ -19,6 +16,7 @@ from countermand.application.conversation import Conversation as Conversation
 from countermand.application.front_door import Countermand as Countermand
 from countermand.application.graphs.keep_open import KeepOpenMiddleware as KeepOpenMiddleware
 from countermand.application.graphs.keep_open import abort_transaction as abort_transaction
+from countermand.application.graphs.summaries import LedgerSummaryMiddleware as LedgerSummaryMiddleware
 from countermand.cache.connection import Connection as Connection
 from countermand.cache.context import ContextCache as ContextCache
 from countermand.cache.encoding import Cipher as Cipher
@@ -75,9 +73,12 @@ from countermand.saga.model.types import Probed as Probed
 from countermand.saga.model.types import SagaOptions as SagaOptions
 from countermand.saga.model.types import StepContext as StepContext
 from countermand.saga.model.types import Undone as Undone
+from countermand.saga.model.usage import ModelCost as ModelCost
+from countermand.saga.model.usage import Usage as Usage
 from countermand.saga.planned import PlannedSaga as PlannedSaga
 from countermand.saga.policy.calls import Verdict as Verdict
 from countermand.saga.policy.model_budgets import Budget as Budget
+from countermand.saga.policy.model_budgets import ModelBudgets as ModelBudgets
 from countermand.saga.policy.model_budgets import Used as Used
 from countermand.saga.policy.session import SessionState as SessionState
 from countermand.saga.transaction import Saga as Saga

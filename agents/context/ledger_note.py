@@ -2,6 +2,7 @@
 
 import json
 from collections import deque
+from collections.abc import Iterable
 
 from temporalio.client import Client
 
@@ -18,9 +19,14 @@ _MAX_LISTED = 50
 _MAX_ARGS, _MAX_LINE = 160, 1_000
 
 
-async def describe_transactions(client: Client, session: str, *, characters: int) -> str:
+async def transactions_of(client: Client, session: str) -> list[str]:
+    """The ids of a session's sagas that had effects, oldest first."""
+    return await client.get_workflow_handle(session).query(TRANSACTIONS, result_type=list[str])
+
+
+async def describe_transactions(client: Client, sagas: Iterable[str], *, characters: int) -> str:
     """A line for each transaction, with its state now; if they don't all fit, for the oldest and the newest ones."""
-    unlisted = deque[str](await client.get_workflow_handle(session).query(TRANSACTIONS, result_type=list[str]))
+    unlisted = deque(sagas)
     if not unlisted:
         return "By the ledger, nothing in this conversation has had an effect so far."
     oldest: list[str] = []

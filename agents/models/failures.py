@@ -44,6 +44,9 @@ def is_overflow(error: Exception) -> bool:
     """Whether a request was too long for its model."""
     if isinstance(error, ContextOverflowError) or _status(error) == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         return True
+    # LangChain looks for OpenAI's code only in the error's text.
+    if getattr(error, "code", "") == "context_length_exceeded":
+        return True
     # LangChain knows neither llama.cpp's error nor vLLM's.
     return getattr(error, "type", "") == "exceed_context_size_error" or getattr(error, "param", "") == "input_tokens"
 

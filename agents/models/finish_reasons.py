@@ -24,6 +24,11 @@ class Finish(StrEnum):
     REFUSED = "refused"
 
     @property
+    def is_partial(self) -> bool:
+        """Whether something has stopped the answer, so that its calls may be incomplete."""
+        return self not in {Finish.COMPLETE, Finish.EMPTY}
+
+    @property
     def retryable(self) -> bool:
         """Whether the same request may succeed when it is retried."""
         return self in {Finish.BROKEN_OFF, Finish.EMPTY}
@@ -53,7 +58,8 @@ FINISH_REASONS: Mapping[Finish, str] = {
 
 _FINISHES: Mapping[str, Finish] = {
     **dict.fromkeys(
-        ("length", "max_tokens", "max_output_tokens", "model_length", "model_context_window_exceeded"), Finish.CUT
+        ("length", "incomplete", "max_tokens", "max_output_tokens", "model_length", "model_context_window_exceeded"),
+        Finish.CUT,
     ),
     **dict.fromkeys(
         ("error", "pause_turn", "malformed_function_call", "unexpected_tool_call", "load"), Finish.BROKEN_OFF
@@ -114,7 +120,7 @@ def refusal_of(answer: AIMessage) -> str:
 def _read_reason(metadata: Mapping[str, Any]) -> str:
     values = [*(metadata.get(name) for name in _FIELDS), _nested(metadata, "incomplete_details").get("reason")]
     # OpenAI's Responses API gives a reason only for incomplete answers.
-    values.append(metadata.get("status") if metadata.get("status") == "completed" else None)
+    values.append(metadata.get("status") if metadata.get("status") in ("completed", "incomplete") else None)
     reason = next((str(value) for value in values if value), "").lower()
     # langchain concatenates the metadata of chunks, so a server that sends the reason in several repeats it.
     return re.sub(r"^(.+?)\1+$", r"\1", reason)

@@ -18,9 +18,9 @@ from pydantic import Field, JsonValue, TypeAdapter
 from countermand.agents.context.history import Compacted, Compaction
 from countermand.agents.context.messages import WithoutDefaults, as_json
 from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish, finish_of, refusal_of
-from countermand.agents.models.usage import Usage
 from countermand.saga.model.ijson import MAX_DEPTH, violation, well_formed
 from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.usage import Usage
 
 MAX_TEXT = 20_000
 """Characters of an answer's text, which is truncated if it is longer; and of a call's arguments."""

@@ -13,9 +13,9 @@ from pydantic import Field, TypeAdapter
 
 from countermand._extras import ExtraMissing
 from countermand._input_files import reading_file
-from countermand.agents.models.usage import MILLION, Currency, ModelCost, Usage
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import Frozen
+from countermand.saga.model.usage import MILLION, Currency, ModelCost, Usage
 
 
 class ModelPrice(Frozen):

@@ -17,9 +17,9 @@ from countermand.agents.models.native_content import restore_native_content, wit
 from countermand.agents.models.normalize import Thought, normalize_answer
 from countermand.agents.models.offline import OfflineModel
 from countermand.agents.models.prices import Prices, usage_of
-from countermand.agents.models.usage import Usage, measure_usage
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.types import JsonObject
+from countermand.saga.model.usage import Usage, measure_usage
 
 OnText = Callable[[str], Awaitable[None]]
 _Bound = Runnable[LanguageModelInput, AIMessage]

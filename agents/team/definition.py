@@ -16,7 +16,7 @@ from pydantic import (
 from countermand.saga.model.money import Limit
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.types import ID_PATTERN, Frozen
-from countermand.saga.policy.model_budgets import Budget
+from countermand.saga.policy.model_budgets import ModelBudgets
 
 CONFIRMED = "The user has confirmed in advance."
 """The line of the instructions that allows an agent to act without another confirmation."""
@@ -101,22 +101,6 @@ class Agent(Frozen):
     @field_serializer("model")
     def _by_name(self, _model: object) -> str | None:
         return self.model_name
-
-
-class ModelBudgets(Frozen):
-    """How much a team's model calls may use before a person must approve more.
-
-    Attributes:
-        session: The budget of one conversation.
-        day: The budget of all conversations and batches of a tenant in a UTC day.
-
-    Example::
-
-        ModelBudgets(session=Budget(tokens=500_000), day=Budget(money=Money(amount=20_00, currency="usd")))
-    """
-
-    session: Budget = Budget()
-    day: Budget = Budget()
 
 
 class ServedGraph(Frozen):

@@ -5,14 +5,12 @@ from datetime import datetime, timedelta
 from typing import Any
 
 from langchain_core.messages import AIMessage
-from pydantic import Field
 from temporalio import workflow
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ActivityError
 from typing_extensions import override
 
 from countermand.agents.context.messages import Message
-from countermand.agents.models.usage import Usage
 from countermand.agents.turn.batch_waits import report_waits
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.saga_turns import SagaTurns
@@ -41,7 +39,6 @@ class GraphAnswer(Frozen):
 
     messages: tuple[Message, ...] = ()
     state: JsonObject | None = None
-    usage: dict[str, Usage] = Field(default={})
     seen: SessionState = SessionState()
 
 
@@ -107,7 +104,8 @@ class GraphTurn(ApplicationSaga):
             await workflow.wait_condition(lambda running=running: self._is_over() or running.done())
             if self._is_over():
                 return
-            await self._turns.advance(self._result(workflow.now() + self._lease), self._lease)
+            result, self._models.usage = self._result(workflow.now() + self._lease), {}
+            await self._turns.advance(result, self._lease)
             self._graph_answer, self._earlier_verdicts = GraphAnswer(), len(self._guard.verdicts)
 
     async def _run_graph(self, turn: TurnInput) -> None:
@@ -145,7 +143,7 @@ class GraphTurn(ApplicationSaga):
             turn=turn.turn,
             saga=report,
             verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
-            usage=self._graph_answer.usage,
+            usage=self._models.usage,
             # The session gets neither the spending nor the state of an open saga, which silence would undo.
             session_state=self._guard.seen if open_until else self._guard.session_state(),
             graph_state=self._graph_state if committed or undid_nothing(report) else self._committed_state,

@@ -12,16 +12,17 @@ from countermand.agents.context.messages import Messages, Notice, as_notice
 from countermand.agents.models.failures import OVERFLOW
 from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish
 from countermand.agents.models.normalize import InvalidCall
-from countermand.agents.models.usage import Usage
 from countermand.agents.team.definition import REMINDER, Agent
 from countermand.agents.turn.dry_run import DryRun
 from countermand.agents.turn.message_calls import MessageCalls
-from countermand.agents.turn.model_budgets import BudgetKeeper
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.think import TOOL_MISSING, ThinkRequest, think
+from countermand.saga.audit.entries import digest
 from countermand.saga.model.errors import SagaFailed, ToolRefused
 from countermand.saga.model.reports import Cause, CauseKind, SagaState
 from countermand.saga.model.sizes import HISTORY_BYTES
+from countermand.saga.model.usage import Usage
+from countermand.saga.policy.budget_keeper import BudgetKeeper
 from countermand.saga.policy.guard import Guard
 
 MAX_REFUSALS = 6
@@ -89,7 +90,7 @@ class Turn:
         if len(Messages.dump_json(delta)) > MAX_BYTES:
             raise _failure(CauseKind.LIMIT, f"the turn was stopped: its messages have over {MAX_BYTES:,} bytes")
         agent = self.request.team.agent(name)
-        await self.budgets.admit_call(agent)
+        await self.budgets.admit_call(agent.name)
         model = agent.model_name or self.request.model
         relayed_by = self.request.relay.turn if self.request.relay else None
         request = ThinkRequest(relayed_by=relayed_by, agent=name, model=model, delta=delta, compaction=self.compaction)
@@ -107,8 +108,8 @@ class Turn:
         self.malformed, self.invalid, self.finish = thought.malformed, thought.invalid, thought.finish
         self.compaction = thought.compaction
         self.usage[request.model] = self.usage.get(request.model, Usage()).plus(thought.usage)
-        self.saga.journal.record_decision(name, model=request.model, prompt=thought.prompt, reply=thought.reply)
-        await self.budgets.count(request.model, thought.usage)
+        self.saga.journal.record_decision(name, model=request.model, prompt=thought.prompt, reply=digest(thought.reply))
+        await self.budgets.count_in_day(self.budgets.count_in_session(request.model, thought.usage))
         if self.finish is Finish.COMPLETE or thought.message.tool_calls or self.saga.state is not SagaState.COMMITTED:
             return thought.message
         return AIMessage(f"{thought.message.text} {COMMITTED_BEFORE}")

@@ -9,7 +9,6 @@ from temporalio.client import WorkflowFailureError
 
 from countermand.agents.context.history import Compacted, Compaction
 from countermand.agents.context.messages import Message, Notice, as_notice, refuse_open_calls
-from countermand.agents.models.usage import Usage
 from countermand.agents.turn.batch_waits import report_waits
 from countermand.agents.turn.dry_run import PlanLine
 from countermand.agents.turn.ending import Ending, ending_of
@@ -22,6 +21,7 @@ from countermand.saga.model.errors import SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Frozen
+from countermand.saga.model.usage import Usage
 from countermand.saga.model.wording import as_one_line, as_time
 from countermand.saga.policy.calls import Verdict
 from countermand.saga.policy.completeness import irreversible_steps_if_whole

@@ -47,6 +47,7 @@ from countermand.saga.model.serving import tools_of
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
+from countermand.saga.policy.model_budgets import ModelBudgets
 from countermand.saga.recovery.revoke import revoke as revoke_saga
 from countermand.saga.recovery.sagas import SagaNotFound, read_saga
 from countermand.settings import Settings
@@ -124,6 +125,7 @@ class Countermand:
         undeclared: OnUndeclared = "report",
         on_fork: OnFork = "tell",
         check: Check | None = None,
+        budgets: ModelBudgets | None = None,
     ) -> GraphT:
         """Make each run of a graph a saga, with its subgraphs and subagents. Wrap the outermost graph.
 
@@ -145,6 +147,8 @@ class Countermand:
                 the new branch gets a message about them (``tell``), or they are revoked first (``undo``).
             check: Gets the final state and the report of a run with steps, before its commit and its queued calls. If
                 it returns False, raises, or takes longer than the ``lease``, the saga is rolled back. It may be async.
+            budgets: Once model calls have used up the budget of the thread or of the tenant's day, the next one waits
+                for a person. Each model call then makes a round trip, and so starts the run's saga.
 
         Returns:
             A graph of the same class.
@@ -158,7 +162,17 @@ class Countermand:
 
             agent = sagas.wrap(create_agent(model, tools), principal=lambda run: Principal(user=run.context.user_id))
         """
-        terms = Terms(principal, policy, on_refusal, keep_open, reads, undeclared, on_fork, check)
+        terms = Terms(
+            principal,
+            policy,
+            on_refusal,
+            keep_open,
+            reads,
+            undeclared,
+            on_fork,
+            check,
+            None if budgets == ModelBudgets() else budgets,
+        )
         return wrap(graph, Wrapping(self, self._begin, terms, on_rollback))
 
     def report(self, result: object) -> SagaReport | None:
@@ -274,7 +288,13 @@ class Countermand:
         chat_graph = chat_graph if wrapping_of(chat_graph) else self.wrap(chat_graph)
         engine.submit(GraphHost(chat_graph, served.run_queue, self._begin).start(engine, self.settings)).result()
         terms = wrapping.terms if wrapping else Terms()
-        return Team(agents=(), graph=served, policy=policy or terms.policy or Policy(), keep_open=terms.keep_open)
+        return Team(
+            agents=(),
+            graph=served,
+            policy=policy or terms.policy or Policy(),
+            keep_open=terms.keep_open,
+            model_budgets=terms.budgets or ModelBudgets(),
+        )
 
     def chat(
         self,

@@ -9,7 +9,7 @@ from temporalio import workflow
 from typing_extensions import override
 
 from countermand.saga.driven.described import AnyObject, DescribedTool
-from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply
+from countermand.saga.driven.messages import CallRequest, Ended, OpenTransaction, Reply, WithDecisions
 from countermand.saga.driven.workflow import DrivenSaga, result_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, ToolRefused
@@ -55,7 +55,7 @@ class CallDetails(Frozen):
     context: RecordedContext = ()
 
 
-class Pause(Frozen):
+class Pause(WithDecisions):
     """Changes to the client's notes. With a ``deadline``, the transaction waits that long to be resumed.
 
     ``for_message``: its run has ended, and the next one may continue it.
@@ -128,6 +128,7 @@ class ApplicationSaga(DrivenSaga):
     @workflow.signal(name="countermand.pause")
     def pause(self, pause: Pause) -> None:
         """Keep the client's notes, and wait for it longer than its lease."""
+        self._record(pause)
         self._learn(pause.notes, pause.seen)
         self._lease = pause.deadline or self._lease
         self._paused, self._awaits_message = pause.deadline is not None, pause.for_message

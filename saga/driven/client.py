@@ -1,6 +1,7 @@
 """The client's side of an ``ApplicationSaga``."""
 
 import asyncio
+import uuid
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import timedelta
@@ -16,7 +17,7 @@ from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.driven.application import ApplicationSaga
-from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
+from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, ModelRequest, OpenTransaction, Reply
 from countermand.saga.driven.workflow import HAS_ENDED
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import initial_state
@@ -63,11 +64,16 @@ class DrivenTransaction:
         """Run a call as a step. Cancelling this stops the call and undoes it."""
         async with self._slots:
             try:
-                return await self._reply(request)
+                return await self._reply("countermand.call", request, request.id)
             except (asyncio.CancelledError, WorkflowUpdateRPCTimeoutOrCancelledError) as error:
                 await asyncio.shield(if_found(self.handle.signal(ApplicationSaga.cancel_call, request.id)))
                 # Temporal's client wraps the cancellation, which has to reach its sender unchanged.
                 raise error.__cause__ or error from None
+
+    async def admit_model(self, request: ModelRequest) -> Reply:
+        """Wait until the budgets cover another model call, or the transaction has ended."""
+        async with self._slots:
+            return await self._reply("countermand.admit_model", request, uuid.uuid4().hex)
 
     async def end(self, request: EndRequest) -> Ended:
         """Commit or roll back. The report says what happened: the transaction may have ended before."""
@@ -82,7 +88,7 @@ class DrivenTransaction:
         """Renew the lease without a call."""
         await if_found(self.handle.signal(ApplicationSaga.renew))
 
-    async def _send(self, request: CallRequest) -> Reply:
+    async def _send(self, update: str, request: CallRequest | ModelRequest, id_: str) -> Reply:
         if not self._started:
             start = WithStartWorkflowOperation(
                 ApplicationSaga.run,
@@ -95,15 +101,15 @@ class DrivenTransaction:
             )
             try:
                 return await self._client.execute_update_with_start_workflow(
-                    "countermand.call", request, start_workflow_operation=start, id=request.id, result_type=Reply
+                    update, request, start_workflow_operation=start, id=id_, result_type=Reply
                 )
             except WorkflowAlreadyStartedError:
                 # The start operation holds the error too; if that is never retrieved, Python prints a warning.
                 with suppress(WorkflowAlreadyStartedError):
                     await start.workflow_handle()
-        return await self.handle.execute_update("countermand.call", request, id=request.id, result_type=Reply)
+        return await self.handle.execute_update(update, request, id=id_, result_type=Reply)
 
-    async def _reply(self, request: CallRequest) -> Reply:
-        reply = await if_found(self._send(request))
+    async def _reply(self, update: str, request: CallRequest | ModelRequest, id_: str) -> Reply:
+        reply = await if_found(self._send(update, request, id_))
         self._started = True
         return reply or Reply(error=HAS_ENDED, ended=await self.handle.result())

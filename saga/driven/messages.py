@@ -5,10 +5,13 @@ from operator import not_
 
 from pydantic import Field
 
+from countermand.saga.audit.entries import Salted
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, SagaReport
 from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, SagaOptions
+from countermand.saga.model.usage import Usage
+from countermand.saga.policy.model_budgets import ModelBudgets
 from countermand.saga.policy.session import SessionState
 
 
@@ -30,7 +33,37 @@ class OpenTransaction(Frozen):
     options: SagaOptions = SagaOptions()
 
 
-class CallRequest(Frozen):
+class ModelDecision(Frozen):
+    """A call of a model that the client has made, with the digests of its prompt and of its reply.
+
+    Attributes:
+        id: Several requests may carry it, and it counts once.
+        cut_off: The calls that were refused because the reply is incomplete: their tools, and their arguments' digests.
+    """
+
+    id: str
+    agent: str | None = None
+    model: str
+    prompt: Salted
+    reply: Salted
+    usage: Usage = Usage(requests=1)
+    cut_off: tuple[tuple[str, Salted], ...] = Field(default=(), exclude_if=not_)
+
+
+class WithDecisions(Frozen):
+    """A request that carries the ``decisions`` of models which have preceded it."""
+
+    decisions: tuple[ModelDecision, ...] = Field(default=(), exclude_if=not_)
+
+
+class ModelRequest(WithDecisions):
+    """Asks whether the budgets cover another model call."""
+
+    budgets: ModelBudgets
+    agent: str | None = None
+
+
+class CallRequest(WithDecisions):
     """A call of a tool.
 
     Attributes:
@@ -46,7 +79,7 @@ class CallRequest(Frozen):
     details: JsonObject = Field(default={})
 
 
-class EndRequest(Frozen):
+class EndRequest(WithDecisions):
     """How the client ends its transaction. With an idempotency key, a repeated request gets the ``answer``."""
 
     commit: bool

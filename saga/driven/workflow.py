@@ -8,7 +8,16 @@ from datetime import timedelta
 
 from temporalio import workflow
 
-from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
+from countermand.saga.driven.messages import (
+    CallRequest,
+    Ended,
+    EndRequest,
+    ModelRequest,
+    OpenTransaction,
+    Reply,
+    WithDecisions,
+)
+from countermand.saga.driven.model_log import ModelLog
 from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.slim_steps import repeated_steps
 from countermand.saga.execution.step import Step
@@ -33,6 +42,7 @@ class DrivenSaga(ABC):
         self._saga = Executor(start.options, principal=start.principal, session=start.session)
         self._guard = Guard(self._saga, start.policy, served_tools(), start.earlier)
         self._caller = Caller(start.agent)
+        self._models = ModelLog(self._guard, start.agent)
         self._end: EndRequest | None = None
         self._gone = ""
         self._ended: asyncio.Future[Ended] = asyncio.get_running_loop().create_future()
@@ -60,11 +70,24 @@ class DrivenSaga(ABC):
     @workflow.update(name="countermand.call")
     async def call(self, request: CallRequest) -> Reply:
         """Run one tool call as a step."""
+        self._record(request)
         return await self._answer(request)
+
+    @workflow.update(name="countermand.admit_model")
+    async def admit_model(self, request: ModelRequest) -> Reply:
+        """Wait until the budgets cover another model call, or the transaction has ended."""
+        self._record(request)
+        try:
+            if not self._is_over():
+                await self._models.admit(request)
+        except SagaFailed as error:
+            self._stop(error.cause)
+        return Reply(ended=await asyncio.shield(self._ended) if self._is_over() else None)
 
     @workflow.update(name="countermand.end")
     async def end(self, request: EndRequest) -> Ended:
         """Commit the transaction or roll it back. Ending it again returns the same report."""
+        self._record(request)
         self._end = self._end or request
         return await asyncio.shield(self._ended)
 
@@ -113,6 +136,15 @@ class DrivenSaga(ABC):
             return Reply(error=problem or HAS_ENDED, ended=ended)
         return Reply(result=result, error=problem, ended=ended)
 
+    def _record(self, request: WithDecisions) -> None:
+        try:
+            self._models.record(request.decisions)
+        except SagaFailed as error:
+            self._stop(error.cause)
+
+    def _stop(self, cause: Cause) -> None:
+        self._end = self._end or EndRequest(commit=False, reason=cause.message, kind=cause.kind)
+
     def _is_over(self) -> bool:
         return self._saga.stopping or self._end is not None or bool(self._gone)
 
@@ -128,6 +160,7 @@ class DrivenSaga(ABC):
 
     async def _answer_requests(self) -> None:
         await workflow.wait_condition(lambda: not self._requests_running)
+        await self._models.close()
         answer = self._end.answer if self._end else {}
         report, session, repeated = self._saga.report(), self._guard.session_state(), repeated_steps(self._saga.steps)
         self._ended.set_result(Ended(report=report, session=session, answer=answer, repeated=repeated))

@@ -4,7 +4,6 @@ import asyncio
 from collections.abc import Callable
 from datetime import timedelta
 
-from pydantic import JsonValue
 from temporalio import workflow
 from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import ActivityError, WorkflowAlreadyStartedError
@@ -56,9 +55,9 @@ class Journal:
         """A person sent the message that the saga acts on. ``by`` is their account."""
         self._add(MessageEntry, f"customer:{by}", text=digest(text))
 
-    def record_decision(self, agent: str, *, model: str, prompt: str, reply: JsonValue) -> None:
-        """A model replied. ``prompt`` is the digest of everything it received."""
-        self._add(DecisionEntry, f"agent:{agent}", model=model, prompt=prompt, reply=digest(reply))
+    def record_decision(self, agent: str, *, model: str, prompt: str, reply: str) -> None:
+        """A model replied. ``prompt`` is the digest of everything it received, and ``reply`` that of its answer."""
+        self._add(DecisionEntry, f"agent:{agent}", model=model, prompt=prompt, reply=reply)
 
     def record_verdict(self, tool: str, args: str, *, rule: str, verdict: Ruling, step_no: int | None = None) -> None:
         """The guard's verdict on a call. ``args`` is a digest; ``step_no`` is None unless the call becomes a step."""

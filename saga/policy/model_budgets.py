@@ -1,12 +1,13 @@
 """Budgets for model calls: the tokens and the money that they may use until a person is asked."""
 
+from datetime import date
 from decimal import Decimal
 from typing import Self
 
 from pydantic import Field
 
 from countermand.saga.model.money import Money, in_major_units
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.types import ID_PATTERN, Frozen
 
 
 class Used(Frozen):
@@ -62,3 +63,28 @@ class Budget(Frozen):
         if self.tokens is not None and used.tokens >= self.tokens:
             return True
         return self.money is not None and used.money.get(self.money.currency, 0) >= self.money.amount
+
+
+class ModelBudgets(Frozen):
+    """How much the model calls of a team or a graph may use before a person must approve more.
+
+    Attributes:
+        session: The budget of one conversation, or of a graph's thread.
+        day: The budget of all conversations and batches of a tenant in a UTC day.
+
+    Example::
+
+        ModelBudgets(session=Budget(tokens=500_000), day=Budget(money=Money(amount=20_00, currency="usd")))
+    """
+
+    session: Budget = Budget()
+    day: Budget = Budget()
+
+
+class ExtendModelBudget(Frozen):
+    """The budget and what was used, as the person who decides reads them. ``day`` is set for a tenant's day."""
+
+    budget: str
+    used: str
+    tenant: str = Field(pattern=ID_PATTERN)
+    day: date | None = Field(default=None, exclude_if=lambda day: day is None)

@@ -21,7 +21,7 @@ PUBLIC = {
         Decorator Effect EffectStatus Ending Execution ExternalResult Failed Feed Frozen Guarantees JsonObject Limit
         IdempotencyError
         Limits LineReport ListedEffect LockWait ModelBudgets ModelCost ModelPrice Money Monitoring NoTransaction Outcome
-        KeepOpenMiddleware ModelUnavailable
+        KeepOpenMiddleware LedgerSummaryMiddleware ModelUnavailable
         Pack PartlyDone
         Pending PendingStep Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed
         Queued Residual ResidualStatus Saga SagaFailed SagaOptions SagaReport SagaRolledBack SagaState

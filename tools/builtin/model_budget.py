@@ -1,26 +1,14 @@
 """The request to a person to allow more model calls than a budget does, and the count of a tenant's day.
 
-No agent has this tool; the turn runs it when a budget is used up (``agents/turn/model_budgets.py``).
+No agent has this tool; a saga runs it when a budget is used up (``saga/policy/budget_keeper.py``).
 """
 
-from datetime import date
-
-from pydantic import Field
 from temporalio import activity
 
-from countermand.saga.model.types import ID_PATTERN, Frozen, StepContext
+from countermand.saga.model.types import Frozen, StepContext
 from countermand.saga.policy.daily_limits import LimitsInput, ModelUse, count_model_use, restart_model_use
-from countermand.saga.policy.model_budgets import Used
+from countermand.saga.policy.model_budgets import ExtendModelBudget, Used
 from countermand.tools.decorator import read_only
-
-
-class ExtendModelBudget(Frozen):
-    """The budget and what was used, as the person who decides reads them. ``day`` is set for a tenant's day."""
-
-    budget: str
-    used: str
-    tenant: str = Field(pattern=ID_PATTERN)
-    day: date | None = Field(default=None, exclude_if=lambda day: day is None)
 
 
 class BudgetExtended(Frozen):

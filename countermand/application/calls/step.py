@@ -248,7 +248,8 @@ class StepCall:
         handoff = Handoff(
             invocation.tool.definition, self._context, caller, lambda step: self._attempt(invocation, step)
         )
-        reply = await transaction.showing_undos(transaction.remote.call(request, handoff), caller, lambda: self._raised)
+        call = transaction.remote.call(request, handoff, transaction.decisions)
+        reply = await transaction.showing_undos(call, caller, lambda: self._raised)
         entry.interrupts = len(self._answers.places) or entry.interrupts
         return reply
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal, Protocol, TypeVar
+from typing import Any, Literal, Protocol, TypeVar, cast
 
 from langgraph.runtime import Runtime, get_runtime
 from temporalio.exceptions import WorkflowAlreadyStartedError
@@ -17,6 +17,7 @@ from countermand.application.calls.ledger import Decision, Ledger
 from countermand.application.calls.reads import Reads
 from countermand.application.calls.repeats import FirstOutcome, Remains, claim
 from countermand.application.engine.caller import Caller
+from countermand.application.engine.decisions import Decisions
 from countermand.application.engine.engine import Engine
 from countermand.application.engine.remote import RemoteSaga
 from countermand.application.notices import notice_of
@@ -37,6 +38,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import has_lifespan
 from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.model_budgets import ModelBudgets
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.requests import Request
@@ -69,6 +71,7 @@ class Terms:
     undeclared: OnUndeclared = "report"
     on_fork: OnFork = "tell"
     check: Check | None = None
+    budgets: ModelBudgets | None = None
 
     def __post_init__(self) -> None:
         """Reject what would otherwise be noticed after an effect."""
@@ -82,6 +85,8 @@ class Terms:
             raise ValueError(f"on_fork is {self.on_fork!r}: pass 'tell' or 'undo'")
         if not (self.check is None or callable(self.check)):
             raise TypeError(f"check is {self.check!r}: pass a function that takes the state and the report")
+        if not isinstance(cast("object", self.budgets), ModelBudgets | None):
+            raise TypeError(f"budgets is {self.budgets!r}: pass ModelBudgets(session=..., day=...)")
         if isinstance(self.reads, str) or not all(type(name) is str for name in self.reads):
             raise TypeError(f"reads is {self.reads!r}: pass a list of names, such as ['search', 'get_*']")
         if not (self.principal is None or isinstance(self.principal, Principal) or callable(self.principal)):
@@ -153,7 +158,7 @@ class Transaction:
         self.earlier = SessionState()
         self.unfinished: set[object] = set()
         self.threads: dict[object, Reader] = {}
-        self.remains = Remains()
+        self.remains, self.decisions = Remains(), Decisions(engine)
         self.key: str | None = None
         self.first: FirstOutcome | None = None
         self.answer: JsonObject = {}
@@ -206,14 +211,21 @@ class Transaction:
     def join(self, inner: Terms) -> None:
         """Take on the principal and policy of a nested block or graph. Raises ``CountermandError``."""
         outer = self.terms
-        if inner.policy not in (None, outer.policy) and (outer.policy or self._tools or self.key):
+        if inner.policy not in (None, outer.policy) and (outer.policy or self._tools or self.key or outer.budgets):
             raise CountermandError("a saga has one policy: pass it to the outermost wrap() or transaction()")
+        if outer.budgets and inner.budgets not in (None, outer.budgets):
+            raise CountermandError("a saga has one set of budgets: pass it to the outermost wrap()")
         are_fixed = isinstance(outer.principal, Principal) and isinstance(inner.principal, Principal)
         if are_fixed and outer.principal != inner.principal:
             raise CountermandError(
                 f"a saga has one principal, but got both {outer.principal!r} and {inner.principal!r}"
             )
-        self.terms = replace(outer, principal=outer.principal or inner.principal, policy=outer.policy or inner.policy)
+        self.terms = replace(
+            outer,
+            principal=outer.principal or inner.principal,
+            policy=outer.policy or inner.policy,
+            budgets=outer.budgets or inner.budgets,
+        )
 
     def check_open(self) -> None:
         """Raise why the saga takes no further steps, if so."""
@@ -232,7 +244,9 @@ class Transaction:
             raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
         if definition.on_worker and has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
             raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
-        if self.terms.keep_open and not (self.threads or self.remote.started):
+        if self.terms.keep_open and not (
+            self.threads or self.remote.start.agent or (self.remote.started and not self.terms.budgets)
+        ):
             raise CountermandError(
                 "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
             )
@@ -278,13 +292,20 @@ class Transaction:
         has_news = (
             self.ledger.refused() or self.reads.read_untrusted or any(e.committed_in for e in self.ledger.entries)
         )
-        if pause and not remote.started and self._principal and has_news:
+        if pause and not remote.started and self._principal and (has_news or self.decisions.announce_step):
             # Only the saga can tell the run that resumes this one.
             with suppress(WorkflowAlreadyStartedError):
                 await remote.begin()
         if remote.started:
             deadline = self._resume_within if pause else None
-            await remote.pause(Pause(notes=self.ledger.changes(), deadline=deadline, seen=self.reads.state()))
+            await self._pause(deadline)
+
+    async def _pause(self, deadline: timedelta | None, *, for_message: bool = False) -> None:
+        async with self.decisions.sending() as decisions:
+            notes, seen = self.ledger.changes(), self.reads.state()
+            await self.remote.pause(
+                Pause(notes=notes, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions)
+            )
 
     async def finish(self, error: BaseException | None, caller: Caller) -> Finished:
         """Commit, roll back or pause, after a run or block that ended with ``error``.
@@ -305,8 +326,7 @@ class Transaction:
         cause = self._why_not_commit(failure)
         deadline = self.next_deadline() if cause is None and remote.ended is None else None
         if deadline and (report := await remote.status()).state is SagaState.OPEN:
-            notes, seen = self.ledger.changes(), self.reads.state()
-            await remote.pause(Pause(notes=notes, deadline=self.terms.keep_open, seen=seen, for_message=True))
+            await self._pause(self.terms.keep_open, for_message=True)
             self.state = Finished(None, report, open_until=deadline)
             return self.state
         report = await self._end(cause, error, caller)
@@ -368,7 +388,8 @@ class Transaction:
             try:
                 if cause and (self.ledger.undeclared or any(entry.pivots for entry in self.ledger.entries)):
                     await self.save()
-                await self.showing_undos(remote.end(cause, self.answer), caller, lambda: cause)
+                async with self.decisions.sending() as decisions:
+                    await self.showing_undos(remote.end(cause, self.answer, decisions), caller, lambda: cause)
             except CountermandError as problem:
                 if isinstance(error, Exception | None):
                     # The caller's own error would not say that effects may remain.

@@ -7,12 +7,12 @@ import os
 import sys
 import threading
 import uuid
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 from functools import partial
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakSet
 
 from temporalio.client import Client
@@ -20,6 +20,7 @@ from temporalio.exceptions import TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Interceptor, Worker
 
+from countermand.agents.models.prices import Prices, load_prices
 from countermand.application.engine.activities import KeepEvidence, ToolActivities
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from countermand.saga.execution.environment import read_environment
@@ -32,6 +33,9 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions
 from countermand.settings import Settings
 from countermand.telemetry.runtimes import ForkedAfterConnect
+
+if TYPE_CHECKING:
+    from countermand.cache.rate import SharedRate
 
 T = TypeVar("T")
 
@@ -51,6 +55,8 @@ class Engine:
         environment: What a process must share to undo its calls; nothing if the application has a name.
         before_exit: By saga, what has to be finished before the workers stop.
         owners: The ``Countermand`` objects that use it.
+        prices: Those of the settings, once it is connected.
+        model_rate: The limit of model calls in the settings, once it is connected.
         transactions: Those that are still referred to.
     """
 
@@ -78,6 +84,9 @@ class Engine:
         self._serve_tools = partial(
             serving, settings, tools, task_queue, activities=[activities.recorded], interceptors=interceptors
         )
+        self.settings = settings
+        self.prices: Prices = {}
+        self.model_rate: SharedRate | None = None
         self._read_options = partial(options_of, settings)
         self._interceptors, self._is_named = interceptors, is_named
         self.task_queue, self.own_queue = task_queue, f"{task_queue}-calls-{uuid.uuid4().hex[:12]}"
@@ -158,7 +167,8 @@ class Engine:
 
     async def _serve(self) -> None:
         try:
-            async with self._serve_tools() as client:
+            async with self._serve_tools() as client, self._limiting_models():
+                self.prices = await asyncio.to_thread(load_prices, self.settings.model_prices)
                 self.options = await asyncio.to_thread(self._read_options)
                 self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
                 await _check_namespace(client)
@@ -169,6 +179,21 @@ class Engine:
             if self._client.done():
                 raise
             self._client.set_exception(error)
+
+    @asynccontextmanager
+    async def _limiting_models(self) -> AsyncGenerator[None]:
+        from countermand.cache.connection import Connection, ConnectionOptions  # noqa: PLC0415 - as in ``__init__``
+        from countermand.cache.rate import SharedRate  # noqa: PLC0415
+        from countermand.runtime.embedded import use_servers  # noqa: PLC0415
+
+        if (rate := self.settings.model_rate) is None:
+            yield
+            return
+        # A model call can wait longer for Redis than a read of the cache.
+        options = ConnectionOptions(budget=0.5)
+        async with use_servers(self.settings) as endpoints, Connection(endpoints.redis_url, options) as redis:
+            self.model_rate = SharedRate(redis, f"{self.settings.task_queue}:models", rate)
+            yield
 
     def _worker_for_calls(self, client: Client) -> Worker:
         # Without the plugin, whose activities would hide a tool of the same name.

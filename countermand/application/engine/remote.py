@@ -11,11 +11,20 @@ from temporalio.client import WorkflowFailureError, WorkflowQueryFailedError
 from temporalio.exceptions import TemporalError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
+from countermand.application.engine.decisions import Decisions
 from countermand.application.engine.engine import Engine
 from countermand.application.engine.handoff import Handoff
 from countermand.saga.driven.application import ApplicationSaga, Pause, Progress
 from countermand.saga.driven.client import DrivenTransaction
-from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
+from countermand.saga.driven.messages import (
+    CallRequest,
+    Ended,
+    EndRequest,
+    ModelDecision,
+    ModelRequest,
+    OpenTransaction,
+    Reply,
+)
 from countermand.saga.execution.late_attempts import LateResult, report_late
 from countermand.saga.execution.residuals import FINISHED
 from countermand.saga.history.requests import if_found
@@ -57,7 +66,7 @@ class RemoteSaga:
         self._paused = False
         self._waiting = 0
 
-    async def call(self, request: CallRequest, handoff: Handoff) -> Reply:
+    async def call(self, request: CallRequest, handoff: Handoff, unsent: Decisions) -> Reply:
         """Make a call, whose attempts go to the ``handoff``."""
         activities = self._engine.activities
         activities.handoffs[request.id], self._calls[handoff] = handoff, asyncio.Event()
@@ -66,7 +75,10 @@ class RemoteSaga:
             await self._engine.client()
             activities.remember(self.id, request.id, handoff)
             await self.hold()
-            reply = await self._request(lambda driven: driven.call(request))
+            async with unsent.sending() as decisions:
+                reply = await self._request(
+                    lambda driven: driven.call(request.model_copy(update={"decisions": decisions}))
+                )
         except WorkflowFailureError:
             reply = Reply(ended=self._terminated())
         except TemporalUnreachable:
@@ -83,6 +95,18 @@ class RemoteSaga:
             if evidence and evidence.call.step_key in in_doubt:
                 await self._hand_in(evidence)
         return reply
+
+    async def admit_model(self, request: ModelRequest) -> None:
+        """Wait until the budgets cover another model call, or the saga has ``ended``."""
+        await self._engine.client()
+        self.started = True
+        await self.hold()
+        try:
+            ended = (await self._request(lambda driven: driven.admit_model(request))).ended
+        except WorkflowFailureError:
+            ended = self._terminated()
+        if ended is not None:
+            self._release(ended)
 
     async def begin(self, memo: Mapping[str, str] | None = None) -> None:
         """Start the saga without a call. Raises ``WorkflowAlreadyStartedError``."""
@@ -160,7 +184,9 @@ class RemoteSaga:
         except WorkflowFailureError:
             return Progress(ended=self._terminated())
 
-    async def end(self, cause: Cause | None, answer: JsonObject | None = None) -> Ended | None:
+    async def end(
+        self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[ModelDecision, ...] = ()
+    ) -> Ended | None:
         """Commit, or roll back for a cause; None if the saga does not exist. It may have ended otherwise before."""
         calls, ended = self._calls.copy(), None
         try:
@@ -171,6 +197,7 @@ class RemoteSaga:
                 await answered.wait()
             request = EndRequest(commit=True, answer=answer or {})
             request = EndRequest(commit=False, reason=cause.message, kind=cause.kind) if cause else request
+            request = request.model_copy(update={"decisions": decisions})
             ended = await self._request(lambda driven: if_found(driven.end(request)))
         except WorkflowFailureError:
             ended = self._terminated()

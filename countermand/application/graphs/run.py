@@ -24,6 +24,7 @@ from countermand.application.engine.caller import Caller, blocking
 from countermand.application.graphs.branches import Fork, ThreadOfRun, branches
 from countermand.application.graphs.deliveries import Delivery, Result, Start
 from countermand.application.graphs.keep_open import takes_while_pending
+from countermand.application.graphs.model_calls import model_handlers
 from countermand.application.graphs.tasks import GraphRun, TaskWatcher, is_failure
 from countermand.application.graphs.threads import (
     REMEMBERED,
@@ -75,14 +76,16 @@ class Run:
         self._root = GraphRun(outer.block.position, name, resumable=self.thread is not None)
         self.watcher = TaskWatcher(outer, terms, self._root)
         self.scope, self._config, self._paused = self.watcher.countermand_scope, config, False
-        self._terms = terms
+        self._terms, self._handlers = terms, model_handlers(self.scope)
         self._run_id = (ensure_config().get("metadata", {}) | (config.get("metadata") or {})).get("run_id")
         self.transaction.unfinished.add(self)
 
     @property
     def config(self) -> RunnableConfig:
         """The config to run the graph with."""
-        watched = merge_configs({"callbacks": self._config.get("callbacks")}, {"callbacks": [self.watcher]})
+        watched = merge_configs(
+            {"callbacks": self._config.get("callbacks")}, {"callbacks": [*self._handlers, self.watcher]}
+        )
         return self._config | {"callbacks": watched.get("callbacks")}
 
     @property

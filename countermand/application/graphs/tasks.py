@@ -14,15 +14,16 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt
 from pydantic_core import to_jsonable_python
 from typing_extensions import override
 
+from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, finish_of
 from countermand.application.calls.approvals import Questions
 from countermand.application.calls.ledger import CALLED, DETACHED, HANDLER, Level, Position
 from countermand.application.calls.scope import TASK, CallScope
 from countermand.application.calls.step import Task
 from countermand.application.calls.transaction import Terms
 from countermand.application.graphs.keep_open import KeepOpenMiddleware
+from countermand.application.graphs.model_calls import answer_in, has_effect
 from countermand.application.langgraph_internals import interrupts, is_called, is_error_handler, subgraph_number
 from countermand.saga.model.masking import masked
-from countermand.saga.model.types import Effect
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.invocation import error_in, message_in
 from countermand.tools.langchain.saga_tool import DECLARED, current_scope
@@ -32,8 +33,6 @@ MAY_CONTINUE = "__countermand_may_continue"
 
 _LIMITS = ("ModelCallLimitMiddleware", "ToolCallLimitMiddleware")
 _MODEL_NODES = {"model", "agent"}
-_REASON_FIELDS = ("finish_reason", "stop_reason", "stopReason", "done_reason", "status")
-_CUT_OFF = {"length", "max_tokens", "incomplete", "content_filter", "malformed_function_call"}
 
 
 @dataclass
@@ -209,21 +208,17 @@ class TaskWatcher(GraphCallbackHandler):
 
     @override
     def on_llm_end(self, response: LLMResult, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
-        answer = next(
-            (getattr(choice, "message", None) for choices in response.generations for choice in choices), None
-        )
-        if not (isinstance(answer, AIMessage) and (execution := self._within.get(parent_run_id))):
+        if not ((answer := answer_in(response)) and (execution := self._within.get(parent_run_id))):
             return
         if self._ledger.entries and not self._transaction.remote.started:
             # A pause would start the saga, to keep the refusals. Only within a task can its principal be read.
             self._transaction.apply_terms()
         # Arguments that are not JSON never reach their tool, and an agent takes that message for its last.
-        for name in filter(_has_effect, (call["name"] or "" for call in answer.invalid_tool_calls)):
+        for name in filter(has_effect, (call["name"] or "" for call in answer.invalid_tool_calls)):
             (current_scope() or self.countermand_scope).note_invalid(name, None)
         if execution.node in _MODEL_NODES:
-            reasons = {str(answer.response_metadata.get(field)).lower() for field in _REASON_FIELDS} & _CUT_OFF
-            cut_off = reasons and not answer.tool_calls
-            execution.graph.cut_short = f"the model's last answer was cut off ({min(reasons)})" if cut_off else ""
+            finish = finish_of(answer, reason_expected=False)
+            execution.graph.cut_short = FINISH_DESCRIPTIONS[finish] if finish.is_partial else ""
             execution.graph.calling_answer = answer.id if answer.tool_calls else None
 
     def _start_task(
@@ -296,7 +291,7 @@ class TaskWatcher(GraphCallbackHandler):
         for call in asking.tool_calls if isinstance(asking, AIMessage) else ():
             answer = by_id.get(call["id"] or "")
             # The answers that new input brings along are those of earlier sagas.
-            if answer and self._unanswered.get(call["id"], self.continues) and _has_effect(call["name"]):
+            if answer and self._unanswered.get(call["id"], self.continues) and has_effect(call["name"]):
                 self._ledger.add_blocked(
                     (*graph.parent, Level(graph.name, step - 1, "blocked")),
                     call["name"],
@@ -339,7 +334,3 @@ def _only_call(inputs: object) -> str | None:
             return name
         case _:
             return None
-
-
-def _has_effect(name: str) -> bool:
-    return name in catalog.names() and all(tool.effect is not Effect.READ for tool in catalog.namesakes(name))

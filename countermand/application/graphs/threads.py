@@ -251,7 +251,7 @@ async def settle(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaRepor
     """Before new input: the rollbacks and revocations that the thread has to learn of, and which may follow."""
     last, client = await _continue_or_end(transaction, stamp), await transaction.engine.client()
     undone = [last] if last and last.state is not SagaState.COMMITTED else []
-    committed, unsettled = [*stamp.committed, *([last.id] if last and not undone else [])], list[str]()
+    committed, unsettled = [*stamp.committed, *([last.id] if last and last.steps and not undone else [])], list[str]()
     for saga_id in dict.fromkeys([*stamp.unsettled, *(report.id for report in undone if is_unsettled(report))]):
         with suppress(SagaNotFound):
             report = (await read_saga(client, saga_id)).as_report()

@@ -9,8 +9,6 @@ from langgraph.graph.state import CompiledStateGraph  # pyright: ignore[reportMi
 from pydantic import TypeAdapter
 
 from countermand.agents.context.messages import refuse_open_calls
-from countermand.agents.models.prices import usage_of
-from countermand.agents.models.usage import Usage
 from countermand.agents.turn.graph_turn import GraphAnswer
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.types import JsonObject, Principal
@@ -45,21 +43,16 @@ class StateCodec:
         """What a run made of its input. Raises if that can't be stored."""
         earlier = {message.id for message in given["messages"]}
         messages: list[AnyMessage] = []
-        usage: dict[str, Usage] = {}
         for message in convert_to_messages(values["messages"]):
             if message.id not in earlier and isinstance(message, ToolMessage):
                 messages.append(message.model_copy(update={"artifact": None}))
             elif message.id not in earlier and isinstance(message, AIMessage):
                 messages.append(message)
-                model = message.response_metadata.get("model_name", "model")
-                provider = message.response_metadata.get("model_provider", "")
-                usage[model] = usage.get(model, Usage()).plus(usage_of(message, f"{provider}:{model}", None))
         answer = GraphAnswer(
             messages=tuple(refuse_open_calls(messages, "the run ended before this call had a result")),
             state={
                 key: self._adapter(key).dump_python(values[key], mode="json") for key in self._channels if key in values
             },
-            usage=usage,
         )
         if (size := len(answer.model_dump_json().encode())) > _MAX_BYTES:
             raise CountermandError(

@@ -7,7 +7,6 @@ from functools import reduce
 from pydantic import BaseModel, Field, JsonValue
 
 from countermand.agents.context.withdrawn import Withdrawn
-from countermand.agents.models.usage import Usage
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.idempotency_keys import without_execution
 from countermand.saga.model.masking import masked_json
@@ -26,6 +25,7 @@ from countermand.saga.model.reports import (
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, JsonObject, Outcome, ProbeAnswer
+from countermand.saga.model.usage import Usage
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.records.lines import amount_of
 

@@ -15,8 +15,8 @@ from countermand.agents.models.normalize import normalize_answer
 from countermand.agents.models.prices import PricesInvalid, load_prices, usage_of
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
-from countermand.agents.models.usage import ModelCost, Usage
 from countermand.agents.turn.thinker import tool_schemas
+from countermand.saga.model.usage import ModelCost, Usage
 from order_desk.pack import DEMO
 from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv

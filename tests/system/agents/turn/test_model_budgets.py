@@ -11,10 +11,10 @@ from decimal import Decimal
 import pytest
 
 from countermand import CauseKind, Policy, SagaState
-from countermand.agents.team.definition import ModelBudgets, Team
+from countermand.agents.team.definition import Team
 from countermand.saga.model.money import Money
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.policy.model_budgets import Budget, Used
+from countermand.saga.policy.model_budgets import Budget, ModelBudgets, Used
 from countermand.testing.env import Talk
 from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv

@@ -4,7 +4,7 @@ from decimal import Decimal
 from typing import Annotated, Self
 
 from pydantic import Field
-from temporalio import activity
+from temporalio import activity, workflow
 
 from countermand.saga.model.types import Frozen
 
@@ -76,8 +76,9 @@ class Usage(Frozen):
 
 
 def measure_usage(model: str, usage: Usage) -> None:
-    """Add a model call to the metrics of the current activity."""
-    meter = activity.metric_meter().with_additional_attributes({"model": model.partition("?")[0]})
+    """Add a model call to the metrics of the current activity or workflow."""
+    meter = workflow.metric_meter() if workflow.in_workflow() else activity.metric_meter()
+    meter = meter.with_additional_attributes({"model": model.partition("?")[0]})
     tokens = meter.create_counter("countermand_model_tokens", "Tokens of model calls, by model and direction.")
     tokens.add(usage.input_tokens, {"direction": "input"})
     tokens.add(usage.output_tokens, {"direction": "output"})

@@ -6,16 +6,15 @@ from datetime import date, timedelta
 from temporalio import workflow
 from temporalio.exceptions import ActivityError
 
-from countermand.agents.models.usage import Usage
-from countermand.agents.team.definition import Agent, ModelBudgets
 from countermand.saga.model.errors import SagaFailed, ToolRefused, ToolUnavailable
 from countermand.saga.model.money import in_minor_units
 from countermand.saga.model.reports import Cause, CauseKind, SagaState
+from countermand.saga.model.serving import served_tools
+from countermand.saga.model.usage import Usage
 from countermand.saga.policy.calls import Call, Caller
 from countermand.saga.policy.daily_limits import LimitsInput
 from countermand.saga.policy.guard import Guard
-from countermand.saga.policy.model_budgets import Budget, Used
-from countermand.tools.builtin.model_budget import ExtendModelBudget, count_in_day, extend_model_budget
+from countermand.saga.policy.model_budgets import Budget, ExtendModelBudget, ModelBudgets, Used
 
 
 @dataclass
@@ -25,6 +24,7 @@ class BudgetKeeper:
     Attributes:
         in_session: What the session has used since its budget was last extended.
         in_day: The same for the tenant's day, as of the last call; None before the first one.
+        extensions: How often the session's budget was extended.
         day: The day in which the turn began.
     """
 
@@ -32,9 +32,10 @@ class BudgetKeeper:
     guard: Guard
     in_session: Used
     in_day: Used | None = None
+    extensions: int = 0
     day: date = field(default_factory=lambda: workflow.now().date())
 
-    async def admit_call(self, agent: Agent) -> None:
+    async def admit_call(self, agent: str) -> None:
         """Wait for a person's approval if a budget is used up.
 
         Raises:
@@ -45,7 +46,7 @@ class BudgetKeeper:
             return
         if self.budgets.session.is_used_up(self.in_session):
             await self._ask(agent, "session", self.budgets.session, self.in_session)
-            self.in_session = Used()
+            self.in_session, self.extensions = Used(), self.extensions + 1
         if self.budgets.day == Budget():
             return
         if self.in_day is None:
@@ -54,11 +55,11 @@ class BudgetKeeper:
             await self._ask(agent, "day", self.budgets.day, self.in_day)
             self.in_day = Used()
 
-    async def count(self, model: str, usage: Usage) -> None:
-        """Count a model call.
+    def count_in_session(self, model: str, usage: Usage) -> Used:
+        """Count a model call in the session, and return what it has used.
 
         Raises:
-            SagaFailed: It has no price in a budget's currency, or the saga was stopped meanwhile.
+            SagaFailed: It has no price in a budget's currency.
         """
         cost = usage.cost
         money = {cost.currency: in_minor_units(cost.amount, cost.currency)} if cost else {}
@@ -73,17 +74,21 @@ class BudgetKeeper:
                 raise SagaFailed(Cause(kind=CauseKind.INVALID, message=why))
         if self.budgets.session != Budget():
             self.in_session = self.in_session.plus(used)
+        return used
+
+    async def count_in_day(self, used: Used) -> None:
+        """Count a model call in the tenant's day. Raises ``SagaFailed`` if the saga was stopped meanwhile."""
         if self.budgets.day != Budget():
             self.in_day = await self._count_in_day(used)
 
-    async def _ask(self, agent: Agent, scope: str, budget: Budget, used: Used) -> None:
+    async def _ask(self, agent: str, scope: str, budget: Budget, used: Used) -> None:
         args = ExtendModelBudget(
             budget=f"{budget} per {scope}",
             used=str(used),
             tenant=self.guard.saga.principal.tenant,
             day=self.day if scope == "day" else None,
         )
-        call = Call(extend_model_budget, args.model_dump(mode="json"), Caller(agent.name))
+        call = Call(served_tools()["extend_model_budget"], args.model_dump(mode="json"), Caller(agent))
         why = f"the budget of {args.budget} for model calls is used up"
         try:
             await self.guard.run(self.guard.admit(call, ask=f"budget.{scope}"))
@@ -94,7 +99,8 @@ class BudgetKeeper:
     async def _count_in_day(self, used: Used) -> Used:
         try:
             return await workflow.execute_activity(
-                count_in_day,
+                "count_model_use",
+                result_type=Used,
                 args=[LimitsInput(tenant=self.guard.saga.principal.tenant, day=self.day), used],
                 summary="count the model call in the tenant's day",
                 start_to_close_timeout=timedelta(seconds=10),
