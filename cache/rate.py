@@ -29,7 +29,7 @@ class SharedRate:
         turn = max(time.monotonic(), self._free_at.get(lane, 0))
         self._free_at[lane] = turn + self._interval
         with suppress(RedisUnavailable):
-            key, micros = f"countermand:rate:{self._name}:{lane}", max(1, round(self._interval * 1e6))
+            key, micros = f"cm:rate:{self._name}:{lane}", max(1, round(self._interval * 1e6))
             wait = cast("int", await self._redis.script(_RESERVE, key, [micros]))
             turn = max(turn, time.monotonic() + wait / 1e6)
         await asyncio.sleep(turn - time.monotonic())

@@ -22,6 +22,7 @@ OPAQUE = {
     "ContextCache",
     "Feed",
     "KeepOpenMiddleware",
+    "LedgerSummaryMiddleware",
     "SessionState",
     "Settings",
 }

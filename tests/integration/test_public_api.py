@@ -81,6 +81,7 @@ OPAQUE = {
     "SessionState",
     "Decorator",
     "KeepOpenMiddleware",
+    "LedgerSummaryMiddleware",
     "SagaTool",
     "Settings",
 }

@@ -71,14 +71,18 @@ def kinds(entries: Iterable[Entry]) -> str:
     return " ".join(entry.kind for entry in entries)
 
 
-async def decide(sagas: Countermand, *, granted: bool) -> ApprovalRequest:
+async def decide(sagas: Countermand, *, granted: bool, after: str = "") -> ApprovalRequest:
     client, asked = await sagas.client(), list[ApprovalRequest]()
     sagas_open = "WorkflowType IN ('ApplicationSaga', 'GraphTurn') AND ExecutionStatus = 'Running'"
 
     async def is_asked() -> bool:
         async for saga in client.list_workflows(f"TaskQueue = '{sagas.task_queue}' AND {sagas_open}"):
             report = await read_report(client, saga.id)
-            asked.extend(each for each in (report.approvals if report else ()) if each.rule.startswith("budget"))
+            asked.extend(
+                each
+                for each in (report.approvals if report else ())
+                if each.rule.startswith("budget") and each.id > after
+            )
         return bool(asked)
 
     await until(is_asked)
@@ -129,8 +133,7 @@ async def test_a_used_up_budget_waits_for_a_person(sagas: Countermand, desk: Des
     run = asyncio.create_task(asyncio.to_thread(agent.invoke, GO) if edge == "sync" else agent.ainvoke(GO))
 
     first = await decide(sagas, granted=True)
-    await until(lambda: len(desk.made) == 2)
-    await decide(sagas, granted=False)
+    await decide(sagas, granted=False, after=first.id)
 
     with pytest.raises(SagaRolledBack, match="60 tokens per session for model calls is used up"):
         await run

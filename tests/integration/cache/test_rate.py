@@ -1,0 +1,13 @@
+import asyncio
+import time
+
+from countermand.cache.connection import Connection
+from countermand.cache.rate import SharedRate
+
+
+async def test_processes_share_a_rate(connection: Connection) -> None:
+    processes, began = [SharedRate(connection, "models", 20) for _ in range(5)], time.monotonic()
+
+    await asyncio.gather(*(rate.wait("chats") for rate in processes))
+
+    assert 0.19 <= time.monotonic() - began < 5
