@@ -2,6 +2,7 @@
 
 from datetime import timedelta
 from operator import not_
+from typing import Annotated
 
 from pydantic import Field
 
@@ -14,6 +15,8 @@ from countermand.saga.model.usage import Usage
 from countermand.saga.policy.model_budgets import ModelBudgets
 from countermand.saga.policy.session import SessionState
 
+ClientNumber = Annotated[int, Field(exclude_if=not_)]
+
 
 class OpenTransaction(Frozen):
     """How a transaction runs.
@@ -22,6 +25,7 @@ class OpenTransaction(Frozen):
         lease: How long the client may be silent until it counts as gone.
         agent: The client's name in steps and in the audit log.
         earlier: What the client's earlier transactions did.
+        client: The client's number, if the saga starts its clients itself. Each request has it too.
     """
 
     lease: timedelta = Field(gt=timedelta())
@@ -31,6 +35,7 @@ class OpenTransaction(Frozen):
     principal: Principal = Principal()
     earlier: SessionState = SessionState()
     options: SagaOptions = SagaOptions()
+    client: ClientNumber = 0
 
 
 class ModelDecision(Frozen):
@@ -77,6 +82,7 @@ class CallRequest(WithDecisions):
     args: JsonObject
     approved: bool | None = None
     details: JsonObject = Field(default={})
+    client: ClientNumber = 0
 
 
 class EndRequest(WithDecisions):
@@ -85,6 +91,7 @@ class EndRequest(WithDecisions):
     commit: bool
     reason: str = ""
     kind: CauseKind = CauseKind.ABORTED
+    client: ClientNumber = 0
     answer: JsonObject = Field(default={}, exclude_if=not_)
 
 

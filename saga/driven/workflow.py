@@ -7,6 +7,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from temporalio import workflow
+from temporalio.exceptions import ApplicationError
 
 from countermand.saga.driven.messages import (
     CallRequest,
@@ -44,7 +45,7 @@ class DrivenSaga(ABC):
         self._caller = Caller(start.agent)
         self._models = ModelLog(self._guard, start.agent)
         self._end: EndRequest | None = None
-        self._gone = ""
+        self._gone, self._client = "", 0
         self._ended: asyncio.Future[Ended] = asyncio.get_running_loop().create_future()
         self._steps: dict[str, Step] = {}
         self._cancelled: set[str] = set()
@@ -73,6 +74,10 @@ class DrivenSaga(ABC):
         self._record(request)
         return await self._answer(request)
 
+    @call.validator
+    def _check_call(self, request: CallRequest) -> None:
+        self._check_client(request.client)
+
     @workflow.update(name="countermand.admit_model")
     async def admit_model(self, request: ModelRequest) -> Reply:
         """Wait until the budgets cover another model call, or the transaction has ended."""
@@ -91,12 +96,22 @@ class DrivenSaga(ABC):
         self._end = self._end or request
         return await asyncio.shield(self._ended)
 
+    @end.validator
+    def _check_end(self, request: EndRequest) -> None:
+        self._check_client(request.client)
+
+    def _check_client(self, number: int) -> None:
+        """A client that was given up may still be running, and its model may have chosen other calls."""
+        if number != self._client:
+            raise ApplicationError("another worker has taken this run over")
+
     @workflow.signal(name="countermand.cancel_call")
     def cancel_call(self, request_id: str) -> None:
         """Stop one call and undo it; the transaction stays open."""
         self._cancelled.add(request_id)
         step = self._steps.get(request_id)
-        if step is not None and step.task is not None and not step.irreversible:
+        is_its_own = step is not None and step.call.request == request_id and not step.orphaned
+        if step is not None and is_its_own and step.task is not None and not step.irreversible:
             # This way the executor undoes only this step, and not the whole saga.
             step.tool = replace(step.tool, on_failure="continue")
             step.withdrawn = True
