@@ -73,6 +73,7 @@ class DrivenTransaction:
 
     async def admit_model(self, request: ModelRequest) -> Reply:
         """Wait until the budgets cover another model call, or the transaction has ended."""
+        request = request.model_copy(update={"client": self._start.client})
         async with self._slots:
             return await self._reply("countermand.admit_model", request, uuid.uuid4().hex)
 

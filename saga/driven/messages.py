@@ -65,6 +65,7 @@ class ModelRequest(WithDecisions):
     """Asks whether the budgets cover another model call."""
 
     budgets: ModelBudgets
+    client: ClientNumber = 0
     agent: str | None = None
 
 

@@ -89,6 +89,10 @@ class DrivenSaga(ABC):
             self._stop(error.cause)
         return Reply(ended=await asyncio.shield(self._ended) if self._is_over() else None)
 
+    @admit_model.validator
+    def _check_model(self, request: ModelRequest) -> None:
+        self._check_client(request.client)
+
     @workflow.update(name="countermand.end")
     async def end(self, request: EndRequest) -> Ended:
         """Commit the transaction or roll it back. Ending it again returns the same report."""

@@ -135,5 +135,9 @@ def _stamped() -> Sequence[str]:
 async def _add_note(transaction: Transaction, stamped: Sequence[str], summary: AnyMessage, _caller: Caller) -> None:
     client, remote = await transaction.engine.client(), transaction.remote
     earlier = await transactions_of(client, remote.start.session) if remote.start.session else stamped
-    sagas = dict.fromkeys([*earlier, *([remote.id] if remote.started and transaction.ledger.effects() else [])])
+    sagas = (
+        [*earlier, remote.id]
+        if remote.started and transaction.ledger.effects() and remote.id not in earlier
+        else earlier
+    )
     summary.content = f"{summary.text}\n\n{await describe_transactions(client, sagas, characters=_NOTE_CHARACTERS)}"

@@ -1,3 +1,4 @@
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false
 """The model calls of a user's graph: audit entries, usage, budgets, the rate, cut answers and summaries."""
 
 import asyncio
@@ -184,18 +185,18 @@ async def test_the_model_rate_holds_without_redis(sagas: Countermand) -> None:
 
 async def test_the_calls_of_a_cut_answer_are_refused_and_can_be_made_again(sagas: Countermand, desk: Desk) -> None:
     @tool
-    def note(what: str = "") -> None:
+    def scribble(what: str = "") -> None:
         """An undeclared tool."""
-        desk.made.append(f"note {what}")
+        desk.made.append(f"scribble {what}")
 
     cut = AIMessage(
         "",
-        tool_calls=[{"name": name, "args": {"what": "fli"}, "id": name} for name in ("note", "book")],
-        invalid_tool_calls=[{"name": "note", "args": '{"wh', "id": "broken", "error": None}],
+        tool_calls=[{"name": name, "args": {"what": "fli"}, "id": name} for name in ("scribble", "book")],
+        invalid_tool_calls=[{"name": "scribble", "args": '{"wh', "id": "broken", "error": None}],
         response_metadata={"stop_reason": "max_tokens"},
     )
     again = AIMessage("", tool_calls=[{"name": "book", "args": {"what": "flight"}, "id": "book"}])
-    agent: Any = sagas.wrap(create_agent(Answers(messages=iter([cut, again, "Done."])), [desk.book, note]))
+    agent: Any = sagas.wrap(create_agent(Answers(messages=iter([cut, again, "Done."])), [desk.book, scribble]))
 
     result = await agent.ainvoke(GO)
 
