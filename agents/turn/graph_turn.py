@@ -152,7 +152,8 @@ class GraphTurn(ApplicationSaga):
             await workflow.wait_condition(lambda running=running: self._is_over() or running.done())
             if self._is_over():
                 return
-            await self._turns.advance(self._result(workflow.now() + self._lease), self._lease)
+            result, self._models.usage = self._result(workflow.now() + self._lease), {}
+            await self._turns.advance(result, self._lease)
             self._output, self._earlier_verdicts = RunOutput(), len(self._guard.verdicts)
 
     async def _answer_turn(self, turn: TurnInput) -> None:
@@ -251,6 +252,7 @@ class GraphTurn(ApplicationSaga):
             saga=report,
             verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
             plan=tuple(self._dry_run.plan if self._dry_run else ()),
+            usage=self._models.usage,
             # The session gets neither the spending nor the state of an open saga, which silence would undo.
             session_state=self._guard.seen if open_until else self._guard.session_state(),
             thread=self._thread if stands and not open_until else self._committed_thread,

@@ -12,7 +12,15 @@ from temporalio import workflow
 from typing_extensions import override
 
 from countermand.saga.driven.described import AnyObject, DescribedTool
-from countermand.saga.driven.messages import CallRequest, ClientNumber, Ended, EndRequest, OpenTransaction, Reply
+from countermand.saga.driven.messages import (
+    CallRequest,
+    ClientNumber,
+    Ended,
+    EndRequest,
+    OpenTransaction,
+    Reply,
+    WithDecisions,
+)
 from countermand.saga.driven.workflow import DrivenSaga, result_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.errors import SagaFailed, ToolRefused
@@ -84,7 +92,7 @@ class UndoDetails(Frozen):
     caller: Caller
 
 
-class Pause(Frozen):
+class Pause(WithDecisions):
     """Changes to the client's notes. With a ``deadline``, the transaction waits that long to be resumed.
 
     ``for_message``: its run has ended, and the next one may continue it.
@@ -173,6 +181,7 @@ class ApplicationSaga(DrivenSaga):
     @workflow.signal(name="countermand.pause")
     def pause(self, pause: Pause) -> None:
         """Keep the client's notes, and wait for it longer than its lease."""
+        self._record(pause)
         if pause.client != self._client:
             return
         self._learn(pause.notes, pause.seen)

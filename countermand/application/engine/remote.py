@@ -11,11 +11,20 @@ from temporalio.client import WorkflowFailureError, WorkflowQueryFailedError
 from temporalio.exceptions import TemporalError, WorkflowAlreadyStartedError
 from temporalio.service import RPCError
 
+from countermand.application.engine.decisions import Decisions
 from countermand.application.engine.engine import Engine
 from countermand.application.engine.handoff import Handoff
 from countermand.saga.driven.application import ApplicationSaga, Pause, Progress
 from countermand.saga.driven.client import DrivenTransaction
-from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, OpenTransaction, Reply
+from countermand.saga.driven.messages import (
+    CallRequest,
+    Ended,
+    EndRequest,
+    ModelDecision,
+    ModelRequest,
+    OpenTransaction,
+    Reply,
+)
 from countermand.saga.execution.late_attempts import LateResult, report_late
 from countermand.saga.execution.residuals import FINISHED
 from countermand.saga.history.requests import if_found
@@ -57,7 +66,7 @@ class RemoteSaga:
         self._paused = False
         self._waiting = 0
 
-    async def call(self, request: CallRequest, handoff: Handoff) -> Reply:
+    async def call(self, request: CallRequest, handoff: Handoff, unsent: Decisions) -> Reply:
         """Make a call, whose attempts go to the ``handoff``."""
         activities = self._engine.activities
         activities.handoffs[request.id], self._calls[handoff] = handoff, asyncio.Event()
@@ -66,7 +75,10 @@ class RemoteSaga:
             await self._engine.client()
             activities.remember(self.id, request.id, handoff)
             await self.hold()
-            reply = await self._request(lambda driven: driven.call(request))
+            async with unsent.sending() as decisions:
+                reply = await self._request(
+                    lambda driven: driven.call(request.model_copy(update={"decisions": decisions}))
+                )
         except WorkflowFailureError:
             reply = Reply(ended=self._terminated())
         except TemporalUnreachable:
@@ -84,10 +96,15 @@ class RemoteSaga:
                 await self._hand_in(evidence)
         return reply
 
-    async def undo_to(self, request: CallRequest) -> Reply:
-        """Undo the saga's last steps."""
+    async def ask(self, update: str, request: CallRequest | ModelRequest, unsent: Decisions) -> Reply:
+        """Send a request that makes no call in this process, such as ``undo_to``. It may start the saga."""
+        await self._engine.client()
+        self.started = True
+        await self.hold()
         try:
-            reply = await self._request(lambda driven: driven.call(request))
+            async with unsent.sending() as decisions:
+                request = request.model_copy(update={"decisions": decisions})
+                reply = await self._request(lambda driven: driven.ask(update, request))
         except WorkflowFailureError:
             reply = Reply(ended=self._terminated())
         if reply.ended is not None:
@@ -171,7 +188,9 @@ class RemoteSaga:
         except WorkflowFailureError:
             return Progress(ended=self._terminated())
 
-    async def end(self, cause: Cause | None, answer: JsonObject | None = None) -> Ended | None:
+    async def end(
+        self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[ModelDecision, ...] = ()
+    ) -> Ended | None:
         """Commit, or roll back for a cause; None if the saga does not exist. It may have ended otherwise before."""
         calls, ended = self._calls.copy(), None
         try:
@@ -182,6 +201,7 @@ class RemoteSaga:
                 await answered.wait()
             request = EndRequest(commit=True, answer=answer or {})
             request = EndRequest(commit=False, reason=cause.message, kind=cause.kind) if cause else request
+            request = request.model_copy(update={"decisions": decisions})
             ended = await self._request(lambda driven: if_found(driven.end(request)))
         except WorkflowFailureError:
             ended = self._terminated()

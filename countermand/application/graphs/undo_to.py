@@ -76,9 +76,8 @@ async def _undo(transaction: Transaction, entry: Entry, step_no: int, caller: Ca
         caller=caller,
     )
     args, shown = {"step_no": step_no}, details.model_dump(mode="json")
-    reply = await transaction.remote.undo_to(
-        CallRequest(id=uuid.uuid4().hex, tool=entry.tool, args={**args}, details=shown)
-    )
+    request = CallRequest(id=uuid.uuid4().hex, tool=entry.tool, args={**args}, details=shown)
+    reply = await transaction.remote.ask("countermand.call", request, transaction.decisions)
     if reply.ended is not None:
         transaction.check_open()
     if reply.result is None:
