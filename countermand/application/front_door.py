@@ -34,7 +34,7 @@ from countermand.application.calls.transaction import (
 )
 from countermand.application.engine.activities import ToolActivities
 from countermand.application.engine.caller import AsyncCaller, Caller, SyncCaller, blocking
-from countermand.application.engine.engine import Engine, Engines
+from countermand.application.engine.engine import Engine, Engines, Role
 from countermand.application.graphs.threads import Thread
 from countermand.application.graphs.wrap import GraphT, OnRollback, RunResult, Wrapping, wrap, wrapping_of
 from countermand.application.langgraph_internals import Graph
@@ -109,6 +109,7 @@ class Countermand:
         self.task_queue = f"{self.settings.task_queue}-app-{name}{'-test' if 'PYTEST_VERSION' in os.environ else ''}"
         self._lease, self._resume_within = lease, resume_within
         self.interceptors: list[Interceptor] = []
+        self.role = Role()
         self._engine: Engine | None = None
 
     def wrap(
@@ -269,10 +270,21 @@ class Countermand:
         from countermand.application.turns.entrypoints import as_chat_graph
         from countermand.application.turns.host import GraphHost
 
-        served, wrapping = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), wrapping_of(graph)
+        team = self.describe(graph, name=name, policy=policy)
+        served = cast("ServedGraph", team.graph)
         chat_graph, engine = as_chat_graph(graph), self._running_engine()
         chat_graph = chat_graph if wrapping_of(chat_graph) else self.wrap(chat_graph)
         engine.submit(GraphHost(chat_graph, served.run_queue, self._begin).start(engine, self.settings)).result()
+        return team
+
+    def describe(self, graph: Graph, *, name: str, policy: Policy | None = None) -> Team:
+        """Return the team that ``serve`` would return, and leave its turns to the processes that serve the graph.
+
+        Example::
+
+            sagas.chat(sagas.describe(agent, name="travel")).say("A flight to Oslo")
+        """
+        served, wrapping = ServedGraph(name=name, task_queue=self.task_queue, lease=self._lease), wrapping_of(graph)
         terms = wrapping.terms if wrapping else Terms()
         return Team(agents=(), graph=served, policy=policy or terms.policy or Policy(), keep_open=terms.keep_open)
 
@@ -514,9 +526,9 @@ class Countermand:
         if (engine := self._engine) is not None:
             engine.check_not_forked()
         if engine is None or not engine.running or self not in engine.owners:
-            key, parts = (self.task_queue, self.settings), (*self._given, *self.interceptors)
+            key, parts = (self.task_queue, self.settings, self.role), (*self._given, *self.interceptors)
             given = (self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
-            start = partial(Engine, *given, is_named=self._is_named)
+            start = partial(Engine, *given, is_named=self._is_named, role=self.role)
             engine = self._engine = _engines.acquire(self, key, parts, start)
             # A script that is run again has made its context variables again.
             engine.activities.listed = self.activities.listed

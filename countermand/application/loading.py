@@ -32,17 +32,8 @@ class _Project(BaseModel):
     env: str | dict[str, str] | None = None
 
 
-def load_application(name: str) -> Countermand:
-    """The ``Countermand`` that a command names as ``module:attribute``. Raises ``CountermandError``."""
-    _prepare_current_folder()
-    sagas = import_named(name, "the command")
-    if not isinstance(sagas, Countermand):
-        raise CountermandError(f"{name!r} is not a Countermand: name the module and its variable, as in app:sagas")
-    return sagas
-
-
-def load_graph(chosen: str) -> tuple[Countermand, ChatGraph, str]:
-    """A graph's application, the graph, and its name.
+def load_application(chosen: str) -> tuple[Countermand, ChatGraph | None, str]:
+    """The application that a command names, its graph unless the name is that of a ``Countermand``, and their name.
 
     Args:
         chosen: ``module:attribute``, ``file.py:attribute``, a name in ``./langgraph.json``, or the path of such a file
@@ -55,7 +46,10 @@ def load_graph(chosen: str) -> tuple[Countermand, ChatGraph, str]:
         _prepare_current_folder()
     place, _, attribute = (chosen if ":" in chosen else _look_up(chosen)).rpartition(":")
     module = _module_at(Path(place).resolve()) if place.endswith(".py") else place
-    graph: Any = import_named(f"{module}:{attribute}", "--graph" if ":" in chosen else "langgraph.json")
+    graph: Any = import_named(f"{module}:{attribute}", "the command" if ":" in chosen else "langgraph.json")
+    name = f"{module}.{attribute}"[-64:]
+    if isinstance(graph, Countermand):
+        return graph, None, name
     if inspect.isfunction(graph) and not (inspect.signature(graph).parameters or inspect.iscoroutinefunction(graph)):
         graph = graph()
     graph = cast("Any", graph).compile() if isinstance(graph, StateGraph) else graph
@@ -67,7 +61,7 @@ def load_graph(chosen: str) -> tuple[Countermand, ChatGraph, str]:
     if len(applications) > 1:
         raise CountermandError(f"{module} has several Countermand objects: wrap the graph with one, by sagas.wrap()")
     sagas = applications.pop() if applications else Countermand(name=name_after(loaded["__file__"])[-64:])
-    return sagas, graph, f"{module}.{attribute}"[-64:]
+    return sagas, graph, name
 
 
 def _look_up(chosen: str) -> str:
@@ -75,7 +69,7 @@ def _look_up(chosen: str) -> str:
     graphs = _prepare_project(file).graphs
     entries = [entry for name, entry in graphs.items() if name == chosen or chosen.endswith(".json")]
     if len(entries) != 1:
-        raise CountermandError(f"--graph: choose one of the graphs in {file}: {', '.join(graphs)}")
+        raise CountermandError(f"choose one of the graphs in {file}: {', '.join(graphs)}")
     target = entries[0] if isinstance(entries[0], str) else entries[0].path
     return str(file.parent / target) if ".py:" in target else target
 

@@ -113,9 +113,9 @@ for _place, _help in (
     ),
     (
         "worker:worker",
-        """Run a worker for sagas, agents and tools until SIGTERM or Ctrl-C.
+        """Run your graph or teams, their undos and the janitor until SIGTERM or Ctrl-C.
 
-        Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand worker app:sagas
+        Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand worker app:agent
         """,
     ),
     (

@@ -9,7 +9,8 @@ import threading
 import uuid
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from typing import TypeVar
@@ -17,10 +18,13 @@ from weakref import WeakSet
 
 from temporalio.client import Client
 from temporalio.exceptions import TemporalError
+from temporalio.runtime import Runtime
 from temporalio.service import RPCError, RPCStatusCode
 from temporalio.worker import Interceptor, Worker
 
 from countermand.application.engine.activities import KeepEvidence, ToolActivities
+from countermand.runtime.deployment import deployment_of
+from countermand.runtime.queues import Queues
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
 from countermand.saga.execution.environment import read_environment
 from countermand.saga.history.closed import closed_sagas_of
@@ -42,12 +46,32 @@ _CONCURRENT_CALLS = 10_000
 """No limit in practice: the activity of a call only waits for its caller."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class Role:
+    """How a process serves; ``countermand worker`` changes it. See ``serving`` for the other attributes.
+
+    Attributes:
+        is_worker: Other workers take over after it, so its exit does not wait for the rollbacks of dead processes.
+        shared_tools: With these, it also serves the task queue of the settings, which has the janitor.
+    """
+
+    is_worker: bool = False
+    queues: Queues = "all"
+    build_id: str | None = None
+    runtime: Runtime | None = None
+    patience: float = 0.0
+    shared_tools: Toolset | None = None
+
+
 class Engine:
     """Has its own loop, so that leases and undos continue while the application blocks, or between its loops.
 
     Attributes:
         task_queue: Of the application: its workflows, and the undos and probes of processes that have died.
-        own_queue: Of this process: its calls, and their undos and probes while it lives.
+        own_queue: Of this process: its calls, and their undos and probes while it lives. It has no version, since
+            Temporal limits the queues of one; a saga of any build reaches it.
+        queues: Whether it serves chats, swarms, or both.
+        deployment: The version of its workers, if it has a build id.
         environment: What a process must share to undo its calls; nothing if the application has a name.
         before_exit: By saga, what has to be finished before the workers stop.
         owners: The ``Countermand`` objects that use it.
@@ -63,6 +87,7 @@ class Engine:
         interceptors: Sequence[Interceptor],
         *,
         is_named: bool,
+        role: Role,
     ) -> None:
         # A worker needs most of our modules, SQLAlchemy and Redis: an application starts faster without them. They are
         # loaded in this thread, because Python refuses some imports in others once the process exits.
@@ -75,11 +100,22 @@ class Engine:
                 "asyncio, as with 'gunicorn -k gthread' or 'celery -P threads'"
             )
         self.tools, self.owners, self.transactions = tools, WeakSet[object](), WeakSet[object]()
+        self.queues: Queues = role.queues
+        self.deployment = deployment_of(task_queue, role.build_id) if role.build_id else None
+        serve = partial(serving, settings, queues=role.queues, runtime=role.runtime, patience=role.patience)
         self._serve_tools = partial(
-            serving, settings, tools, task_queue, activities=[activities.recorded], interceptors=interceptors
+            serve,
+            tools,
+            task_queue,
+            activities=[activities.recorded],
+            interceptors=interceptors,
+            build_id=role.build_id,
         )
+        # The queue of the settings is not part of the application's version: other applications serve it too.
+        shared = role.shared_tools
+        self._serve_shared = nullcontext if shared is None else partial(serve, shared, settings.task_queue)
         self._read_options = partial(options_of, settings)
-        self._interceptors, self._is_named = interceptors, is_named
+        self._interceptors, self._is_named, self._role = interceptors, is_named, role
         self.task_queue, self.own_queue = task_queue, f"{task_queue}-calls-{uuid.uuid4().hex[:12]}"
         self.environment: dict[str, str] = {}
         self.activities, self.options = activities, SagaOptions()
@@ -125,6 +161,11 @@ class Engine:
             self._serving = asyncio.create_task(self._serve())
         return await asyncio.shield(self._client)
 
+    async def failure(self) -> None:
+        """Wait while the workers run, and raise the error that stops them."""
+        if self._serving is not None:
+            await asyncio.shield(self._serving)
+
     def close(self) -> None:
         """Roll back the transactions that are still running, and stop the workers."""
         if self.running:
@@ -144,7 +185,7 @@ class Engine:
         with suppress(TimeoutError, TemporalError):
             async with asyncio.timeout(_EXIT_WITHIN.total_seconds()):
                 await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
-                if self._client.done() and self._client.exception() is None:
+                if not self._role.is_worker and self._client.done() and self._client.exception() is None:
                     await self._finish_others(self._client.result())
         self._stop.set()
 
@@ -158,10 +199,11 @@ class Engine:
 
     async def _serve(self) -> None:
         try:
-            async with self._serve_tools() as client:
+            async with self._serve_tools() as client, self._serve_shared():
                 self.options = await asyncio.to_thread(self._read_options)
                 self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
-                await _check_namespace(client)
+                if not self._role.is_worker:  # A worker may start before 'countermand setup' has run.
+                    await _check_namespace(client)
                 async with self._worker_for_calls(client):
                     self._client.set_result(client)
                     await asyncio.Event().wait()

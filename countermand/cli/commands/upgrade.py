@@ -4,6 +4,7 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
+from countermand.cli.options.graphs import ApplicationChoice, choose_application, default_graph
 from countermand.cli.options.sagas import imported, temporal_client
 from countermand.cli.terminal.console import COMMITTED, NEEDS_ATTENTION, CommandError, Json, print_json, stdout
 from countermand.runtime.deployment import activate as activate_build
@@ -38,6 +39,7 @@ async def check(*, json_output: Json = False) -> int:
 @upgrade.command
 async def activate(
     build_id: Annotated[str, Parameter(help="The build of running workers (worker --build-id).")],
+    application: ApplicationChoice = None,
     /,
     *,
     force: Annotated[bool, Parameter(help="Activate it even if it strands sagas.")] = False,
@@ -45,24 +47,26 @@ async def activate(
 ) -> int:
     """Start new sagas on a build. Running ones finish on theirs, so keep its workers until they have.
 
-    Refuses a build that could not undo earlier sagas; see 'upgrade check'.
+    Refuses a build that could not undo earlier sagas; see 'upgrade check'. Name the application as for its workers.
 
     Example: countermand upgrade activate 2026-03-01
     """
-    settings = Settings()
-    async with temporal_client() as client:
-        stranded = [] if force else await stranded_steps(client, _applications(settings))
+    sagas = choose_application(name)[0] if (name := application or default_graph(None, None)) else None
+    settings = sagas.settings if sagas else Settings()
+    queue = (sagas or settings).task_queue
+    async with temporal_client(settings, sagas.tools if sagas else None) as client:
+        stranded = [] if force else await stranded_steps(client, [queue] if sagas else _applications(settings))
         if stranded:
             raise CommandError(
                 f"this build strands {len(stranded)} steps, such as {_line(stranded[0])}: "
                 "see 'countermand upgrade check'",
                 NEEDS_ATTENTION,
             )
-        await activate_build(client, settings.task_queue, build_id)
+        await activate_build(client, queue, build_id)
     if json_output:
-        print_json({"current": build_id, "task_queue": settings.task_queue})
+        print_json({"current": build_id, "task_queue": queue})
     else:
-        stdout().print(f"New sagas on {settings.task_queue} run on build {build_id}.")
+        stdout().print(f"New sagas on {queue} run on build {build_id}.")
     return COMMITTED
 
 

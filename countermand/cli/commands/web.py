@@ -54,7 +54,7 @@ async def web(
     json_output: Annotated[bool, Parameter(name="--json", help="Print the page's address and token as JSON.")] = False,
 ) -> int:
     """Serve the page until a signal stops the command."""
-    settings, tools, task_queue, agents, chosen = choose_responder(graph, team, model)
+    settings, tools, task_queue, agents, chosen = choose_responder(graph, team, model, leave_to_workers=True)
     has_users = users is not None or bool(settings.oidc_issuer)
     if (url or host not in _LOOPBACK) and not has_users:
         option = f"--url {url}" if url else f"--host {host}"
@@ -108,7 +108,7 @@ async def web(
                 return
             # Browsers don't send what follows "#", so the token is in no request's address.
             link = f"{address}/#token={token}" if token else address
-            sagas = "running turns are rolled back" if agents.graph else "sagas continue"
+            sagas = "running turns are rolled back" if agents.graph and settings.embedded else "sagas continue"
             stderr().print(f"Open {link}\nCtrl-C stops the page; {sagas}.", soft_wrap=True)
 
         # Pages stay connected until the server closes their connection.

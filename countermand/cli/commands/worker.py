@@ -2,21 +2,21 @@
 
 import asyncio
 import signal
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from typing import Annotated
 
 from cyclopts import Parameter
-from temporalio.client import Client
 
 from countermand.agents.team.loading import load_tools
-from countermand.cli.options.graphs import GraphChoice, choose_responder
-from countermand.cli.options.sagas import temporal_client
+from countermand.application.engine.engine import Role
+from countermand.application.front_door import Countermand
+from countermand.application.turns.state import ChatGraph
+from countermand.cli.options.graphs import ApplicationChoice, choose_application, default_graph
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stdout
 from countermand.cli.terminal.logs import log_to_stderr
 from countermand.runtime.embedded.servers import READY_PREFIX
 from countermand.runtime.provider_queues import providers_of
 from countermand.runtime.queues import Queues
-from countermand.runtime.serving import serving
 from countermand.settings import Settings, rates_in
 from countermand.telemetry.runtimes import create_runtime
 
@@ -25,10 +25,11 @@ _CONNECT_TIMEOUT = 30.0
 
 
 async def worker(
-    application: Annotated[str | None, Parameter(help="Serve this Countermand object, such as app:sagas.")] = None,
+    application: ApplicationChoice = None,
     /,
     *,
-    graph: GraphChoice = None,
+    graph: Annotated[str | None, Parameter(show=False)] = None,
+    no_project: Annotated[bool, Parameter(help="Ignore langgraph.json; serve the tools of the settings.")] = False,
     task_queue: Annotated[str | None, Parameter(help="Serve this task queue instead of the configured one.")] = None,
     queues: Annotated[Queues, Parameter(help="Serve only chats, only swarms, or all.")] = "all",
     build_id: Annotated[
@@ -40,60 +41,52 @@ async def worker(
     json_output: Annotated[bool, Parameter(name="--json", help="Print the ready message as JSON.")] = False,
 ) -> int:
     """Serve until a signal arrives."""
-    if graph is not None:
-        if application or task_queue or build_id or metrics or queues != "all":
-            raise CommandError(
-                "--graph serves all queues of its application: it can be combined only with --json", USAGE
-            )
-        log_to_stderr()
-        served = choose_responder(graph)
-        return await _until_signal(temporal_client(served.settings), served.task_queue, as_json=json_output)
-    if application is None:
-        settings = Settings()
-        tools, queue, activities = load_tools(settings.tools), task_queue or settings.task_queue, []
+    if chosen := application or graph or (None if no_project else default_graph(None, None)):
+        sagas, served, name = choose_application(chosen)
+        # Embedded servers have their own worker for the janitor.
+        shared_tools = None if sagas.settings.embedded else load_tools(sagas.settings.tools)
     else:
-        from countermand.application.loading import load_application  # noqa: PLC0415 - it loads LangChain's agents
-
-        sagas = load_application(application)
-        settings, tools, queue = sagas.settings, sagas.tools, task_queue or sagas.task_queue
-        activities = [sagas.activities.recorded]
-    known = providers_of(tools.values())
-    if unknown := sorted(rates_in(settings.provider_rates).keys() - set(known)):
+        settings, served, name, shared_tools = Settings(), None, "", None
+        sagas = Countermand(load_tools(settings.tools), name="worker", settings=settings)
+        sagas.task_queue = settings.task_queue
+    known = providers_of([*sagas.tools.values(), *(shared_tools or {}).values()])
+    if unknown := sorted(rates_in(sagas.settings.provider_rates).keys() - set(known)):
         raise CommandError(
             f"COUNTERMAND_PROVIDER_RATES: no tool names the provider {unknown[0]!r}: "
             f"choose one of {', '.join(known) or 'those of a pack in COUNTERMAND_TOOLS'}",
             USAGE,
         )
+    if sagas._engine is not None:  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+        raise CommandError(f"{chosen} connects while it is imported: move that under if __name__ == '__main__'", USAGE)
     log_to_stderr()
-    runtime = create_runtime(metrics=metrics, forward_log=True)
-    workers = serving(
-        settings,
-        tools,
-        queue,
-        activities=activities,
+    sagas.task_queue = task_queue or sagas.task_queue
+    sagas.role = Role(
+        is_worker=True,
         queues=queues,
         build_id=build_id,
-        runtime=runtime,
+        runtime=create_runtime(metrics=metrics, forward_log=True),
         patience=_CONNECT_TIMEOUT,
+        shared_tools=shared_tools,
     )
-    return await _until_signal(workers, queue, as_json=json_output)
-
-
-async def _until_signal(workers: AbstractAsyncContextManager[Client], queue: str, *, as_json: bool) -> int:
-    task = asyncio.create_task(_serve(workers, queue, as_json=as_json))
+    task = asyncio.create_task(_serve(sagas, served, name, as_json=json_output))
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-    with suppress(asyncio.CancelledError):
-        await task
+    try:
+        with suppress(asyncio.CancelledError):
+            await task
+    finally:
+        await asyncio.to_thread(sagas.close)
     return 0
 
 
-async def _serve(workers: AbstractAsyncContextManager[Client], queue: str, *, as_json: bool) -> None:
-    """Serve until cancelled; running tasks then get some seconds to finish."""
-    async with workers as client:
-        host = client.service_client.config.target_host
-        if as_json:
-            print_json({"serving": queue, "temporal_host": host})
-        else:
-            stdout().print(f"{READY_PREFIX}serving {queue} at {host}", soft_wrap=True)
-        await asyncio.Event().wait()
+async def _serve(sagas: Countermand, graph: ChatGraph | None, name: str, *, as_json: bool) -> None:
+    """Serve until cancelled, or until a worker fails."""
+    host = (await sagas.client()).service_client.config.target_host
+    if graph is not None:
+        sagas.serve(graph, name=name)
+    if as_json:
+        print_json({"serving": sagas.task_queue, "temporal_host": host})
+    else:
+        stdout().print(f"{READY_PREFIX}serving {sagas.task_queue} at {host}", soft_wrap=True)
+    engine = sagas._running_engine()  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+    await asyncio.wrap_future(engine.submit(engine.failure()))

@@ -1,8 +1,8 @@
-"""The option ``--graph``: the command's own process serves the user's graph."""
+"""How a command names the user's graph or application."""
 
 from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 from cyclopts import Parameter
 
@@ -15,6 +15,17 @@ from countermand.cli.terminal.interruption import at_exit
 from countermand.saga.model.errors import CountermandError
 from countermand.settings import Settings
 
+if TYPE_CHECKING:
+    from countermand.application.front_door import Countermand
+    from countermand.application.turns.state import ChatGraph
+
+ApplicationChoice = Annotated[
+    str | None,
+    Parameter(
+        help="A graph (app:agent, or its name in langgraph.json) or a Countermand (app:sagas). "
+        "Default: the graph in langgraph.json, unless COUNTERMAND_TOOLS is set."
+    ),
+]
 GraphChoice = Annotated[
     str | None, Parameter(name="--graph", help="Your LangGraph graph: app:agent, or its name in langgraph.json.")
 ]
@@ -37,8 +48,23 @@ def default_graph(team: str | None, model: str | None) -> str | None:
     return _PROJECT if Path(_PROJECT).is_file() and not (team or model or Settings().tools) else None
 
 
-def choose_responder(graph: str | None, team: str | None = None, model: str | None = None) -> Responder:
-    """Check a team and its model, or serve a graph until the process exits. Raises ``CountermandError``."""
+def choose_application(name: str) -> "tuple[Countermand, ChatGraph | None, str]":
+    """See ``load_application``. Raises ``CommandError``."""
+    from countermand.application.loading import load_application  # noqa: PLC0415 - it loads LangChain's agents
+
+    try:
+        return load_application(name)
+    except CountermandError as error:
+        raise CommandError(str(error), USAGE) from error
+
+
+def choose_responder(
+    graph: str | None, team: str | None = None, model: str | None = None, *, leave_to_workers: bool = False
+) -> Responder:
+    """Check a team and its model, or serve a graph until the process exits. Raises ``CountermandError``.
+
+    With ``leave_to_workers``, it serves the graph only on embedded servers, whose own workers don't have it.
+    """
     graph = graph or default_graph(team, model)
     if graph is None:
         settings = Settings()
@@ -48,12 +74,11 @@ def choose_responder(graph: str | None, team: str | None = None, model: str | No
         )
     if team or model:
         raise CommandError("--graph has its own agents and models: omit --team and --model", USAGE)
-    from countermand.application.loading import load_graph  # noqa: PLC0415 - it loads LangChain's agents
-
-    try:
-        sagas, loaded, name = load_graph(graph)
-    except CountermandError as error:
-        raise CommandError(str(error), USAGE) from error
+    sagas, loaded, name = choose_application(graph)
+    if loaded is None:
+        raise CommandError(f"--graph {graph} is a Countermand: name a graph, as in app:agent", USAGE)
+    if leave_to_workers and not sagas.settings.embedded:
+        return Responder(sagas.settings, sagas.tools, sagas.task_queue, sagas.describe(loaded, name=name), "")
     at_exit.callback(sagas.close)
     print_progress(f"Starting {name} …")
     return Responder(sagas.settings, sagas.tools, sagas.task_queue, sagas.serve(loaded, name=name), "")
@@ -66,10 +91,8 @@ def serve_local_undos() -> None:
     """
     if not (Settings().embedded and Path(_PROJECT).is_file()):
         return
-    from countermand.application.loading import load_graph  # noqa: PLC0415 - it loads LangChain's agents
-
     # The saga may belong to something else; if not, the command says which worker it waits for.
-    with suppress(CountermandError):
-        sagas, _, _ = load_graph(_PROJECT)
+    with suppress(CountermandError, CommandError):
+        sagas, _, _ = choose_application(_PROJECT)
         if sagas.settings.embedded:
             at_exit.enter_context(sagas)

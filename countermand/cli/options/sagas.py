@@ -18,6 +18,7 @@ from countermand.cli.terminal.console import (
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.saga.model.errors import ToolDeclarationError
+from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import ID_PATTERN
 from countermand.settings import Settings
 
@@ -26,10 +27,10 @@ SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflo
 
 
 @asynccontextmanager
-async def temporal_client(settings: Settings | None = None) -> AsyncGenerator[Client]:
-    """A client for the configured or embedded servers. All packs are loaded, since histories refer to their tools."""
+async def temporal_client(settings: Settings | None = None, tools: Toolset | None = None) -> AsyncGenerator[Client]:
+    """A client for the configured or embedded servers. Histories refer to tools: by default all packs are loaded."""
     settings = settings or Settings()
-    tools = load_tools(settings.tools)
+    tools = load_tools(settings.tools) if tools is None else tools
     async with use_servers(settings, notify=print_progress) as endpoints:
         yield await connect(endpoints, settings=settings, tools=tools)
 

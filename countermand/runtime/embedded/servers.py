@@ -204,7 +204,9 @@ def worker(settings: Settings, endpoints: Endpoints, folder: Path, queues: Queue
         return READY_PREFIX in server.output()
 
     name = "swarm-worker" if queues == "swarms" else "worker"
-    command = [*(LOW_PRIORITY if queues == "swarms" else ()), *_COUNTERMAND, "worker", "--queues", queues]
+    priority = LOW_PRIORITY if queues == "swarms" else ()
+    # These servers outlive the command that has started them, and would keep an old version of its graph.
+    command = [*priority, *_COUNTERMAND, "worker", "--no-project", "--queues", queues]
     passed_on = settings.model_copy(update=endpoints.model_dump(exclude={"temporal_ui", "embedded"}))
     server = Server(name, command, healthy, folder / "logs" / f"{name}.log", passed_on.environment)
     return server

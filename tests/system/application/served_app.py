@@ -23,7 +23,8 @@ def cancel(what: str) -> None:
 def book(what: str) -> None:
     if what == "car":
         raise ToolRefused("no cars left")
-    Path(f"{what}.booked").touch(exist_ok=False)
+    with Path(f"{what}.booked").open("x") as booking:
+        booking.write(str(os.getpid()))
 
 
 def clerk(state: MessagesState) -> MessagesState:

@@ -4,13 +4,20 @@ import json
 import shutil
 import signal
 import uuid
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 
+import httpx2
 import pytest
 from temporalio.client import Client
 
-from tests.support.commands import Commands
+from countermand import SagaOptions
+from countermand.saga.recovery.janitor import Janitor
+from tests.support.commands import Commands, Process
 from tests.support.own_graphs import settings_for
+from tests.support.servers.redis_servers import free_port
 
 
 @pytest.fixture
@@ -72,6 +79,46 @@ async def test_a_retry_finds_the_graph_of_the_project(commands: Commands, tmp_pa
         "  1 line failed at book: ToolRefused: no cars left\n"
     )
     assert (retried.code, booked(tmp_path)) == (0, ["car", "flight"])
+
+
+@asynccontextmanager
+async def started(commands: Commands, *arguments: str) -> AsyncGenerator[tuple[Process, dict[str, str]]]:
+    """A server command and its ready message. SIGTERM must end it normally."""
+    process = await commands.start(*arguments, "--json")
+    assert process.stdout is not None
+    try:
+        ready = await process.stdout.readline()
+        assert ready, (await process.communicate())[1].decode()
+        yield process, json.loads(ready)
+    finally:
+        if process.returncode is None:
+            process.terminate()
+        await process.communicate()
+    assert process.returncode == 0
+
+
+async def test_a_worker_with_a_version_and_metrics_runs_the_turns_of_the_page_and_the_janitor(
+    commands: Commands, temporal_local: Client, tmp_path: Path
+) -> None:
+    queue, address = f"queue-{uuid.uuid4().hex}", f"127.0.0.1:{free_port()}"
+    commands = replace(commands, environment={**commands.environment, "COUNTERMAND_TASK_QUEUE": queue})
+    async with (
+        started(commands, "web", "--port", "0") as (_, page),
+        httpx2.AsyncClient(
+            base_url=page["url"], headers={"Authorization": f"Bearer {page['token']}"}, timeout=60
+        ) as http,
+        started(commands, "worker", "app:agent", "--metrics", address, "--build-id", "v1") as (worker, _),
+    ):
+        activated = await commands.run("upgrade", "activate", "v1")
+        assert activated.code == 0, activated.err
+
+        messages = [{"id": "1", "role": "user", "content": "flight"}]
+        run = await http.post("/agui", json={"threadId": queue, "runId": "1", "messages": messages})
+        assert "RUN_FINISHED" in run.text
+
+        assert (booked(tmp_path), (tmp_path / "flight.booked").read_text()) == (["flight"], str(worker.pid))
+        assert "countermand_sagas_total" in (await http.get(f"http://{address}/metrics")).text
+        await temporal_local.execute_workflow(Janitor.run, SagaOptions(), id=queue, task_queue=queue)
 
 
 async def test_keys_come_from_the_env_file(commands: Commands, tmp_path: Path) -> None:
