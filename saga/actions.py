@@ -98,7 +98,7 @@ async def _report_of(client: Client, workflow_id: str) -> SagaReport | None:
 
 
 def _ended_with(step: RecordedStep | None, name: str) -> Earlier:
-    if step is None or _has_no_effect(step):
+    if step is None or not step.in_effect:
         return Earlier(name=name, state="free")
     if step.compensation is Compensation.PENDING:
         return Earlier(name=name, state="undecided")
@@ -107,5 +107,5 @@ def _ended_with(step: RecordedStep | None, name: str) -> Earlier:
     return Earlier(name=name, state="in_doubt")
 
 
-def _has_no_effect(step: RecordedStep | StepReport) -> bool:
+def _has_no_effect(step: StepReport) -> bool:
     return step.outcome is Outcome.REFUSED or step.compensation in {Compensation.DONE, Compensation.NOOP}

@@ -13,11 +13,11 @@ from typing import Annotated, Any
 from cachetools import TTLCache
 from langchain_core.messages import AnyMessage, HumanMessage
 from pydantic import Field
-from temporalio import activity, workflow
+from temporalio import activity
 from temporalio.client import Client
 
 from countermand.saga.history.requests import if_found
-from countermand.saga.history.start_input import read_start_input
+from countermand.saga.history.start_input import StoredData, read_start_input
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import Frozen
@@ -49,15 +49,6 @@ class Attachment(Frozen):
 Attachments = Annotated[tuple[Attachment, ...], Field(max_length=MAX_ATTACHMENTS, exclude_if=lambda files: not files)]
 
 
-@workflow.defn(name="FilePart")
-class FilePart:
-    """Keeps a part of a file as its input."""
-
-    @workflow.run
-    async def run(self, content: str) -> None:
-        """Do nothing."""
-
-
 async def store_file(
     client: Client, content: bytes, *, name: str, mime_type: str, tenant: str, task_queue: str
 ) -> Attachment:
@@ -71,7 +62,7 @@ async def store_file(
     sha256 = hashlib.sha256(content).hexdigest()
     attachment = Attachment(id=uuid.uuid4(), name=name, mime_type=mime_type, parts=len(parts), sha256=sha256)
     for workflow_id, part in zip(attachment.workflow_ids(tenant), parts, strict=True):
-        await client.start_workflow(FilePart.run, part, id=workflow_id, task_queue=task_queue)
+        await client.start_workflow(StoredData.run, part, id=workflow_id, task_queue=task_queue)
     return attachment
 
 

@@ -21,8 +21,8 @@ from countermand.agents.turn.request import TurnInput
 from countermand.saga.history.requests import bounded_gather, if_found
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.masking import masked_json
-from countermand.saga.model.reports import Compensation, SagaState
-from countermand.saga.model.types import Effect, Outcome
+from countermand.saga.model.reports import SagaState
+from countermand.saga.model.types import Effect
 from countermand.saga.policy.approvals import describe_undo
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.revoke import revocable, revoke
@@ -116,8 +116,7 @@ async def _read_saga(client: Client, saga_id: str) -> _Saga:
         (step, tool)
         for step in reversed(saga.steps)
         if saga.state is not SagaState.COMPENSATED and (tool := tools.named(step.tool)).effect is not Effect.READ
-        if step.no in left
-        or not (step.outcome is Outcome.REFUSED or step.compensation in {Compensation.DONE, Compensation.NOOP})
+        if step.no in left or step.in_effect
     ]
     # After its pivot an open saga is not rolled back, whereas a revocation passes over irreversible steps.
     undoes = saga.state is SagaState.COMMITTED or (

@@ -1,6 +1,6 @@
 """The lines of a batch in pages that Temporal keeps, so that every worker can read them.
 
-A page is the result of a workflow whose id is the digest of its content. So a page that is stored twice exists once,
+A page is the input of a workflow whose id is the digest of its content. So a page that is stored twice exists once,
 needs no shared disk, and is encrypted by the same payload codec as sagas. It is kept as long as the namespace retains
 closed workflows, like the sagas' own ledgers.
 """
@@ -15,6 +15,7 @@ from temporalio.exceptions import ApplicationError
 
 from countermand.agents.swarm.line import Line
 from countermand.saga.history.requests import if_found
+from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.types import ID_PATTERN, Frozen
 
 PAGE = "page/"
@@ -48,20 +49,10 @@ class BatchRef(Frozen):
     pages: tuple[PageRef, ...] = Field(min_length=1)
 
 
-@workflow.defn(name="BatchPage")
-class BatchPage:
-    """Keeps a page as its result."""
-
-    @workflow.run
-    async def run(self, page: Page) -> Page:
-        """Return the page."""
-        return page
-
-
 @activity.defn(name="read_page")
 async def read_page(page: PageRef) -> Page:
     """Read a stored page."""
-    stored = await if_found(activity.client().get_workflow_handle_for(BatchPage.run, page.workflow_id).result())
+    stored = await if_found(read_start_input(activity.client(), page.workflow_id, Page))
     if stored is None:
         raise ApplicationError("the lines of the batch are no longer stored: run its file again", non_retryable=True)
     return stored

@@ -6,9 +6,10 @@ from temporalio.client import Client
 from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
-from countermand.agents.swarm.batch_pages import BatchPage, BatchRef, Page, PageRef
+from countermand.agents.swarm.batch_pages import BatchRef, Page, PageRef
 from countermand.agents.swarm.line import Line
 from countermand.saga.history.requests import bounded_gather
+from countermand.saga.history.start_input import StoredData, read_start_input
 
 PAGE_LINES = 200
 PAGE_BYTES = 256_000
@@ -32,7 +33,7 @@ async def store_pages(client: Client, pages: Iterable[Page], *, task_queue: str)
     async def store(page: Page) -> None:
         try:
             await client.execute_workflow(
-                BatchPage.run,
+                StoredData.run,
                 page,
                 id=page.workflow_id,
                 task_queue=task_queue,
@@ -51,8 +52,7 @@ async def load_lines(client: Client, batch: BatchRef) -> list[Line]:
     Raises:
         RPCError: They are no longer stored, or Temporal does not respond.
     """
-    handles = [client.get_workflow_handle_for(BatchPage.run, page.workflow_id) for page in batch.pages]
-    pages = await bounded_gather(lambda handle: handle.result(), handles)
+    pages = await bounded_gather(lambda page: read_start_input(client, page.workflow_id, Page), batch.pages)
     return [line for page in pages for line in page.lines]
 
 

@@ -12,12 +12,11 @@ from temporalio.worker import Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
-from countermand.agents.context.attachments import FilePart
 from countermand.agents.context.reader import ContextReader
 from countermand.agents.context.step_feed import step_watcher
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.prices import Prices
-from countermand.agents.swarm.batch_pages import BatchPage, read_page
+from countermand.agents.swarm.batch_pages import read_page
 from countermand.agents.swarm.line_results import read_end
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.team.packs import Pack
@@ -39,23 +38,22 @@ from countermand.saga.driven.application import ApplicationSaga
 from countermand.saga.execution.activities import activities_of
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
+from countermand.saga.history.start_input import StoredData
 from countermand.saga.locks.service import LockService
 from countermand.saga.locks.workflow import LocksWorkflow
 from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.notifications.notifier import Notifier
-from countermand.saga.notifications.workflow import Notify
 from countermand.saga.planned import PlannedSaga
 from countermand.saga.policy.daily_limits import LimitsWorkflow
 from countermand.saga.records.append_activity import AuditWriter
-from countermand.saga.records.append_workflow import AuditSaga
 from countermand.saga.records.store import Records
 from countermand.saga.recovery.completions import CompletionDelivery, deliver_completion
 from countermand.saga.recovery.janitor import Janitor
-from countermand.saga.recovery.late_results import LateAttempt, hold_late_result
+from countermand.saga.recovery.late_results import hold_late_result
+from countermand.saga.recovery.retrying import RetryActivity
 from countermand.saga.recovery.sweep import sweep_activity
-from countermand.saga.recovery.workflows.recovery import RecoverySaga
-from countermand.saga.recovery.workflows.revocation import RevokeSaga
+from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.telemetry.langsmith import LangSmithTurns
 from countermand.tools.builtin.model_budget import count_in_day
 from countermand.tools.builtin.plan_script import continue_script
@@ -115,17 +113,13 @@ class CountermandPlugin(SimplePlugin):
                 GraphTurn,
                 ChatSession,
                 Swarm,
-                BatchPage,
-                FilePart,
-                RecoverySaga,
-                RevokeSaga,
+                StoredData,
+                UndoSaga,
                 ResidualsWorkflow,
-                LateAttempt,
                 CompletionDelivery,
                 LimitsWorkflow,
                 LocksWorkflow,
-                AuditSaga,
-                Notify,
+                RetryActivity,
                 Janitor,
             ],
             activities=[

@@ -39,16 +39,7 @@ from countermand.saga.model.workflow_ids import saga_id_of
 _TRACER = "countermand"
 
 _WITHOUT_SPAN = frozenset(
-    {
-        "ChatSession",
-        "Swarm",
-        "BatchPage",
-        "FilePart",
-        "ResidualsWorkflow",
-        "LimitsWorkflow",
-        "AuditSaga",
-        "Janitor",
-    }
+    {"ChatSession", "Swarm", "StoredData", "ResidualsWorkflow", "LimitsWorkflow", "RetryActivity", "Janitor"}
 )
 """Workflows that live long, or are not about one saga."""
 

@@ -19,6 +19,9 @@ from countermand.saga.model.ijson import canonical
 from countermand.saga.model.reports import CauseKind, Compensation, SagaState
 from countermand.saga.model.types import ANONYMOUS, Effect, Frozen, OnBehalfOf, Outcome
 
+HAS_LOG = "countermand.has_audit_log"
+"""The extern function that a worker with an audit log offers to its workflows."""
+
 
 def digest(value: BaseModel | JsonValue) -> str:
     """The digest of a value: ``sha256:`` and the SHA-256 of its canonical JSON, in hexadecimal."""

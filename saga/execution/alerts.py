@@ -7,7 +7,7 @@ from temporalio import workflow
 
 from countermand.saga.execution.step import Step
 from countermand.saga.model.reports import ResidualStatus
-from countermand.saga.notifications.workflow import Notification, notify, this_hour
+from countermand.saga.notifications.notification import Notification, notify, this_hour
 
 SLOW_AFTER = timedelta(minutes=5)
 """A rollback that still retries an undo after this time is slow."""

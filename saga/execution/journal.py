@@ -11,6 +11,7 @@ from temporalio.exceptions import ActivityError, WorkflowAlreadyStartedError
 
 from countermand.saga.audit.chain import Receipt
 from countermand.saga.audit.entries import (
+    HAS_LOG,
     ApprovalEntry,
     CloseEntry,
     DecisionEntry,
@@ -33,9 +34,9 @@ from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.recorded_answers import recorded_answer
 from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.retries import APPEND, RETRY_ACTIVITY, Retry
 from countermand.saga.model.types import ANONYMOUS, Outcome, Principal
 from countermand.saga.model.workflow_ids import AUDIT
-from countermand.saga.records.append_workflow import APPEND, HAS_LOG, AuditSaga
 
 _APPEND_TIMEOUT = timedelta(seconds=2)
 """How long a saga's result waits for the log, at most."""
@@ -148,8 +149,8 @@ async def _retry_in_background(entries: SagaEntries, closed: ClosedSaga | None) 
     try:
         # Await the child's start, not its result: the server drops a child that has not started when its parent closes.
         await workflow.start_child_workflow(
-            AuditSaga.run,
-            args=[entries, closed],
+            RETRY_ACTIVITY,
+            Retry(activity=APPEND, args=(entries, closed)),
             id=f"{AUDIT}{workflow.info().workflow_id}",
             id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE,
             parent_close_policy=workflow.ParentClosePolicy.ABANDON,

@@ -12,13 +12,11 @@ from temporalio.exceptions import WorkflowAlreadyStartedError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT, HOLD_LATE, RETRY_ACTIVITY, Retry
 from countermand.saga.model.scope import bound
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Frozen, JsonObject, StepContext
 from countermand.saga.model.workflow_ids import LATE
-
-LATE_ATTEMPT = "LateAttempt"
 
 T = TypeVar("T")
 
@@ -112,8 +110,8 @@ async def report_late(client: Client, late: LateResult) -> None:
             saga = await client.get_workflow_handle(call.saga_id).describe()
             with suppress(WorkflowAlreadyStartedError):
                 await client.start_workflow(
-                    LATE_ATTEMPT,
-                    late,
+                    RETRY_ACTIVITY,
+                    Retry(activity=HOLD_LATE, args=(late,)),
                     id=f"{LATE}{call.step_key}/{call.attempt}",
                     task_queue=saga.task_queue,
                 )

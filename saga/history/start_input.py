@@ -2,9 +2,19 @@
 
 from typing import TypeVar
 
+from temporalio import workflow
 from temporalio.client import Client
 
 InputT = TypeVar("InputT")
+
+
+@workflow.defn(name="StoredData")
+class StoredData:
+    """Keeps its input, such as a page of a batch or a part of a file, where every worker can read it."""
+
+    @workflow.run
+    async def run(self, _data: object) -> None:
+        """Do nothing."""
 
 
 async def read_start_input(

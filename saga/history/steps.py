@@ -79,6 +79,11 @@ class RecordedStep(Frozen):
         return self.call.step_no
 
     @property
+    def in_effect(self) -> bool:
+        """Whether its call was neither refused nor undone. Only its tool knows whether it is a read."""
+        return self.outcome is not Outcome.REFUSED and self.compensation not in {Compensation.DONE, Compensation.NOOP}
+
+    @property
     def verified(self) -> bool:
         """Whether it is undone, and its probe no longer finds the effect."""
         return self.evidence == "verified" and self.compensation in {Compensation.DONE, Compensation.NOOP}

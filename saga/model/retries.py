@@ -1,6 +1,7 @@
-"""Timeouts and retries of a tool's forward call, its undo and its probe."""
+"""Timeouts and retries of a tool's forward call, its undo and its probe, and of work that outlives a saga."""
 
 from datetime import timedelta
+from typing import Final, Literal
 
 from countermand.saga.model.types import Frozen
 
@@ -43,3 +44,16 @@ LOCK_TIMEOUT = timedelta(seconds=30)
 def parse_retry_after(header: str) -> timedelta | None:
     """The delay in a ``Retry-After`` header (RFC 9110), at most a minute; None unless it is given in seconds."""
     return timedelta(seconds=min(int(header[:9]), 60)) if header.isdecimal() else None
+
+
+RETRY_ACTIVITY = "RetryActivity"
+APPEND: Final = "append_to_audit_log"
+SEND: Final = "send_notification"
+HOLD_LATE: Final = "hold_late_result"
+
+
+class Retry(Frozen):
+    """The input of the workflow ``RetryActivity``. It can name no other activity: stored data never chooses code."""
+
+    activity: Literal["append_to_audit_log", "send_notification", "hold_late_result"]
+    args: tuple[object, ...]

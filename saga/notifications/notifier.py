@@ -13,7 +13,8 @@ from typing_extensions import override
 from countermand._extras import needs_extra
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import without_logs_of
-from countermand.saga.notifications.workflow import HAS_RECEIVERS, SEND, Notification
+from countermand.saga.model.retries import SEND
+from countermand.saga.notifications.notification import HAS_RECEIVERS, Notification
 
 _SEVERITIES = {"approval": "info", "slow_rollback": "warning"}
 

@@ -24,7 +24,7 @@ from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import ID_PATTERN, Effect, Frozen, Principal
-from countermand.saga.notifications.workflow import Notification, notify
+from countermand.saga.notifications.notification import Notification, notify
 from countermand.saga.policy.calls import Consent
 
 if TYPE_CHECKING:

@@ -10,12 +10,12 @@ from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
 from typing_extensions import override
 
 from countermand.saga.audit.chain import Receipt
-from countermand.saga.audit.entries import SagaEntries
+from countermand.saga.audit.entries import HAS_LOG, SagaEntries
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.ledgers import read_left_out
 from countermand.saga.history.steps import RecordedStep
-from countermand.saga.records.append_workflow import APPEND, HAS_LOG
+from countermand.saga.model.retries import APPEND
 from countermand.saga.records.statements import write
 from countermand.saga.records.store import prepare
 

@@ -6,7 +6,9 @@ from pydantic import Field
 from temporalio.client import Client
 
 from countermand.saga.execution.alerts import SLOW, SLOW_AFTER
+from countermand.saga.model.retries import RETRY_ACTIVITY
 from countermand.saga.model.types import Frozen
+from countermand.saga.model.workflow_ids import AUDIT
 
 
 class Backlog(Frozen):
@@ -31,5 +33,5 @@ async def read_backlog(client: Client) -> Backlog:
         needs_attention=await running("WorkflowType = 'ResidualsWorkflow' AND SagaState = 'needs_attention'"),
         rolling_back=await running(healing),
         slow_rollbacks=sum([SLOW in execution.raw_info.memo.fields async for execution in older]),
-        audit_appends=await running("WorkflowType = 'AuditSaga'"),
+        audit_appends=await running(f"WorkflowType = '{RETRY_ACTIVITY}' AND WorkflowId STARTS_WITH '{AUDIT}'"),
     )

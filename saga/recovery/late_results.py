@@ -1,17 +1,15 @@
 """Has an effect undone that its attempt reported after it was given up, unless the saga keeps the step."""
 
-from datetime import timedelta
-
-from temporalio import activity, workflow
+from temporalio import activity
 from temporalio.client import Client
-from temporalio.common import RetryPolicy
 from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 
-from countermand.saga.execution.late_attempts import LATE_ATTEMPT, LateResult
+from countermand.saga.execution.late_attempts import LateResult
 from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.history.ledgers import all_steps, inherited_options
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, Compensation, SagaState
+from countermand.saga.model.retries import HOLD_LATE
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import JsonObject, Outcome, ProbeAnswer, SagaOptions
@@ -19,22 +17,7 @@ from countermand.saga.recovery.residuals import hold
 from countermand.saga.recovery.sagas import RecordedSaga, read_recorded_saga
 
 
-@workflow.defn(name=LATE_ATTEMPT)
-class LateAttempt:
-    """Keeps a late result until its saga has ended."""
-
-    @workflow.run
-    async def run(self, late: LateResult) -> None:
-        """Hand the result to the workflow of the saga's residuals."""
-        await workflow.execute_activity(
-            hold_late_result,
-            late,
-            start_to_close_timeout=timedelta(minutes=1),
-            retry_policy=RetryPolicy(maximum_interval=timedelta(minutes=1)),
-        )
-
-
-@activity.defn(name="hold_late_result")
+@activity.defn(name=HOLD_LATE)
 async def hold_late_result(late: LateResult) -> None:
     """Make a late effect a residual. It fails, and so is retried, while the saga may still undo the effect itself."""
     client, saga_id = activity.client(), late.call.saga_id

@@ -7,8 +7,6 @@ from enum import Enum, auto
 
 from pydantic import AliasPath, BaseModel, Field
 from temporalio.client import Client, WorkflowExecutionStatus
-from temporalio.common import WorkflowIDReusePolicy
-from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.execution.slim_steps import slim
@@ -33,7 +31,7 @@ from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.residuals import CUT_OFF, hold, resume_residuals
 from countermand.saga.recovery.revoke import resume_revocation
 from countermand.saga.recovery.sagas import deciding_run, final_state
-from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
+from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, start_undo
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -149,26 +147,17 @@ async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, optio
     if not steps:
         return False
     status = snapshot.saga.name.lower() if snapshot.saga else "closed"
-    start = RecoveryInput(
-        saga_id=saga_id,
-        reason=f"the saga's workflow was {status}",
+    lost = Lost(
         closed_as=status,
         found=snapshot.state or SagaState.OPEN,
         run_id=snapshot.run_id,
-        steps=slim(steps),
         planned_irreversible=await _planned_irreversible(client, saga_id, snapshot.workflow_type, steps, tools),
-        options=options,
     )
+    reason = f"the saga's workflow was {status}"
+    start = UndoSagaInput(saga_id=saga_id, why=lost, reason=reason, steps=slim(steps), options=options)
     # A saga that was recovered, reset and terminated again is recovered again.
-    completed = snapshot.recovery is WorkflowExecutionStatus.COMPLETED
-    reuse = WorkflowIDReusePolicy.ALLOW_DUPLICATE if completed else WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY
-    try:
-        await client.start_workflow(
-            RecoverySaga.run, start, id=f"{RECOVER}{saga_id}", task_queue=snapshot.task_queue, id_reuse_policy=reuse
-        )
-    except WorkflowAlreadyStartedError:
-        return False
-    return True
+    again = snapshot.recovery is WorkflowExecutionStatus.COMPLETED
+    return await start_undo(client, start, snapshot.task_queue, again=again)
 
 
 async def _hold_residuals(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:

@@ -5,8 +5,6 @@ from collections.abc import Collection
 from datetime import timedelta
 
 from temporalio.client import Client, WorkflowExecutionStatus
-from temporalio.common import WorkflowIDReusePolicy
-from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.history.closed import ClosedSaga, read_closed, why_gone
@@ -19,7 +17,7 @@ from countermand.saga.model.workflow_ids import RECOVER, REVOKE
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.sagas import final_state
 from countermand.saga.recovery.stuck import why_stuck
-from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSaga
+from countermand.saga.recovery.undo_saga import Revoked, UndoSaga, UndoSagaInput, start_undo
 
 _WORKER_WITHIN = timedelta(seconds=15)
 _LOOK_EVERY = 2.0
@@ -65,9 +63,8 @@ async def revoke(client: Client, saga_id: str, *, by: str, actor: str, reason: s
 
         report = await revoke(client, "trip-7", by="ticket-42", actor="operator:grace", reason="booked twice")
     """
-    steps = await _revocable_steps(client, saga_id)
-    await _start(client, RevokeInput(saga_id=saga_id, by=by, actor=actor, reason=reason, steps=slim(steps)))
-    handle = client.get_workflow_handle_for(RevokeSaga.run, f"{REVOKE}{saga_id}")
+    await _start(client, saga_id, Revoked(by=by, actor=actor), reason)
+    handle = client.get_workflow_handle_for(UndoSaga.run, f"{REVOKE}{saga_id}")
     result = asyncio.create_task(handle.result())
     try:
         while not (await asyncio.wait([result], timeout=_LOOK_EVERY))[0]:
@@ -97,14 +94,14 @@ async def revocation(client: Client, saga_id: str) -> Revocation | None:
     by: str = await execution.memo_value("by", "")
     if execution.status is not WorkflowExecutionStatus.COMPLETED:
         return Revocation(by=by, report=None)
-    return Revocation(by=by, report=await client.get_workflow_handle_for(RevokeSaga.run, execution.id).result())
+    return Revocation(by=by, report=await client.get_workflow_handle_for(UndoSaga.run, execution.id).result())
 
 
 async def revoked_among(client: Client, saga_ids: Collection[str]) -> list[SagaReport]:
     """The reports of those sagas whose revocation Temporal lists as completed."""
     names = ", ".join(quoted(f"{REVOKE}{saga_id}") for saga_id in saga_ids)
     runs = client.list_workflows(f"WorkflowId IN ({names}) AND ExecutionStatus = 'Completed'")
-    return [await client.get_workflow_handle_for(RevokeSaga.run, run.id).result() async for run in runs]
+    return [await client.get_workflow_handle_for(UndoSaga.run, run.id).result() async for run in runs]
 
 
 async def resume_revocation(client: Client, saga_id: str) -> bool:
@@ -112,31 +109,18 @@ async def resume_revocation(client: Client, saga_id: str) -> bool:
     stopped = await revocation(client, saga_id)
     if stopped is None or stopped.report is not None:
         return False
-    steps = await _revocable_steps(client, saga_id)
-    request = RevokeInput(saga_id=saga_id, by=stopped.by, actor="janitor", reason="resumed", steps=slim(steps))
-    return await _start(client, request)
+    return await _start(client, saga_id, Revoked(by=stopped.by, actor="janitor"), "resumed")
 
 
-async def _start(client: Client, request: RevokeInput) -> bool:
+async def _start(client: Client, saga_id: str, why: Revoked, reason: str) -> bool:
     """Start the revocation workflow; returns False if it was started before."""
-    saga = await describe_workflow(client, request.saga_id) or await _record(client, request.saga_id)
-    options = await inherited_options(client, request.saga_id, SagaOptions())
-    earlier = await describe_workflow(client, f"{REVOKE}{request.saga_id}")
-    reuse = WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY
-    if earlier is not None and await predates_saga(client, earlier, request.saga_id):
-        reuse = WorkflowIDReusePolicy.ALLOW_DUPLICATE
-    try:
-        await client.start_workflow(
-            RevokeSaga.run,
-            request.model_copy(update={"options": options}),
-            id=f"{REVOKE}{request.saga_id}",
-            task_queue=saga.task_queue,
-            id_reuse_policy=reuse,
-            memo={"by": request.by},
-        )
-    except WorkflowAlreadyStartedError:
-        return False
-    return True
+    steps = await _revocable_steps(client, saga_id)
+    saga = await describe_workflow(client, saga_id) or await _record(client, saga_id)
+    options = await inherited_options(client, saga_id, SagaOptions())
+    earlier = await describe_workflow(client, f"{REVOKE}{saga_id}")
+    again = earlier is not None and await predates_saga(client, earlier, saga_id)
+    start = UndoSagaInput(saga_id=saga_id, why=why, reason=reason, steps=slim(steps), options=options)
+    return await start_undo(client, start, saga.task_queue, again=again)
 
 
 async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:

@@ -7,10 +7,9 @@ from temporalio.client import Client
 from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolError
-from countermand.saga.model.reports import Compensation
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.toolset import Toolset
-from countermand.saga.model.types import Effect, Frozen, Outcome, Text
+from countermand.saga.model.types import Effect, Frozen, Text
 from countermand.saga.model.values import UNRECORDED, load_recorded
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.sagas import list_saga_ids, read_recorded_saga
@@ -45,9 +44,7 @@ async def _stranded_steps(client: Client, saga_id: str) -> list[StrandedStep]:
     return [
         StrandedStep(saga_id=saga_id, step_no=step.no, tool=step.tool, problem=problem)
         for step in (saga.steps if saga else ())
-        if step.outcome is not Outcome.REFUSED
-        and step.compensation not in {Compensation.DONE, Compensation.NOOP}
-        and (problem := _problem(step, tools_of(client)))
+        if step.in_effect and (problem := _problem(step, tools_of(client)))
     ]
 
 

@@ -15,8 +15,10 @@ from countermand.saga.history.requests import bounded_gather
 from countermand.saga.history.steps import failure_message
 from countermand.saga.model.errors import ToolMissing
 from countermand.saga.model.reports import UNFINISHED
+from countermand.saga.model.retries import RETRY_ACTIVITY
 from countermand.saga.model.types import Frozen, Text
 from countermand.saga.model.wording import as_one_line
+from countermand.saga.model.workflow_ids import AUDIT, NOTIFY
 
 STUCK_AT_ATTEMPT = 3
 """A workflow task at its third attempt fails for a reason that another attempt does not fix."""
@@ -24,18 +26,10 @@ STUCK_AT_ATTEMPT = 3
 GRACE_PERIOD = timedelta(seconds=30)
 """How long a workflow may run before it is examined, and how long its task may wait for a worker."""
 
-_DELIVERIES = ("AuditSaga", "Notify")
-"""Workflows that only retry one activity; they are stuck while that fails."""
+_DELIVERIES = (AUDIT, NOTIFY)
+"""The ids of workflows that are stuck while their activity fails. That of a late result fails until its saga ends."""
 
-_OTHER_TYPES = (
-    "ChatSession",
-    "Swarm",
-    "BatchPage",
-    "FilePart",
-    *_DELIVERIES,
-    "LimitsWorkflow",
-    "Janitor",
-)
+_OTHER_TYPES = ("ChatSession", "Swarm", "StoredData", RETRY_ACTIVITY, "LimitsWorkflow", "Janitor")
 """Countermand's workflows without the search attribute ``SagaState``."""
 
 _LAST_EVENTS = 20
@@ -128,7 +122,7 @@ async def why_stuck(client: Client, workflow_id: str, grace_period: timedelta) -
     elif task.HasField("original_scheduled_time") and waited > grace_period:
         cause = StuckCause.NO_WORKER
         detail = f"no worker on {execution.task_queue} has taken its workflow task for {waited.total_seconds():.0f} s"
-    elif failing and execution.workflow_type in _DELIVERIES:
+    elif failing and execution.workflow_type == RETRY_ACTIVITY and execution.id.startswith(_DELIVERIES):
         cause, why = StuckCause.UNDELIVERED, await failure_message(client.data_converter, failing[0].last_failure)
         detail = f"{failing[0].activity_type.name} failed {failing[0].attempt - 1} times: {as_one_line(why)}"
     else:

@@ -1,8 +1,6 @@
 """Recovers a saga that was cut off, and whose workflow id was used again before the janitor found it."""
 
 from temporalio.client import Client, WorkflowExecution
-from temporalio.common import WorkflowIDReusePolicy
-from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
@@ -11,9 +9,9 @@ from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.reports import UNFINISHED, SagaState
 from countermand.saga.model.serving import tools_of
 from countermand.saga.model.types import SagaOptions
-from countermand.saga.model.workflow_ids import RECOVER, saga_id_of
+from countermand.saga.model.workflow_ids import saga_id_of
 from countermand.saga.recovery.residuals import CUT_OFF
-from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
+from countermand.saga.recovery.undo_saga import Lost, UndoSagaInput, start_undo
 
 
 async def recover_superseded(client: Client, run: WorkflowExecution, options: SagaOptions) -> bool:
@@ -27,25 +25,14 @@ async def recover_superseded(client: Client, run: WorkflowExecution, options: Sa
     steps = await all_steps(client, run.id, execution)
     if all(Step.of(step, tools_of(client)).settled for step in steps):
         return False
-    start = RecoveryInput(
+    start = UndoSagaInput(
         saga_id=f"{run.id}:{execution}",
         reason=f"the saga's workflow was {run.status.name.lower()}, and its id was used again",
-        closed_as=run.status.name.lower(),
-        found=state,
+        why=Lost(closed_as=run.status.name.lower(), found=state),
         steps=slim(steps),
         options=await inherited_options(client, run.id, options),
     )
-    try:
-        await client.start_workflow(
-            RecoverySaga.run,
-            start,
-            id=f"{RECOVER}{start.saga_id}",
-            task_queue=run.task_queue,
-            id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,
-        )
-    except WorkflowAlreadyStartedError:
-        return False
-    return True
+    return await start_undo(client, start, run.task_queue)
 
 
 async def _was_reset(client: Client, run: WorkflowExecution, execution: str | None) -> bool:

@@ -3,11 +3,11 @@
 from contextlib import suppress
 
 from temporalio.client import Client, WorkflowExecution
-from temporalio.common import RawValue, WorkflowIDReusePolicy
+from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
+from countermand.saga.model.retries import APPEND, RETRY_ACTIVITY, Retry
 from countermand.saga.model.workflow_ids import AUDIT
-from countermand.saga.records.append_workflow import APPEND, AuditSaga
 
 
 async def resume_append(client: Client, run: WorkflowExecution) -> None:
@@ -15,11 +15,11 @@ async def resume_append(client: Client, run: WorkflowExecution) -> None:
     async for event in client.get_workflow_handle(run.id, run_id=run.run_id).fetch_history_events():
         task = event.activity_task_scheduled_event_attributes
         if task.activity_type.name == APPEND:
-            arguments = await client.data_converter.decode(task.input.payloads, [RawValue, RawValue])
+            arguments = await client.data_converter.decode(task.input.payloads)
             with suppress(WorkflowAlreadyStartedError):
                 await client.start_workflow(
-                    AuditSaga.run,
-                    args=arguments,
+                    RETRY_ACTIVITY,
+                    Retry(activity=APPEND, args=tuple(arguments)),
                     id=f"{AUDIT}{run.id}",
                     task_queue=run.task_queue,
                     id_reuse_policy=WorkflowIDReusePolicy.ALLOW_DUPLICATE_FAILED_ONLY,

@@ -31,8 +31,7 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import Effect, Frozen, Outcome, ProbeAnswer
 from countermand.saga.policy.reservation import reserve_limit
-from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
-from countermand.saga.recovery.workflows.revocation import RevokeInput, RevokeSaga
+from countermand.saga.recovery.undo_saga import Revoked, UndoSaga, UndoSagaInput
 from tests.protocol import executor
 from tests.protocol.state import Call, Ledger, Run, RunState, Step, Tool, Undo
 from tests.protocol.trace import NotAPath, Trace
@@ -122,11 +121,9 @@ class _Reader:
     async def of(cls, events: Sequence[HistoryEvent], converter: DataConverter, tools: Toolset) -> Self:
         """The reader of a history, which knows its steps in advance."""
         started = events[0].workflow_execution_started_event_attributes
-        taken_over: Sequence[RecordedStep] = ()
-        if started.workflow_type.name == RecoverySaga.__name__:
-            taken_over = (await decode(converter, started.input, RecoveryInput)).steps
-        elif started.workflow_type.name == RevokeSaga.__name__:
-            taken_over = (await decode(converter, started.input, RevokeInput)).steps
+        is_undo = started.workflow_type.name == UndoSaga.__name__
+        undo = await decode(converter, started.input, UndoSagaInput) if is_undo else None
+        taken_over: Sequence[RecordedStep] = undo.steps if undo else ()
         earlier = await _steps_of_earlier_runs(events, converter)
         recorded = [*taken_over, *earlier, *await recorded_steps(events, converter)]
         optional, failed = started.workflow_type.name in _DRIVEN, await _answered_with_failure(events, converter)
@@ -141,7 +138,7 @@ class _Reader:
         }
         size = max((step.no for step in recorded), default=0)
         begun = Run("open", _ledger(taken_over, effects, size))
-        if started.workflow_type.name == RevokeSaga.__name__:
+        if undo and isinstance(undo.why, Revoked):
             begun = executor.revoke(begun, tuple(effects.get(no, "fenced") for no in range(size)))
         unsent = _undone_and_not_called(events) - {step.no - 1 for step in (*taken_over, *earlier)}
         reader = cls(begun, effects, _ledger(earlier, effects, size), unsent, converter)

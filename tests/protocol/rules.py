@@ -41,7 +41,7 @@ class Rule(Enum):
     RESET_BACK = "A reset run looks at earlier runs before it goes back", "saga.execution.executor:Executor.undo_to"
     SAME_RUN = (
         "A recovery undoes nothing if the saga was reset since",
-        "saga.recovery.workflows.recovery:RecoverySaga.run",
+        "saga.recovery.undo_saga:UndoSaga.run",
     )
 
     def __init__(self, text: str, function: str) -> None:

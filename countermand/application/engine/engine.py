@@ -34,6 +34,7 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.serving import ToolsetInterceptor
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions
+from countermand.saga.model.workflow_ids import REVOKE
 from countermand.settings import Settings
 from countermand.telemetry.runtimes import ForkedAfterConnect
 
@@ -192,10 +193,11 @@ class Engine:
     async def _finish_others(self, client: Client) -> None:
         """Wait for the rollbacks of dead processes that are under way: a short script would cut them off each time."""
         running = f"TaskQueue = {quoted(self.task_queue)} AND ExecutionStatus = 'Running'"
-        kinds = "WorkflowType IN ('ApplicationSaga', 'GraphTurn', 'RecoverySaga')"
+        kinds = "WorkflowType IN ('ApplicationSaga', 'GraphTurn', 'UndoSaga')"
         query = f"{running} AND {kinds} AND SagaState = 'compensating'"
         async for saga in client.list_workflows(query, rpc_timeout=timedelta(seconds=2)):
-            await client.get_workflow_handle(saga.id).result()
+            if not saga.id.startswith(REVOKE):
+                await client.get_workflow_handle(saga.id).result()
 
     async def _serve(self) -> None:
         try:

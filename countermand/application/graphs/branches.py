@@ -27,13 +27,12 @@ from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import (
     Cause,
     CauseKind,
-    Compensation,
     SagaReport,
     SagaState,
     can_go_forward,
     undid_nothing,
 )
-from countermand.saga.model.types import ANONYMOUS, Effect, Outcome, Principal
+from countermand.saga.model.types import ANONYMOUS, Effect, Principal
 from countermand.saga.policy.session import SessionState
 from countermand.saga.recovery.described_tools import tools_for
 from countermand.saga.recovery.revoke import revocable, revoke
@@ -318,13 +317,9 @@ class ThreadOfRun:
 
 
 async def _in_effect(client: Client, saga_id: str) -> list[tuple[RecordedStep, Effect]]:
-    tools, undone = await tools_for(client, saga_id), {Compensation.DONE, Compensation.NOOP}
+    tools = await tools_for(client, saga_id)
     steps = [(step, tools.named(step.tool).effect) for step in await all_steps(client, saga_id)]
-    return [
-        (step, effect)
-        for step, effect in steps
-        if effect is not Effect.READ and step.outcome is not Outcome.REFUSED and step.compensation not in undone
-    ]
+    return [(step, effect) for step, effect in steps if effect is not Effect.READ and step.in_effect]
 
 
 def _still_in_effect(effects: Sequence[tuple[RecordedStep, Effect]]) -> str:

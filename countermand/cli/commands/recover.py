@@ -14,7 +14,7 @@ from countermand.saga.recovery.backlog import Backlog, read_backlog
 from countermand.saga.recovery.janitor_schedule import janitor_health
 from countermand.saga.recovery.stuck import stuck_workflows
 from countermand.saga.recovery.sweep import SweepInput, sweep
-from countermand.saga.recovery.workflows.recovery import RecoverySaga
+from countermand.saga.recovery.undo_saga import UndoSaga
 
 
 async def recover(
@@ -33,7 +33,7 @@ async def recover(
         while True:
             done = await sweep(client, SweepInput(saga_id=saga, options=SagaOptions()))
             reports = [
-                await client.get_workflow_handle_for(RecoverySaga.run, RECOVER + saga_id).result()
+                await client.get_workflow_handle_for(UndoSaga.run, RECOVER + saga_id).result()
                 for saga_id in done.recovered
             ]
             if json_output:

@@ -8,8 +8,9 @@ from countermand import CountermandPlugin, Frozen, PlannedStep, StepContext, Too
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.entries import RevokeEntry, SagaEntries
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.records.append_workflow import AuditSaga
+from countermand.saga.model.retries import APPEND, Retry
 from countermand.saga.recovery.backlog import read_backlog
+from countermand.saga.recovery.retrying import RetryActivity
 from countermand.saga.recovery.stuck import StuckCause, stuck_workflows
 from countermand.testing import servers
 from countermand.testing.env import SagaEnv
@@ -20,6 +21,7 @@ from tests.support.servers.webhooks import webhook
 
 ENTRIES = SagaEntries(saga_id="order-7", entries=(RevokeEntry(seq=1, time=datetime.now(UTC), actor="user"),))
 """The workers of these tests have no log, so every append fails."""
+APPENDING = Retry(activity=APPEND, args=(ENTRIES, None))
 
 
 @irreversible()
@@ -35,7 +37,7 @@ async def test_an_approval_and_an_audit_backlog_are_sent() -> None:
             env = SagaEnv(client=server.client, task_queue="bank", visibility=False)
             saga = await env.start_plan(PlannedStep(tool="wire_money"))
             await until(lambda: hook.has(f"Request {saga.id}:1 expires"))
-            await env.client.start_workflow(AuditSaga.run, args=[ENTRIES, None], id=env.new_id(), task_queue="bank")
+            await env.client.start_workflow(RetryActivity.run, APPENDING, id=env.new_id(), task_queue="bank")
             await server.sleep(timedelta(minutes=2))
             await until(lambda: hook.has("The audit log can't be written"))
             await check_workflows(env.client, env.started)
@@ -43,9 +45,7 @@ async def test_an_approval_and_an_audit_backlog_are_sent() -> None:
 
 async def test_an_append_that_keeps_failing_is_stuck(isolated_env: DemoEnv) -> None:
     client = isolated_env.client
-    await client.start_workflow(
-        AuditSaga.run, args=[ENTRIES, None], id="audit/order-7", task_queue=isolated_env.task_queue
-    )
+    await client.start_workflow(RetryActivity.run, APPENDING, id="audit/order-7", task_queue=isolated_env.task_queue)
 
     async def is_reported() -> bool:
         stuck = await stuck_workflows(client, grace_period=timedelta())

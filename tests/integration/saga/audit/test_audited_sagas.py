@@ -19,9 +19,9 @@ from countermand.saga.audit.log import HEADS_FILE, LOG_FILE, SALTS_FILE
 from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.verify import reconcile, verify
 from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.model.retries import APPEND
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.records.append_workflow import APPEND
 from countermand.saga.recovery.reconcile import Finding, FindingKind, Reconciliation
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.repair import repair

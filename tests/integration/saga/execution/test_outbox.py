@@ -7,7 +7,7 @@ import pytest
 from countermand import Agent, PlannedStep, Policy, SagaState, Team
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_report
-from countermand.saga.recovery.workflows.recovery import RecoverySaga
+from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.env import SagaEnv
 from countermand.testing.waiting import until
 from tests.support.models.chat_orders import BYE, COMMIT, calls
@@ -56,7 +56,7 @@ async def test_no_recovery_commits_without_a_queued_call(saga_env: SagaEnv, scri
     await turn.terminate()
     await recover(saga_env.client, turn.id)
 
-    recovery = saga_env.client.get_workflow_handle_for(RecoverySaga.run, f"recover/{turn.id}")
+    recovery = saga_env.client.get_workflow_handle_for(UndoSaga.run, f"recover/{turn.id}")
     assert (await recovery.result()).state is SagaState.NEEDS_ATTENTION
     assert BOOKS[turn.id].mails == ["b"]
 

@@ -19,7 +19,7 @@ from countermand import (
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
-from countermand.saga.recovery.workflows.recovery import RecoveryInput, RecoverySaga
+from countermand.saga.recovery.undo_saga import Lost, UndoSaga, UndoSagaInput
 from countermand.testing.env import SagaEnv
 
 BOOKED = defaultdict[str, set[str]](set)
@@ -70,17 +70,15 @@ async def test_a_probe_does_not_make_a_part_pass_for_the_whole(saga_env: SagaEnv
     saga_id = (await saga_env.run_plan(PlannedStep(tool="send_invitations"))).id
     # Nothing follows the call that could hold the workflow until it is terminated, so the test starts the recovery.
     steps = tuple(await all_steps(saga_env.client, saga_id))
-    start = RecoveryInput(
+    start = UndoSagaInput(
         saga_id=saga_id,
         reason="lost",
-        closed_as="terminated",
-        found=SagaState.OPEN,
+        why=Lost(closed_as="terminated", found=SagaState.OPEN, planned_irreversible=1),
         steps=steps,
-        planned_irreversible=1,
     )
 
     report = await saga_env.client.execute_workflow(
-        RecoverySaga.run, start, id=f"{RECOVER}{saga_id}", task_queue=saga_env.task_queue
+        UndoSaga.run, start, id=f"{RECOVER}{saga_id}", task_queue=saga_env.task_queue
     )
 
     assert report.state is SagaState.NEEDS_ATTENTION

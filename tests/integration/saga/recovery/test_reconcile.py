@@ -10,7 +10,7 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.repair import repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.sagas import read_saga
-from countermand.saga.recovery.workflows.recovery import RecoverySaga
+from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.waiting import until
 from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, QUOTE, order_plan
@@ -121,7 +121,7 @@ async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operato
     repairs = await repair(isolated_env.client, found, task_queue=isolated_env.task_queue)
 
     assert (repairs.recovered, set(repairs.held), repairs.by_hand) == ((terminated,), {stray, good}, ())
-    await isolated_env.client.get_workflow_handle_for(RecoverySaga.run, f"{RECOVER}{terminated}").result()
+    await isolated_env.client.get_workflow_handle_for(UndoSaga.run, f"{RECOVER}{terminated}").result()
     assert (await read_saga(isolated_env.client, good)).state is SagaState.NEEDS_ATTENTION
     for saga_id, step in ((stray, 2), (good, 77)):
         retry = Decision(step_no=step, choice=Choice.RETRY, by="grace")

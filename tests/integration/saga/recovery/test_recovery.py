@@ -9,7 +9,7 @@ from countermand.saga.model.workflow_ids import RECOVER
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.sweep import SweepInput, sweep
-from countermand.saga.recovery.workflows.recovery import RecoverySaga
+from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.waiting import until
 from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import EFFECTS, ORDER_PLAN, active_kinds
@@ -31,7 +31,7 @@ async def terminated_at(env: DemoEnv, operation: str, *, effect: str = "before")
 
 
 async def recovered(env: DemoEnv, saga_id: str) -> SagaReport:
-    return await env.client.get_workflow_handle_for(RecoverySaga.run, f"{RECOVER}{saga_id}").result()
+    return await env.client.get_workflow_handle_for(UndoSaga.run, f"{RECOVER}{saga_id}").result()
 
 
 @pytest.mark.sampled(every=3)

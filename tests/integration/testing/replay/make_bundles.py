@@ -15,7 +15,7 @@ from countermand.agents.turn.workflow import AgentSaga
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sweep import SweepInput, sweep
-from countermand.saga.recovery.workflows.recovery import RecoverySaga
+from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing import servers
 from countermand.testing.replay.bundle import Bundle, record, save
 from countermand.testing.waiting import until
@@ -124,7 +124,7 @@ async def recovered(recorder: Recorder, saga_id: str) -> None:
         return bool((await sweep(recorder.client, SweepInput(saga_id=saga_id))).recovered)
 
     await until(found)
-    await recorder.client.get_workflow_handle_for(RecoverySaga.run, f"recover/{saga_id}").result()
+    await recorder.client.get_workflow_handle_for(UndoSaga.run, f"recover/{saga_id}").result()
 
 
 ENDINGS: dict[str, Callable[[Recorder, str], Awaitable[None]]] = {

@@ -18,7 +18,7 @@ from countermand.saga.model.types import Outcome
 from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sweep import SweepInput, sweep
-from countermand.saga.recovery.workflows.recovery import RecoverySaga
+from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.waiting import until
 from order_desk.testing import DemoEnv
 from tests.support.sagas.planned_orders import AUTHORIZE, CAPTURE, EFFECTS, QUOTE, ROUTE, order_plan
@@ -69,7 +69,7 @@ async def final_state_of(env: DemoEnv, saga_id: str) -> SagaState:
     if not await recover(env.client, saga_id):
         # No step had been scheduled, so there is nothing to undo.
         return SagaState.COMPENSATED
-    return (await env.client.get_workflow_handle_for(RecoverySaga.run, f"{RECOVER}{saga_id}").result()).state
+    return (await env.client.get_workflow_handle_for(UndoSaga.run, f"{RECOVER}{saga_id}").result()).state
 
 
 async def terminated_after(env: DemoEnv, begin: Begin, index: int) -> tuple[str, SagaState]:
@@ -262,5 +262,5 @@ async def race(env: DemoEnv) -> None:
     await until(swept)
     assert sorted(started) == sorted(terminated)
     for saga_id in terminated:
-        recovery = env.client.get_workflow_handle_for(RecoverySaga.run, f"{RECOVER}{saga_id}")
+        recovery = env.client.get_workflow_handle_for(UndoSaga.run, f"{RECOVER}{saga_id}")
         assert (await recovery.result()).state is SagaState.COMPENSATED

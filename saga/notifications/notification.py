@@ -1,24 +1,20 @@
-"""A notification, and the workflow that delivers it, so that neither a crash nor a receiver's outage loses it."""
+"""A notification. A workflow of its own delivers it, so that neither a crash nor a receiver's outage loses it."""
 
 import asyncio
 from contextlib import suppress
-from datetime import timedelta
 from typing import Literal
 
 from temporalio import workflow
-from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
+from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
 from countermand.saga.model.recorded_answers import recorded_answer
+from countermand.saga.model.retries import RETRY_ACTIVITY, SEND, Retry
 from countermand.saga.model.types import Frozen, Text
 from countermand.saga.model.workflow_ids import NOTIFY
 
-SEND = "send_notification"
-
 HAS_RECEIVERS = "countermand.has_receivers"
 """The extern function that a worker with notification URLs offers to its workflows."""
-
-_RETRIED_FOR = timedelta(days=3)
 
 
 class Notification(Frozen):
@@ -27,22 +23,6 @@ class Notification(Frozen):
     kind: Literal["needs_attention", "slow_rollback", "approval", "audit_backlog"]
     title: str
     body: Text
-
-
-@workflow.defn(name="Notify")
-class Notify:
-    """Delivers one notification, at least once."""
-
-    @workflow.run
-    async def run(self, notification: Notification) -> None:
-        """Send it, and retry for three days."""
-        await workflow.execute_activity(
-            SEND,
-            notification,
-            start_to_close_timeout=timedelta(minutes=2),
-            schedule_to_close_timeout=_RETRIED_FOR,
-            retry_policy=RetryPolicy(maximum_interval=timedelta(minutes=5)),
-        )
 
 
 async def notify(notification: Notification, *, once_per: str) -> None:
@@ -63,8 +43,8 @@ def this_hour() -> str:
 async def _start(notification: Notification, workflow_id: str) -> None:
     with suppress(WorkflowAlreadyStartedError):
         await workflow.start_child_workflow(
-            Notify.run,
-            notification,
+            RETRY_ACTIVITY,
+            Retry(activity=SEND, args=(notification,)),
             id=workflow_id,
             id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
             parent_close_policy=workflow.ParentClosePolicy.ABANDON,
