@@ -49,7 +49,7 @@ async def worker(
         settings, served, name, shared_tools = Settings(), None, "", None
         sagas = Countermand(load_tools(settings.tools), name="worker", settings=settings)
         sagas.task_queue = settings.task_queue
-    known = providers_of([*sagas.tools.values(), *(shared_tools or {}).values()])
+    known = providers_of([*sagas.tools.values(), *(shared_tools or sagas.tools).values()])
     if unknown := sorted(rates_in(sagas.settings.provider_rates).keys() - set(known)):
         raise CommandError(
             f"COUNTERMAND_PROVIDER_RATES: no tool names the provider {unknown[0]!r}: "
