@@ -33,6 +33,9 @@ _KEY_ID = "encryption-key-id"
 
 _REFUSED = b"binary/refused"
 
+_NOT_STARTED = Payload(metadata={"encoding": b"json/plain"}, data=b'"ACTIVITY_ID_NOT_STARTED"')
+"""The server itself writes it when it cancels an activity that no worker has taken. It is never a signal's argument."""
+
 _KEY_BYTES = 32
 _NONCE_BYTES = 12
 
@@ -109,7 +112,7 @@ class EncryptingCodec(PayloadCodec, WithSerializationContext):
 
     def _decrypted(self, payload: Payload) -> Payload:
         if payload.metadata.get("encoding") != _ENCODING:
-            if self._accept_plain:
+            if self._accept_plain or (payload == _NOT_STARTED and not self._in_workflow):
                 return payload
             raise EncryptionError(
                 f"a payload is not encrypted, so it is refused: give its sender the key ({KEY_VARIABLE}), or, if it is "

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from temporalio.api.common.v1 import Payload
 from temporalio.client import Client
-from temporalio.converter import DataConverter
+from temporalio.converter import DataConverter, WorkflowSerializationContext
 
 from countermand import SagaState
 from countermand.payloads.encryption import (
@@ -139,3 +139,12 @@ async def test_unencrypted_payloads_are_read_only_during_a_migration(temporal_lo
     assert await EncryptingCodec(AesGcm([OLD]), accept_plain=True).decode(payloads) == payloads
     with pytest.raises(EncryptionError, match="COUNTERMAND_ACCEPT_PLAIN_PAYLOADS"):
         await EncryptingCodec(AesGcm([OLD])).decode(payloads)
+
+
+async def test_the_servers_own_note_about_a_cancelled_activity_is_read_but_is_no_signal() -> None:
+    note = Payload(metadata={"encoding": b"json/plain"}, data=b'"ACTIVITY_ID_NOT_STARTED"')
+    codec = EncryptingCodec(AesGcm([os.urandom(32)]))
+    in_workflow = codec.with_context(WorkflowSerializationContext(namespace="n", workflow_id="w"))
+
+    assert await codec.decode([note]) == [note]
+    assert await in_workflow.decode([note]) != [note]
