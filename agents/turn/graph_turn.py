@@ -28,7 +28,7 @@ from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.wording import as_one_line
 from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
-from countermand.saga.policy.calls import Call
+from countermand.saga.policy.calls import Call, Caller
 from countermand.saga.policy.session import SessionState
 
 RUN_GRAPH = "run_graph"
@@ -111,6 +111,7 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
         # A file is often a third party's text.
         earlier=turn.session_state.merged(SessionState(tainted=bool(turn.attachments))),
         options=turn.options,
+        dry_run=turn.dry_run,
     )
 
 
@@ -219,7 +220,7 @@ class GraphTurn(ApplicationSaga):
 
     def _put_to_inbox(self, question: Question) -> asyncio.Task[ClosedApproval]:
         identity = f"{INTERRUPT}/{self._asked}"
-        self._ask(identity, Call(question.tool.as_tool(), question.args, self._caller), INTERRUPT)
+        self._ask(identity, Call(question.tool.as_tool(), question.args, Caller(self._start.agent)), INTERRUPT)
         return self._questions[identity][2]
 
     async def _answer_to(self, questions: Sequence[Question], asked: Sequence[Awaitable[ClosedApproval]]) -> JsonValue:
@@ -249,6 +250,7 @@ class GraphTurn(ApplicationSaga):
             turn=turn.turn,
             saga=report,
             verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
+            plan=tuple(self._dry_run.plan if self._dry_run else ()),
             # The session gets neither the spending nor the state of an open saga, which silence would undo.
             session_state=self._guard.seen if open_until else self._guard.session_state(),
             thread=self._thread if stands and not open_until else self._committed_thread,

@@ -21,5 +21,8 @@ async def tools_for(client: Client, saga_id: str) -> Toolset:
         update = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
         if update.name == "countermand.call":
             request = await decode(client.data_converter, update.args, CallRequest)
-            described[request.tool] = CallDetails.model_validate(request.details).tool.as_tool()
+            if "tool" in request.details:  # ``undo_to`` has none.
+                details = CallDetails.model_validate(request.details)
+                tools = (each.as_tool() for each in (details.tool, *details.script_tools))
+                described |= {tool.name: tool for tool in tools}
     return Toolset(recorded=lambda name: described.get(name) or own.find(name))

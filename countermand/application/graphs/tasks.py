@@ -20,8 +20,11 @@ from countermand.application.calls.scope import TASK, CallScope
 from countermand.application.calls.step import Task
 from countermand.application.calls.transaction import Terms
 from countermand.application.graphs.keep_open import KeepOpenMiddleware
+from countermand.application.graphs.undo_to import undo_to
 from countermand.application.langgraph_internals import interrupts, is_called, is_error_handler, subgraph_number
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
+from countermand.saga.model.scripts import RUN_PLAN_SCRIPT
 from countermand.saga.model.types import Effect
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.invocation import error_in, message_in
@@ -265,6 +268,12 @@ class TaskWatcher(GraphCallbackHandler):
         """A subgraph shows itself only by its first task."""
         outer = cast("_Execution", self._within[run_id])
         if (number := subgraph_number(task_id)) is None:
+            if self._transaction.terms.dry_run:
+                error = CountermandError(
+                    "a dry run can't run a graph with a thread of its own, which would remember it"
+                )
+                self._transaction.fail(error)
+                raise error
             name, outer.detached = f"{DETACHED}{outer.detached}", outer.detached + 1
         else:
             name = str(number - outer.first_subgraph)
@@ -315,7 +324,7 @@ class TaskWatcher(GraphCallbackHandler):
 
     def _recall_undeclared(self, graph: GraphRun) -> None:
         """A run that was interrupted before its first step has left no notes, but its messages name its tools."""
-        known = catalog.names() | {tool.name for tool in KeepOpenMiddleware.tools}
+        known = catalog.names() | {tool.name for tool in (*KeepOpenMiddleware.tools, undo_to)}
         for message in takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages)):
             if isinstance(message, ToolMessage) and message.name and message.name not in known:
                 self.countermand_scope.note_undeclared(message.name, has_run=True)
@@ -348,4 +357,5 @@ def _only_call(inputs: object) -> str | None:
 
 
 def _has_effect(name: str) -> bool:
-    return name in catalog.names() and all(tool.effect is not Effect.READ for tool in catalog.namesakes(name))
+    effects = (tool.effect is not Effect.READ or name == RUN_PLAN_SCRIPT for tool in catalog.namesakes(name))
+    return name in catalog.names() and all(effects)

@@ -73,7 +73,8 @@ class _Run:
         self._saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
         self._thread, self._tenant = turn.session or self._saga.id, turn.principal.tenant
         # A check that has let the saga commit must not be repeated.
-        self._terms = replace(terms, policy=turn.team.policy, check=None if given.has_committed else terms.check)
+        check = None if given.has_committed else terms.check
+        self._terms = replace(terms, policy=turn.team.policy, check=check, dry_run=turn.dry_run)
         self._transaction = transaction = runner.wrapping.begin(self._terms)
         start = transaction_of(turn).model_copy(update={"client": given.client})
         transaction.remote, transaction.earlier = RemoteSaga(transaction.engine, self._saga.id, start), start.earlier
