@@ -62,6 +62,7 @@ class GraphHost:
             Client(client.service_client, namespace=client.namespace, data_converter=client.data_converter),
             task_queue=self._task_queue,
             activities=[self._run_graph],
+            deployment_config=engine.deployment,
             max_concurrent_activities=ACTIVITIES,
             max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
             graceful_shutdown_timeout=timedelta(seconds=self._settings.drain_seconds),
@@ -74,7 +75,7 @@ class GraphHost:
             self._stopping.set_result(None)
             await asyncio.shield(asyncio.wrap_future(self._stopped))
 
-        engine.before_exit[self._task_queue] = stop
+        engine.before_exit[self._task_queue], engine.drain_seconds = stop, self._settings.drain_seconds
 
     @activity.defn(name=RUN_GRAPH)
     async def _run_graph(self, given: RunInput) -> RunOutput:
