@@ -20,6 +20,7 @@ from pathlib import Path
 from statistics import median, quantiles
 from time import perf_counter
 
+from countermand.agents.turn.think import THINK
 from plain_agent import PLAIN_GRAPH, PlainAgent, ask, call_tool, plain_graph
 from temporalio import activity
 from temporalio.client import Client
@@ -36,7 +37,6 @@ from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_store import split_into_pages
 from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.state import SwarmState
-from countermand.agents.turn.think import THINK
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import Server, run_servers
 from countermand.runtime.embedded.servers import READY_PREFIX, Ports

@@ -4,10 +4,10 @@ from collections.abc import Sequence
 from itertools import accumulate
 from typing import Annotated
 
-from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolMessage
+from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage
 from pydantic import Field
 
-from countermand.agents.context.messages import Messages, Notice, as_notice, cut_text, is_notice
+from countermand.agents.context.messages import Messages, Notice, as_notice, is_notice
 from countermand.agents.team.definition import Agent, Team
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.types import Frozen
@@ -15,16 +15,13 @@ from countermand.saga.model.types import Frozen
 MAX_CONVERSATION_BYTES = 600_000
 """How much of its conversation a session keeps; a payload holds 2 MB. From half of this, it is summarized."""
 
-_CUT_RESULT = 500
-
 
 class Compaction(Frozen):
-    """How a turn shortened its prompt to fit the model's context.
+    """A summary that a turn's graph has made, which the session's copy of the conversation adopts.
 
     Attributes:
-        replaced: How many of the earlier turns' messages the summary replaces. The session adopts this.
+        replaced: How many of the earlier turns' messages the summary replaces.
         summary: The text that replaces them.
-        cut: Long tool results are truncated in the turn's first ``cut`` messages.
 
     Example::
 
@@ -34,24 +31,14 @@ class Compaction(Frozen):
 
     replaced: int = 0
     summary: str = ""
-    cut: int = 0
 
-    def of_earlier(self, messages: Sequence[AnyMessage]) -> list[AnyMessage]:
+    def of(self, messages: Sequence[AnyMessage]) -> list[AnyMessage]:
         """The earlier turns, shortened. The summary has an answer, since some providers require alternating roles."""
         exchange: list[AnyMessage] = [HumanMessage(self.summary), AIMessage("Understood.")] if self.replaced else []
         return [*(as_notice(message, Notice.SUMMARY) for message in exchange), *messages[self.replaced :]]
 
-    def of_current(self, messages: Sequence[AnyMessage]) -> list[AnyMessage]:
-        """The turn's own messages, shortened."""
-        return [
-            message.model_copy(update={"content": cut_text(message.text, _CUT_RESULT)})
-            if place < self.cut and isinstance(message, ToolMessage)
-            else message
-            for place, message in enumerate(messages)
-        ]
 
-
-Compacted = Annotated[Compaction, Field(exclude_if=lambda compaction: not (compaction.replaced or compaction.cut))]
+Compacted = Annotated[Compaction, Field(exclude_if=lambda compaction: not compaction.replaced)]
 """Not serialized if nothing was shortened."""
 
 

@@ -27,9 +27,9 @@ from countermand.agents.context.step_feed import TEXT
 from countermand.agents.conversation.state import Say, SessionInput, TurnState, TurnTicket
 from countermand.agents.conversation.workflow import BUSY, KEY_REUSED, NOT_EDITABLE, ChatSession
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.request import TurnInput
-from countermand.agents.turn.think import TOOL_MISSING
-from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.agents.turn.request import TOOL_MISSING, TurnInput
+from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.cache.feed import BEGINNING, Feed
 from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
@@ -194,9 +194,8 @@ class Chat:
             options=self.options.model_copy(update={"visibility": False}),
         )
         return await self.client.execute_workflow(
-            "GraphTurn" if self.team.graph else "AgentSaga",
+            GraphTurn.run,
             turn,
-            result_type=TurnResult,
             id=f"dry-run-{uuid.uuid4().hex[:12]}",
             task_queue=self.team.graph.task_queue if self.team.graph else self.task_queue,
             search_attributes=owned_by(self.options, turn.principal),
@@ -250,7 +249,7 @@ class Chat:
         Raises:
             TurnLost: The turn's workflow was terminated, or Temporal has deleted it, or it was never started.
         """
-        handle = self.client.get_workflow_handle_for(AgentSaga.run, ticket.saga_id)
+        handle = self.client.get_workflow_handle_for(GraphTurn.run, ticket.saga_id)
         while True:
             try:
                 return await handle.result()

@@ -13,12 +13,11 @@ from countermand.agents.context.attachments import Attachments
 from countermand.agents.context.messages import Message
 from countermand.agents.context.withdrawn import Withdrawn
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.request import BudgetUsed, InThread, ThreadState
+from countermand.agents.turn.request import InThread, ThreadState
 from countermand.cache.values import Fact
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.masking import Masked
 from countermand.saga.model.types import ID_PATTERN, Frozen, SagaOptions, Sender
-from countermand.saga.policy.model_budgets import Used
 from countermand.saga.policy.session import SessionState
 
 MAX_TEXT = 16_000
@@ -101,7 +100,6 @@ class SessionInput(Frozen):
     closed: bool = False
     facts: tuple[Fact, ...] = ()
     session_state: SessionState = SessionState()
-    budget_used: BudgetUsed = Used()
     thread: InThread = ThreadState()
 
 

@@ -1,4 +1,4 @@
-"""``ChatSession``: one conversation as an entity workflow; each turn is a child ``AgentSaga``."""
+"""``ChatSession``: one conversation as an entity workflow; each turn is a child ``GraphTurn``."""
 
 import asyncio
 from collections import deque
@@ -24,9 +24,8 @@ from countermand.agents.conversation.state import Edit, Say, SessionInput, Sessi
 from countermand.agents.team.definition import Team
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.relay import start_turn
-from countermand.agents.turn.request import Relay, TurnInput
-from countermand.agents.turn.think import TOOL_MISSING
-from countermand.agents.turn.workflow import TurnResult, describe_settlement, result_of_turn
+from countermand.agents.turn.request import TOOL_MISSING, Relay, TurnInput
+from countermand.agents.turn.result import TurnResult, describe_settlement, result_of_turn
 from countermand.cache.values import Context, ContextRef, Fact, FactConflict, Facts, PutFact
 from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.residuals import SETTLED
@@ -82,7 +81,6 @@ class ChatSession:
         self._settled: list[SagaReport] = []
         self._facts = {fact.name: fact for fact in start.facts}
         self._session_state = start.session_state
-        self._budget_used = start.budget_used
         self._thread, self._said = start.thread, start.said
         self._ref: ContextRef = self._context().ref
 
@@ -267,7 +265,6 @@ class ChatSession:
             context=self._ref,
             principal=Principal(user=message.by, tenant=self._start.tenant),
             session_state=self._session_state,
-            budget_used=self._budget_used,
             thread=self._thread,
             said=self._said,
             confirmed=message.confirmed,
@@ -348,11 +345,10 @@ class ChatSession:
 
     def _continue_from(self, request: TurnInput, result: TurnResult) -> None:
         self._session_state = result.session_state
-        self._budget_used = result.budget_used
         self._thread, self._said = result.thread, self._said + 1 + len(result.messages)
         # A file that the provider did not accept would make every later turn fail too.
         said = user_message(request.text, request.attachments if result.usage else ())
-        earlier = result.compaction.of_earlier(self._conversation)
+        earlier = result.compaction.of(self._conversation)
         self._conversation = drop_oldest_turns([*earlier, said, *result.conversation])
         self._kept_turns = [*self._kept_turns, request.turn][-len(turn_starts(self._conversation)) :]
         self._version += 1
@@ -383,7 +379,6 @@ class ChatSession:
                 "closed": self._closed,
                 "facts": tuple(self._facts.values()),
                 "session_state": self._session_state,
-                "budget_used": self._budget_used,
                 "thread": self._thread,
                 "said": self._said,
             }

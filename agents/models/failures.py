@@ -1,4 +1,4 @@
-"""Errors of model calls as Temporal failures: the reason in one line, and whether a retry may help."""
+"""Errors of model calls: whether a request was too long, and whether a retry may help."""
 
 from collections.abc import Mapping
 from datetime import timedelta
@@ -9,7 +9,6 @@ from temporalio.exceptions import ApplicationError
 
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.retries import parse_retry_after
-from countermand.saga.model.wording import as_one_line
 
 
 class ModelUnavailable(CountermandError):
@@ -21,23 +20,16 @@ class ModelUnavailable(CountermandError):
     """
 
 
-OVERFLOW = "ContextOverflowError"
-"""The type of the failure of a request that is too long, whatever its provider calls that."""
-
 _TEMPORARY = {408, 409, 425, 429}
 """Client errors of RFC 9110 that a retry may avoid; the others mean that the request itself is invalid."""
 
 
-def as_failure(error: Exception) -> ApplicationError:
-    """Convert an error of a provider's client; it is retryable unless a retry can't help."""
-    status = _status(error)
-    refused = 400 <= status < 500 and status not in _TEMPORARY  # noqa: PLR2004 - the range of client errors
-    return ApplicationError(
-        as_one_line(error) or type(error).__name__,
-        type=OVERFLOW if is_overflow(error) else type(error).__name__,
-        non_retryable=refused or is_overflow(error) or isinstance(error, ModelUnavailable),
-        next_retry_delay=_retry_after(error),
-    )
+def is_temporary(error: Exception) -> bool:
+    """Whether a retry may help. Countermand's own models say so themselves."""
+    if isinstance(error, ApplicationError):
+        return not error.non_retryable
+    refused = 400 <= (status := _status(error)) < 500 and status not in _TEMPORARY  # noqa: PLR2004 - client errors
+    return not (refused or is_overflow(error) or isinstance(error, CountermandError))
 
 
 def is_overflow(error: Exception) -> bool:
@@ -57,6 +49,7 @@ def _status(error: Exception) -> int:
     return status if isinstance(status, int) else 0
 
 
-def _retry_after(error: Exception) -> timedelta | None:
+def retry_after(error: Exception) -> float:
+    """The seconds for which the provider has asked its client to wait."""
     headers: Mapping[str, str] = getattr(getattr(error, "response", None), "headers", {})
-    return parse_retry_after(headers.get("Retry-After", ""))
+    return (parse_retry_after(headers.get("Retry-After", "")) or timedelta()).total_seconds()

@@ -1,6 +1,6 @@
 """What only the model that wrote an answer understands: its content blocks, reasoning and signatures.
 
-The history has each answer in a form that every provider accepts. The native form travels with it, and replaces it in
+The thread has each answer in a form that every provider accepts. The native form travels with it, and replaces it in
 requests to the same model: providers reject a tool call whose signed reasoning is missing, or is another model's.
 """
 
@@ -15,7 +15,7 @@ from countermand.agents.models.normalize import Thought
 from countermand.saga.model.ijson import well_formed
 
 MAX_NATIVE = 400_000
-"""Characters of an answer's native form, which has to fit into an activity's result."""
+"""Characters of an answer's native form."""
 
 _NATIVE = "countermand_native"
 """The key in ``additional_kwargs``. Its value is JSON text, since a provider's numbers may have no canonical form."""
@@ -32,7 +32,7 @@ def with_native_content(thought: Thought, answer: AIMessage, model: str) -> Thou
     """Attach to a normalized answer what normalizing dropped."""
     message = thought.message
     extras = {key: value for key, value in answer.additional_kwargs.items() if key not in _NORMALIZED}
-    changed = {original.id for original in thought.originals}
+    changed = thought.changed
     blocks = [] if isinstance(answer.content, str) else [block for block in answer.content if _is_valid(block, changed)]
     # An answer that ended before its calls may have ended inside its reasoning, which then has no signature.
     if not (blocks or extras) or (thought.finish is not Finish.COMPLETE and not message.tool_calls):

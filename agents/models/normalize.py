@@ -2,40 +2,34 @@
 
 Every provider accepts unique ids of up to 40 characters (OpenAI) that are letters, digits, ``_`` or ``-`` (Anthropic),
 names of up to 64 characters (OpenAI) that start with a letter or ``_`` (Gemini), non-blank text (Anthropic), and
-arguments in I-JSON. The history contains only such answers, so the next request is valid for any provider.
+arguments in I-JSON. The thread contains only such answers, so the next request is valid for any provider.
 """
 
 import json
 import re
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Any
 
 from langchain_core.messages import AIMessage, AIMessageChunk
 from langchain_core.messages import ToolCall as ModelCall
-from pydantic import Field, JsonValue, TypeAdapter
+from pydantic import Field, TypeAdapter
 
-from countermand.agents.context.history import Compacted, Compaction
-from countermand.agents.context.messages import WithoutDefaults, as_json
 from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish, finish_of, refusal_of
 from countermand.saga.model.ijson import MAX_DEPTH, violation, well_formed
-from countermand.saga.model.types import Frozen, JsonObject
-from countermand.saga.model.usage import Usage
+from countermand.saga.model.types import Frozen
 
 MAX_TEXT = 20_000
 """Characters of an answer's text, which is truncated if it is longer; and of a call's arguments."""
 
 MAX_ARGS = 200_000
-"""Characters of the arguments of all calls of a message, which has to fit into an activity's result."""
+"""Characters of the arguments of all calls of a message, which has to fit into a payload."""
 
 MAX_CALLS_KEPT = 128
 """How many calls of a message are kept. The guard refuses all calls of a message with that many."""
 
 MAX_SHOWN = 80
 """Characters of an unknown tool's name that are shown."""
-
-MAX_ORIGINAL = 2_000
-"""Characters of a name, an id or arguments that are kept, for the audit log, in their invalid original form."""
 
 _ID = re.compile(r"[A-Za-z0-9_-]{1,40}")
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_-]{0,63}")
@@ -49,62 +43,29 @@ class InvalidCall(Frozen):
     reason: str
 
 
-class OriginalCall(Frozen):
-    """The original form of a call that had to be changed; ``number`` counts a message's calls from 1."""
-
-    number: int
-    name: str
-    id: str
-    args: str
-
-
 class Thought(Frozen):
-    """The model's answer, the digest of its prompt, and its usage.
+    """A model's answer. ``invalid`` has the calls that can't run, by id; ``changed`` the old ids of those rewritten."""
 
-    ``malformed`` has the calls whose arguments are not valid JSON, by call id; ``invalid`` has those that can't run for
-    another reason. ``originals`` has the original form of calls that had to be changed. ``compaction`` is how the
-    prompt was shortened.
-    """
-
-    message: Annotated[AIMessage, WithoutDefaults]
-    prompt: str
-    malformed: Annotated[dict[str, str], Field(default_factory=dict)]
-    invalid: Annotated[dict[str, InvalidCall], Field(default_factory=dict)]
-    originals: tuple[OriginalCall, ...] = ()
+    message: AIMessage
+    invalid: dict[str, InvalidCall] = Field(default={})
+    changed: frozenset[str] = frozenset()
     finish: Finish = Finish.COMPLETE
-    usage: Usage = Usage(requests=1)
-    compaction: Compacted = Compaction()
-
-    @property
-    def reply(self) -> JsonObject:
-        """The model's answer with its calls in their original form, for the audit log."""
-        message = as_json([self.message])[0]
-        originals: list[JsonValue] = [original.model_dump(mode="json") for original in self.originals]
-        return {**message, "originals": originals} if originals else message
 
 
-def normalize_answer(
-    answer: AIMessage,
-    *,
-    prompt: str,
-    used: Collection[str] = (),
-    reason_expected: bool = False,
-) -> Thought:
+def normalize_answer(answer: AIMessage, *, used: Collection[str] = (), reason_expected: bool = False) -> Thought:
     """Normalize a model's answer.
 
     Args:
         answer: As the provider's client returned it, or its merged chunks.
-        prompt: The digest of the prompt.
         used: The ids of earlier calls in the conversation.
         reason_expected: Whether the provider gives every complete answer a finish reason.
     """
     finish = finish_of(answer, reason_expected=reason_expected)
-    malformed: dict[str, str] = {}
     invalid: dict[str, InvalidCall] = {}
     calls: list[ModelCall] = []
-    originals: list[OriginalCall] = []
+    changed: set[str] = set()
     taken, remaining = {*used}, MAX_ARGS
-    for number, call in enumerate(_raw_calls(answer)[:MAX_CALLS_KEPT], start=1):
+    for call in _raw_calls(answer)[:MAX_CALLS_KEPT]:
         call_id, name = _unique_id(call.id, taken), _valid_name(call.name)
         taken.add(call_id)
         error = call.error or ("" if len(call.text) <= remaining else _TOO_LONG_TOGETHER)
@@ -114,7 +75,7 @@ def normalize_answer(
             reason = f"{FINISH_DESCRIPTIONS[finish]}, so this call may be incomplete: make it again"
             invalid[call_id] = InvalidCall(rule="finish", reason=reason)
         elif error:
-            malformed[call_id] = error
+            invalid[call_id] = InvalidCall(rule="json", reason=f"the arguments are not valid JSON: {error}")
         elif name != call.name:
             invalid[call_id] = InvalidCall(rule="allowlist", reason=f"unknown tool {call.name[:MAX_SHOWN]!a}")
         elif wrong:
@@ -124,15 +85,9 @@ def normalize_answer(
         args = {} if error or wrong else call.args
         calls.append(ModelCall(name=name, args=args, id=call_id, type="tool_call"))
         if (name, call_id, call.args) != (call.name, call.id, args) or error:
-            originals.append(call.original(number))
-    return Thought(
-        message=AIMessage(content=_answer_text(answer, finish, calls=bool(calls)), tool_calls=calls),
-        prompt=prompt,
-        malformed=malformed,
-        invalid=invalid,
-        originals=tuple(originals),
-        finish=finish,
-    )
+            changed.add(call.id or "")
+    message = AIMessage(content=_answer_text(answer, finish, calls=bool(calls)), tool_calls=calls)
+    return Thought(message=message, invalid=invalid, changed=frozenset(changed), finish=finish)
 
 
 _OBJECT: TypeAdapter[dict[str, Any]] = TypeAdapter(dict[str, Any])
@@ -147,10 +102,6 @@ class _RawCall:
     id: str | None
     text: str
     error: str = ""
-
-    def original(self, number: int) -> OriginalCall:
-        name, id_, args = (well_formed(text[:MAX_ORIGINAL]) for text in (self.name, self.id or "", self.text))
-        return OriginalCall(number=number, name=name, id=id_, args=args)
 
 
 def _raw_calls(answer: AIMessage) -> list[_RawCall]:

@@ -13,7 +13,8 @@ from temporalio.common import RetryPolicy
 from temporalio.exceptions import ApplicationError
 
 from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.money import Money
 from countermand.saga.model.reports import Compensation
 from countermand.saga.model.serving import tools_of
@@ -96,7 +97,7 @@ async def end_if_closed(client: Client, saga_id: str) -> LineEnd | None:
     Raises:
         RPCError: The saga does not exist, or Temporal does not respond.
     """
-    handle = client.get_workflow_handle_for(AgentSaga.run, saga_id)
+    handle = client.get_workflow_handle_for(GraphTurn.run, saga_id)
     if (await handle.describe()).close_time is None:
         return None
     try:

@@ -13,7 +13,8 @@ from countermand.agents.swarm.line import Line, saga_id
 from countermand.agents.swarm.line_results import Amounts, money_moved
 from countermand.agents.swarm.status import NoSuchSwarm, read_ended_attempts, read_swarm, read_swarm_with_retries
 from countermand.agents.turn.ending import Ending, ending_of
-from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.history.ledgers import quoted
 from countermand.saga.history.requests import bounded_gather, if_found
 from countermand.saga.model.reports import Cause, CauseKind, Residual, SagaReport, SagaState
@@ -251,7 +252,7 @@ def _ending(report: SagaReport, result: TurnResult | None) -> Ending:
 async def _read_saga(client: Client, saga: str, state: Ending) -> tuple[SagaReport, TurnResult | None]:
     """A saga's report and result; a terminated saga has no result, and its report comes from its recovery."""
     try:
-        result = await client.get_workflow_handle_for(AgentSaga.run, saga).result()
+        result = await client.get_workflow_handle_for(GraphTurn.run, saga).result()
     except WorkflowFailureError:
         detail = await read_saga(client, saga)
         fields = detail.model_dump(include={"cause", "cancelled", "residuals"})

@@ -19,7 +19,7 @@ from countermand.agents.swarm.state import MAX_PENDING, LateRollback, SwarmState
 from countermand.agents.turn.batch_waits import LINE_WAITS, LineWait
 from countermand.agents.turn.ending import Ending
 from countermand.agents.turn.relay import start_turn
-from countermand.agents.turn.turn import TurnInput
+from countermand.agents.turn.request import TurnInput
 from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.model.serving import served_tools

@@ -1,11 +1,16 @@
 """The tools that every agent has: they act on the saga itself, or hand over to another agent."""
 
+import json
 from collections.abc import Mapping
+from functools import cache
 
 from pydantic import BaseModel, Field
+from pydantic.json_schema import GenerateJsonSchema
+from typing_extensions import override
 
 from countermand.agents.team.definition import Agent, Team
-from countermand.saga.model.types import Frozen
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.policy.calls import Caller
 
 TRANSFER = "transfer_to_"
@@ -53,11 +58,6 @@ def builtins_of(agent: Agent) -> Mapping[str, type[BaseModel]]:
     return {**BUILTINS, "keep_open": KeepOpen} if agent.keep_open else BUILTINS
 
 
-def transfers(agent: Agent, team: Team) -> dict[str, str]:
-    """The tools with which this agent hands over, with their descriptions."""
-    return {f"{TRANSFER}{name}": _describe_handoff(team.agent(name)) for name in agent.handoffs}
-
-
 def as_caller(agent: Agent) -> Caller:
     """An agent as the guard sees it."""
     return Caller(
@@ -70,6 +70,34 @@ def builtin_args(name: str, agent: Agent) -> type[BaseModel] | None:
     if name.removeprefix(TRANSFER) in agent.handoffs and name.startswith(TRANSFER):
         return Transfer
     return builtins_of(agent).get(name)
+
+
+def tool_schemas(agent: Agent, team: Team, served: Toolset) -> list[JsonObject]:
+    """The schemas of an agent's tools, in the form that all of LangChain's providers accept."""
+    tools = {name: (tool.description, tool.args) for name, tool in served.items() if name in agent.tools}
+    tools |= {name: (args.__doc__ or name, args) for name, args in builtins_of(agent).items()}
+    tools |= {f"{TRANSFER}{name}": (_describe_handoff(team.agent(name)), Transfer) for name in agent.handoffs}
+    return [
+        {
+            "type": "function",
+            "function": {"name": name, "description": description, "parameters": json.loads(_schema(args))},
+        }
+        for name, (description, args) in tools.items()
+    ]
+
+
+class _WithoutTitles(GenerateJsonSchema):
+    @override
+    def field_title_should_be_set(self, schema: object) -> bool:
+        return False
+
+
+@cache
+def _schema(args: type[BaseModel]) -> str:
+    """Cached, because creating a schema takes a millisecond; as text, because clients may modify their input."""
+    schema = args.model_json_schema(schema_generator=_WithoutTitles)
+    # They only repeat the tool's name and description, in every request.
+    return json.dumps({key: value for key, value in schema.items() if key not in {"title", "description"}})
 
 
 def _describe_handoff(colleague: Agent) -> str:

@@ -1,1 +1,1 @@
-"""One turn: the graph of agents that runs inside the saga's workflow."""
+"""The workflow of a turn: its saga, the runs of its graph, and its result."""

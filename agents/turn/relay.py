@@ -10,10 +10,10 @@ from temporalio import workflow
 from temporalio.common import WorkflowIDReusePolicy
 from temporalio.exceptions import ApplicationError, FailureError, WorkflowAlreadyStartedError
 
-from countermand.agents.turn.graph_turn import start_saga
 from countermand.agents.turn.request import Relay, TurnInput
+from countermand.agents.turn.result import TurnResult, describe_rollback, result_of_turn
 from countermand.agents.turn.saga_turns import ANSWERED, NEXT_MESSAGE
-from countermand.agents.turn.workflow import TurnResult, describe_rollback, result_of_turn
+from countermand.agents.turn.workflow import start_saga
 from countermand.saga.execution.cancel_workflow import cancel_workflow
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import owned_by
@@ -42,7 +42,7 @@ class RelayedTurn:
             return result
         # Acting on "yes, book it" in a new saga would confirm what no longer exists.
         notice = AIMessage(f"{describe_rollback(result.saga)} Your last message came too late, and was not acted on.")
-        kept = result.model_dump(include={"session", "saga", "session_state", "budget_used", "thread"})
+        kept = result.model_dump(include={"session", "saga", "session_state", "thread"})
         return TurnResult(**kept, turn=request.turn, messages=[notice])
 
     @workflow.signal(name=ANSWERED)

@@ -1,211 +1,357 @@
-"""``AgentSaga``: one or several turns of a conversation, or one line of a batch, as one saga."""
+"""``GraphTurn``: one or several turns, or a line of a batch, that a team or an application's graph answers."""
 
-from datetime import datetime
+import asyncio
+import json
+from collections.abc import Awaitable, Sequence
+from datetime import datetime, timedelta
+from typing import Any
 
-from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage
-from pydantic import Field
-from temporalio import activity, workflow
-from temporalio.client import WorkflowFailureError
+from langchain_core.messages import AIMessage
+from pydantic import Field, JsonValue
+from temporalio import workflow
+from temporalio.common import RetryPolicy, WorkflowIDReusePolicy
+from temporalio.exceptions import ActivityError, ApplicationError, CancelledError
+from typing_extensions import override
 
 from countermand.agents.context.history import Compacted, Compaction
-from countermand.agents.context.messages import Message, Notice, as_notice, refuse_open_calls
+from countermand.agents.context.messages import Message
 from countermand.agents.turn.batch_waits import report_waits
-from countermand.agents.turn.ending import Ending, ending_of
-from countermand.agents.turn.request import BudgetUsed, InThread, ThreadState, TurnInput
+from countermand.agents.turn.request import ThreadState, TurnInput
+from countermand.agents.turn.result import TurnResult, describe_rollback
 from countermand.agents.turn.saga_turns import SagaTurns
-from countermand.agents.turn.turn import COMMITTED_BEFORE, Turn
-from countermand.saga.execution.activities import heartbeats
-from countermand.saga.execution.executor import Executor
-from countermand.saga.model.errors import SagaRolledBack
-from countermand.saga.model.reports import PlanLine, SagaReport, SagaState, undid_nothing
-from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import Frozen
-from countermand.saga.model.usage import Usage
-from countermand.saga.model.wording import as_one_line, as_time
-from countermand.saga.policy.calls import Verdict
+from countermand.agents.turn.team_turn import RUN_CALLS, Calls, Results, TeamTurn
+from countermand.saga.driven.described import DescribedTool
+from countermand.saga.driven.messages import RISK, EndRequest, OpenTransaction, WithDecisions
+from countermand.saga.driven.workflow import ApplicationSaga
+from countermand.saga.execution.uninterrupted import uninterrupted
+from countermand.saga.history.search_attributes import initial_state
+from countermand.saga.model.errors import SagaFailed
+from countermand.saga.model.reports import PendingStep, SagaState, undid_nothing
+from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
+from countermand.saga.model.types import Frozen, JsonObject
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.approvals import ApprovalStatus, ClosedApproval
+from countermand.saga.policy.calls import Call, Caller
 from countermand.saga.policy.completeness import irreversible_steps_if_whole
-from countermand.saga.policy.guard import Guard
-from countermand.saga.policy.model_budgets import Used
 from countermand.saga.policy.session import SessionState
-from countermand.saga.transaction import commit_or_roll_back
+
+RUN_GRAPH = "run_graph"
+
+INTERRUPT = "interrupt"
+"""The approval rule of a graph's interrupts, and the tool of those that are not about a call."""
+
+MAX_LOSSES = 10
+"""How many runs of one turn may be lost. The turn itself may be what kills its workers."""
+
+COMMITTED_BEFORE = "The task was already complete: the transaction is committed."
+
+_FIRST_PAUSE = timedelta(milliseconds=100)
+_LONGEST_RUN = timedelta(days=365)
 
 
-class TurnResult(Frozen):
-    """The result of one user message. Read ``ending`` for the outcome, and ``text`` for the answer.
+class Question(Frozen):
+    """An interrupt of the graph, as a call for a person to decide."""
+
+    tool: DescribedTool
+    args: JsonObject
+
+
+class Waits(Frozen):
+    """What a run has stopped for; nothing if its worker is about to exit.
 
     Attributes:
-        session: The conversation's id, if there is one.
-        turn: The turn's number in the conversation.
-        saga: The report of its saga.
-        verdicts: The policy's decision about each call, in order.
-        usage: Requests, tokens and cost, by model.
-        session_state: What the policy remembers for the next turn.
-        budget_used: How much of its model budget the session has used.
-        thread: The checkpoint that the next turn continues from, with the graph's output.
-        compaction: How the prompt was shortened, if it was.
-        plan: What a dry run would do.
-        no_effect: Whether it committed without a lasting effect.
-        open_until: Until when the saga waits for the next message, if it is still open.
-        messages: The messages that followed the user's, in a form that the next model call accepts.
-
-    Example::
-
-        turn = sagas.chat(team).say("Lend me Dune")
-        print(turn.ending, turn.text)
+        approvals: The ids of its calls' requests for approval.
+        pending: Its calls whose results come later.
+        calls: Whether it waits for the calls of a team's message.
+        questions: The graph's own interrupts. One that asks for a review has a question for each call.
     """
 
-    session: str | None
-    turn: int
-    saga: SagaReport
-    verdicts: tuple[Verdict, ...] = ()
-    usage: dict[str, Usage] = Field(default={})
-    session_state: SessionState = SessionState()
-    budget_used: BudgetUsed = Used()
-    thread: InThread = ThreadState()
+    approvals: tuple[str, ...] = ()
+    pending: tuple[PendingStep, ...] = ()
+    calls: bool = False
+    questions: dict[str, tuple[Question, ...]] = Field(default={})
+
+
+class RunInput(Frozen):
+    """A run of the graph for a turn.
+
+    Attributes:
+        name: Identifies the turn in its thread, even if an earlier conversation had the same id.
+        client: Counts the runs of the saga, which takes requests only from the last one.
+        checkpoint: Where the turn's last run has stopped. It is empty for the first run, and None after a loss.
+        answers: To the ``questions`` of that run.
+        has_waited: Whether the run directly follows a wait.
+        has_committed: Whether the run that was lost had asked for the commit, so that only its answer is missing.
+    """
+
+    turn: TurnInput
+    name: str
+    client: int = 0
+    checkpoint: str | None = ""
+    answers: JsonObject = Field(default={})
+    has_waited: bool = False
+    has_committed: bool = False
+
+
+class RunOutput(WithDecisions):
+    """What a turn has added to the conversation so far, and what its run has read.
+
+    Attributes:
+        is_complete: Whether the graph has reached its end, so that the next turn can continue its ``thread``.
+        waits: None if the run was the turn's last.
+        end: How a team wants its saga to end. A wrapped graph has ended its saga itself.
+    """
+
+    messages: tuple[Message, ...] = ()
+    thread: ThreadState = ThreadState()
+    is_complete: bool = False
+    waits: Waits | None = None
+    end: EndRequest | None = None
     compaction: Compacted = Compaction()
-    plan: tuple[PlanLine, ...] = ()
-    no_effect: bool = Field(default=False, exclude_if=lambda no_effect: not no_effect)
-    open_until: datetime | None = Field(default=None, exclude_if=lambda time: time is None)
-    messages: list[Message] = Field(min_length=1)
-
-    @property
-    def ending(self) -> Ending:
-        """How the turn ended."""
-        return Ending.OPEN if self.open_until else ending_of(self.saga.state, no_effect=self.no_effect)
-
-    @property
-    def text(self) -> str:
-        """The answer to the user."""
-        answer = self.messages[-1].text or "The model gave no answer."
-        if self.open_until is None:
-            return answer
-        return f"{answer}\n\nNothing is final yet. Without your reply by {as_time(self.open_until)}, it is undone."
-
-    @property
-    def conversation(self) -> list[AnyMessage]:
-        """``messages``, in which the report of a rollback is marked: it is not an answer of the model."""
-        if self.saga.state in {SagaState.COMMITTED, SagaState.OPEN} or undid_nothing(self.saga):
-            return self.messages
-        return [*self.messages[:-1], as_notice(self.messages[-1], Notice.ROLLBACK)]
+    seen: SessionState = SessionState()
 
 
-@workflow.defn(name="AgentSaga")
-class AgentSaga:
-    """Agents choose the steps; the saga undoes them unless they commit. Always returns a result, even if cancelled."""
+def transaction_of(turn: TurnInput) -> OpenTransaction:
+    """How a turn's saga runs."""
+    return OpenTransaction(
+        lease=turn.team.graph.lease if turn.team.graph else HEARTBEAT_TIMEOUT,
+        agent=turn.team.name.rpartition(".")[2] or None,
+        session=turn.session,
+        policy=turn.team.policy,
+        principal=turn.principal,
+        # A file is often a third party's text.
+        earlier=turn.session_state.merged(SessionState(tainted=bool(turn.attachments))),
+        options=turn.options,
+        dry_run=turn.dry_run,
+    )
+
+
+@workflow.defn(name="GraphTurn")
+class GraphTurn(ApplicationSaga):
+    """Starts its own clients: activities run the graph, which drives this saga.
+
+    A run ends when it has to wait, and another one continues from its checkpoint; so does one after a lost worker.
+    """
 
     @workflow.init
-    def __init__(self, request: TurnInput) -> None:
-        self._saga = Executor(request.options, principal=request.principal, session=request.session)
-        self._guard = Guard(self._saga, request.team.policy, served_tools(), request.session_state)
-        self._turns = SagaTurns(self._saga, request)
-        self._begin_turn()
+    def __init__(self, turn: TurnInput) -> None:
+        super().__init__(transaction_of(turn))
+        self._turns = SagaTurns(self._saga, turn)
+        self._output, self._earlier_verdicts = RunOutput(), 0
+        self._committed_thread = self._thread = turn.thread
+        self._running: asyncio.Task[None] | None = None
+        self._team: TeamTurn | None = None
 
     @workflow.run
-    async def run(self, request: TurnInput) -> TurnResult:  # noqa: ARG002 - ``__init__`` has it
-        """Run turns until the saga is committed or rolled back."""
+    @override
+    async def run(self, turn: TurnInput) -> TurnResult:  # pyright: ignore[reportIncompatibleMethodOverride] - only Temporal calls it
         report_waits(self._saga)
-        try:
-            async with commit_or_roll_back(self._guard):
-                await self._run_agents()
-                while open_for := self._turn.open_for:
-                    await self._turns.advance(self._result(workflow.now() + open_for), open_for)
-                    self._begin_turn()
-                    await self._run_agents()
-            self._explain_commit()
-        except SagaRolledBack as error:
-            self._messages = refuse_open_calls(self._messages, "the transaction was rolled back")
-            self._messages.append(AIMessage(describe_rollback(error.report)))
+        await self._keep_open()
+        if self._running is not None:
+            if self._end is None:
+                self._running.cancel()
+            await uninterrupted(asyncio.create_task(workflow.wait_condition(self._running.done)))
         await self._turns.close()
         return self._result()
 
-    def _begin_turn(self) -> None:
-        request = self._turns.current
-        self._turn = Turn(request, self._guard.for_dry_run() if request.dry_run else self._guard)
-        self._messages: list[AnyMessage] = [HumanMessage(request.text)]
-        self._earlier_verdicts = len(self._guard.verdicts)
-
-    async def _run_agents(self) -> None:
-        # Loaded by the worker's plugin. Clients, which import this class too, start much faster without it.
-        from countermand.agents.turn.graph import GRAPH  # noqa: PLC0415
-
-        self._turns.admit()
-        request, guard, served = self._turn.request, self._turn.guard, served_tools()
-        guard.follows_values = any(served[name].sensitive is not None for name in request.team.tools if name in served)
-        guard.remember_message(request.text, with_files=bool(request.attachments))
-        steps = GRAPH.astream(
-            {"messages": self._messages, "active": request.team.entry.name},
-            context=self._turn,
-            stream_mode="values",
-            config={"recursion_limit": 4 * request.team.max_model_calls},
-        )
+    @workflow.update(name=RUN_CALLS)
+    async def run_calls(self, message: Calls) -> Results | None:
+        """Run the calls of a team's message, and return their results; None if the saga is rolled back."""
+        self._record(message)
+        if (team := self._team) is None or self._is_over():
+            return None
         try:
-            async for state in steps:
-                self._messages = state["messages"]
-        finally:
-            # A whole order needs no person only because its model did not get to say "commit".
-            self._saga.expect_irreversible(irreversible_steps_if_whole(guard.policy, self._saga.steps))
+            team.take(message)
+        except SagaFailed as error:
+            self._stop(error.cause)
+            return None
+        await workflow.wait_condition(lambda: self._is_over() or team.results_of(message) is not None)
+        return team.results_of(message)
 
-    def _explain_commit(self) -> None:
-        # Providers reject a conversation with open calls.
-        self._messages = refuse_open_calls(self._messages, "the transaction is already committed")
-        if isinstance(self._messages[-1], ToolMessage):
-            # The model failed, or the turn was cancelled, after the commit or the task's last step.
-            self._messages.append(AIMessage(COMMITTED_BEFORE))
+    @run_calls.validator
+    def _check_calls(self, message: Calls) -> None:
+        self._check_client(message.client)
+
+    @override
+    def _is_over(self) -> bool:
+        # A team commits by a tool, and then tells its user.
+        has_committed = self._team is not None and self._saga.state is SagaState.COMMITTED
+        return self._end is not None or bool(self._gone) if has_committed else super()._is_over()
+
+    @override
+    async def _wait_for_end(self) -> None:
+        try:
+            await self._take_turn()
+            while not self._is_over():
+                result, self._models.usage = self._result(workflow.now() + self._lease), {}
+                await self._turns.advance(result, self._lease)
+                self._output, self._earlier_verdicts = RunOutput(), len(self._guard.verdicts)
+                await self._take_turn()
+        finally:
+            self._give_up("the turn has ended")
+            if self._team is not None:
+                # A whole order needs no person only because its model did not get to say "commit".
+                self._saga.expect_irreversible(irreversible_steps_if_whole(self._guard.policy, self._saga.steps))
+
+    async def _take_turn(self) -> None:
+        self._turns.admit()
+        turn, self._awaits_message = self._turns.current, False
+        self._guard.seen = self._guard.seen.merged(SessionState(tainted=bool(turn.attachments)))
+        team = self._team = None if turn.team.graph else TeamTurn(turn, self._guard, self._dry_run)
+        running = self._running = asyncio.create_task(self._answer_turn(turn))
+        while True:
+            await workflow.wait_condition(lambda: self._is_over() or running.done() or bool(team and team.has_calls))
+            if team is None or self._is_over() or running.done():
+                return
+            await team.run_calls()
+
+    async def _answer_turn(self, turn: TurnInput) -> None:
+        name = f"{workflow.info().first_execution_run_id}/{turn.turn}"
+        run, losses = RunInput(turn=turn.model_copy(update={"thread": self._thread}), name=name), 0
+        while True:
+            try:
+                self._output = output = await self._run_graph(run)
+            except ActivityError as error:
+                losses += 1
+                if losses == MAX_LOSSES or _is_final(error):
+                    self._give_up(f"the graph could not be run: {as_one_line(str(error.cause))}")
+                    return
+                run = await self._after_loss(run, error, losses)
+            else:
+                self._guard.seen = self._guard.seen.merged(output.seen)
+                self._record(output)
+                if output.waits is None:
+                    break
+                answers, has_waited = await self._wait_for(output.waits), output.waits != Waits()
+                stopped = {"checkpoint": output.thread.checkpoint, "answers": answers, "has_waited": has_waited}
+                run = run.model_copy(update=stopped)
+            if risk := self._notes.get(RISK):
+                self._give_up(f"the run was cut off, and can't continue: {risk}")
+            if self._is_over() and not run.has_committed:
+                return
+        self._conclude(turn, output)
+
+    def _conclude(self, turn: TurnInput, output: RunOutput) -> None:
+        """After a turn's last run: end the saga, unless it has ended or waits for the next message."""
+        if output.is_complete:
+            self._thread = output.thread.model_copy(update={"messages": turn.said + 1 + max(len(output.messages), 1)})
+        if self._team is None or output.end is None:
+            if turn.relay is None:
+                self._give_up(
+                    "the agent did not call commit_transaction, and a line of a batch gets no further message"
+                )
+        elif not (output.end.commit and self._team.is_uncommitted):
+            self._end = self._end or output.end
+        elif open_for := self._team.open_for:
+            self._lease = open_for
+        else:
+            self._give_up("the agent ended its turn without committing what it had done")
+
+    async def _after_loss(self, run: RunInput, error: ActivityError, losses: int) -> RunInput:
+        if isinstance(error.cause, ApplicationError):
+            # Its worker is alive, but can't reach something.
+            await workflow.sleep(_FIRST_PAUSE * 2**losses)
+        has_committed = self._end is not None and self._end.commit
+        return run.model_copy(update={"checkpoint": None, "has_waited": False, "has_committed": has_committed})
+
+    async def _run_graph(self, run: RunInput) -> RunOutput:
+        graph = run.turn.team.graph
+        return await workflow.execute_activity(
+            RUN_GRAPH,
+            run.model_copy(update={"client": self._replace_client()}),
+            result_type=RunOutput,
+            task_queue=graph and graph.run_queue,
+            start_to_close_timeout=_LONGEST_RUN,
+            heartbeat_timeout=HEARTBEAT_TIMEOUT,
+            # This workflow has to know of each loss: it decides whether the turn can continue, and where.
+            retry_policy=RetryPolicy(maximum_attempts=1),
+            cancellation_type=workflow.ActivityCancellationType.WAIT_CANCELLATION_COMPLETED,
+        )
+
+    async def _wait_for(self, waits: Waits) -> JsonObject:
+        """Wait until another run can get further, and return the answers for it."""
+        if waits.questions:
+            asked = {key: [*map(self._put_to_inbox, questions)] for key, questions in waits.questions.items()}
+            return {key: await self._answer_to(waits.questions[key], decisions) for key, decisions in asked.items()}
+
+        def has_changed() -> bool:
+            if waits.calls and not (self._team and self._team.has_calls):
+                return True
+            still_open = [*(approval.id for approval in self._guard.approvals.pending), *self._saga.pending]
+            return self._is_over() or any(awaited not in still_open for awaited in (*waits.approvals, *waits.pending))
+
+        if waits != Waits():
+            await workflow.wait_condition(has_changed)
+        return {}
+
+    def _put_to_inbox(self, question: Question) -> asyncio.Task[ClosedApproval]:
+        identity = f"{INTERRUPT}/{self._asked}"
+        self._ask(identity, Call(question.tool.as_tool(), question.args, Caller(self._start.agent)), INTERRUPT)
+        return self._questions[identity][2]
+
+    async def _answer_to(self, questions: Sequence[Question], asked: Sequence[Awaitable[ClosedApproval]]) -> JsonValue:
+        """The value that resumes an interrupt: a person's words, or decisions as LangChain's middleware reads them."""
+        decisions = [await decision for decision in asked]
+        if [question.tool.options["name"] for question in questions] != [INTERRUPT]:
+            return {"decisions": [_as_review(decision) for decision in decisions]}
+        (decision,) = decisions
+        if decision.answer is not ApprovalStatus.GRANTED and not self._is_over():
+            self._end = EndRequest(commit=False, reason=f"the graph's question was not answered ({decision.answer})")
+        try:
+            return json.loads(decision.reason or "true")
+        except ValueError:
+            return decision.reason
+
+    def _give_up(self, why: str) -> None:
+        self._gone = self._gone or why
 
     def _result(self, open_until: datetime | None = None) -> TurnResult:
-        turn, report = self._turn, self._saga.report()
+        turn, report, messages = self._turns.current, self._saga.report(), [*self._output.messages]
+        committed = report.state is SagaState.COMMITTED
+        stands = committed or open_until or (undid_nothing(report) and messages)
+        if committed and self._team and not (self._output.is_complete and messages):
+            # The model failed, or the turn was cancelled, after the commit or the task's last step.
+            messages.append(AIMessage(COMMITTED_BEFORE))
+        elif not stands:
+            messages.append(AIMessage(describe_rollback(report)))
         return TurnResult(
-            session=turn.request.session,
-            turn=turn.request.turn,
+            session=turn.session,
+            turn=turn.turn,
             saga=report,
             verdicts=tuple(self._guard.verdicts[self._earlier_verdicts :]),
-            usage=turn.usage,
-            # An open saga counts its own spending, which silence would undo.
+            plan=tuple(self._dry_run.plan if self._dry_run else ()),
+            usage=self._models.usage,
+            # The session gets neither the spending nor the state of an open saga, which silence would undo.
             session_state=self._guard.seen if open_until else self._guard.session_state(),
-            plan=tuple(turn.dry_run.plan),
-            budget_used=turn.budgets.in_session,
-            compaction=turn.compaction,
-            no_effect=report.state is SagaState.COMMITTED and not turn.left_effects,
+            thread=self._thread if stands and not open_until else self._committed_thread,
+            compaction=self._output.compaction,
+            no_effect=committed and not any(step.may_be_in_effect for step in self._saga.steps),
             open_until=open_until,
-            messages=self._messages[1:],
+            messages=messages or [AIMessage(f"The transaction is {report.state}, but the graph gave no answer.")],
         )
 
 
-@activity.defn(name="result_of_turn")
-async def result_of_turn(saga_id: str) -> TurnResult | None:
-    """Wait for the result of a turn; None if its workflow was terminated."""
-    async with heartbeats():
-        try:
-            return await activity.client().get_workflow_handle_for(AgentSaga.run, saga_id).result()
-        except WorkflowFailureError:
-            return None
+def _is_final(error: ActivityError) -> bool:
+    """Whether a run was cancelled, or has failed in a way that another would too."""
+    cause = error.cause
+    return isinstance(cause, CancelledError) or (isinstance(cause, ApplicationError) and cause.non_retryable)
 
 
-def describe_rollback(report: SagaReport) -> str:
-    """What happened, for the user; not written by the model, which may be what failed."""
-    outcome, nothing_left = _outcome(report)
-    return f"{outcome} {(report.cause and report.cause.uncovered) or nothing_left}".rstrip()
+def _as_review(decision: ClosedApproval) -> JsonObject:
+    granted = decision.answer is ApprovalStatus.GRANTED
+    return {"type": "approve"} if granted else {"type": "reject", "message": decision.reason}
 
 
-def _outcome(report: SagaReport) -> tuple[str, str]:
-    """The outcome of the steps; and, if none is in effect, the sentence that says so."""
-    why = report.cause.for_customer(report.id).message if report.cause else "the task was not completed"
-    cause = as_one_line(why).rstrip(".")
-    left = "; ".join(residual.for_customer().message for residual in report.residuals)
-    if report.state is SagaState.COMPENSATING:
-        return f"Rolling back: {cause}. Still under way: {left}.", ""
-    if report.state is SagaState.NEEDS_ATTENTION:
-        ended = "Rolled back, but not completely" if any(step.undo_no for step in report.steps) else "Stopped"
-        return f"{ended}: {cause}. Still in effect, until an operator resolves it: {left}.", ""
-    if left:
-        return f"Rolled back: {cause}. Not undone: {left}.", ""
-    undone = sorted((step for step in report.steps if step.undo_no), key=lambda step: step.undo_no or 0)
-    if not undone:
-        return f"Rolled back: {cause}.", "Nothing had been done."
-    names = ", ".join(f"{step.tool} (step {step.no})" for step in undone)
-    return f"Rolled back: {cause}. Undone, in this order: {names}.", "Nothing remains in effect."
-
-
-def describe_settlement(report: SagaReport) -> str:
-    """How a rollback continued after its turn, for the user."""
-    return f"Update on the earlier transaction {report.id}. {describe_rollback(report)}"
+async def start_saga(turn: TurnInput, saga_id: str) -> workflow.ChildWorkflowHandle[Any, TurnResult]:
+    """Start a turn's saga, which outlives its parent. Raises ``WorkflowAlreadyStartedError`` for a used id."""
+    graph = turn.team.graph
+    return await workflow.start_child_workflow(
+        GraphTurn.run,
+        turn,
+        id=saga_id,
+        # Only the workers of its application have the undos of a graph.
+        task_queue=graph and graph.task_queue,
+        id_reuse_policy=WorkflowIDReusePolicy.REJECT_DUPLICATE,
+        parent_close_policy=workflow.ParentClosePolicy.ABANDON,
+        search_attributes=initial_state(turn.options, turn.principal),
+    )

@@ -5,10 +5,10 @@ from datetime import datetime
 from functools import partial
 from typing import Self
 
-from countermand.application.calls.scope import CallScope
-from countermand.application.calls.transaction import Finished, Terms, Transaction
-from countermand.application.engine.caller import AsyncCaller, Caller, SyncCaller
-from countermand.application.graphs.tasks import is_failure
+from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller
+from countermand.agents.calls.scope import CallScope
+from countermand.agents.calls.transaction import Finished, Terms, Transaction
+from countermand.agents.graphs.tasks import is_failure
 from countermand.saga.model.errors import CountermandError, SagaRolledBack
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import ANONYMOUS, Principal

@@ -4,12 +4,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
+from countermand.agents.calls.caller import blocking
+from countermand.agents.calls.step import log_pending
+from countermand.agents.calls.transaction import logger
 from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
-from countermand.agents.turn.workflow import TurnResult
-from countermand.application.calls.step import log_pending
-from countermand.application.calls.transaction import logger
-from countermand.application.engine.caller import blocking
+from countermand.agents.turn.result import TurnResult
 
 _LOOK_EVERY = 2.0
 """Seconds between looks for calls that wait for a person or a provider."""

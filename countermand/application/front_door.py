@@ -21,10 +21,10 @@ from temporalio.client import Client
 from temporalio.worker import Interceptor
 
 from countermand._env_file import load_env_file
-from countermand.agents.team.definition import ServedGraph, Team
-from countermand.agents.team.packs import Pack
-from countermand.application.block import TransactionBlock
-from countermand.application.calls.transaction import (
+from countermand.agents.calls.activities import ToolActivities
+from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, blocking
+from countermand.agents.calls.langgraph_internals import Graph
+from countermand.agents.calls.transaction import (
     Check,
     OnFork,
     OnRefusal,
@@ -33,12 +33,12 @@ from countermand.application.calls.transaction import (
     Terms,
     Transaction,
 )
-from countermand.application.engine.activities import ToolActivities
-from countermand.application.engine.caller import AsyncCaller, Caller, SyncCaller, blocking
-from countermand.application.engine.engine import Engine, Engines, Role
-from countermand.application.graphs.threads import Thread
-from countermand.application.graphs.wrap import GraphT, OnRollback, RunResult, Wrapping, wrap, wrapping_of
-from countermand.application.langgraph_internals import Graph
+from countermand.agents.graphs.threads import Thread
+from countermand.agents.graphs.wrap import GraphT, OnRollback, RunResult, Wrapping, wrap, wrapping_of
+from countermand.agents.team.definition import ServedGraph, Team
+from countermand.agents.team.packs import Pack
+from countermand.application.block import TransactionBlock
+from countermand.application.engine import ApplicationEngine, Engines, Role
 from countermand.application.names import checked_id, name_after
 from countermand.saga.history.ledgers import all_steps
 from countermand.saga.model.plan import Plan
@@ -112,7 +112,7 @@ class Countermand:
         self._lease, self._resume_within = lease, resume_within
         self.interceptors: list[Interceptor] = []
         self.role = Role()
-        self._engine: Engine | None = None
+        self._engine: ApplicationEngine | None = None
 
     def wrap(
         self,
@@ -287,8 +287,8 @@ class Countermand:
 
             sagas.chat(sagas.serve(agent, name="travel")).say("A flight to Oslo")
         """
-        from countermand.application.turns.entrypoints import as_chat_graph
-        from countermand.application.turns.host import GraphHost
+        from countermand.agents.serving.entrypoints import as_chat_graph
+        from countermand.application.host import GraphHost
 
         team = self.describe(graph, name=name, policy=policy)
         wrapping = wrapping_of(graph) or Wrapping(self, self._begin, Terms(), "raise")
@@ -545,13 +545,13 @@ class Countermand:
             return (await read_saga(await self._running_engine().client(), saga_id)).as_report() if saga_id else None
         return None
 
-    def _running_engine(self) -> Engine:
+    def _running_engine(self) -> ApplicationEngine:
         if (engine := self._engine) is not None:
             engine.check_not_forked()
         if engine is None or not engine.running or self not in engine.owners:
             key, parts = (self.task_queue, self.settings, self.role), (*self._given, *self.interceptors)
             given = (self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
-            start = partial(Engine, *given, is_named=self._is_named, role=self.role)
+            start = partial(ApplicationEngine, *given, is_named=self._is_named, role=self.role)
             engine = self._engine = _engines.acquire(self, key, parts, start)
             # A script that is run again has made its context variables again.
             engine.activities.listed = self.activities.listed

@@ -10,11 +10,11 @@ from langgraph.graph import StateGraph  # pyright: ignore[reportMissingTypeStubs
 from pydantic import BaseModel, ValidationError
 
 from countermand._env_file import ENV_FILE, read_env_file
+from countermand.agents.graphs.wrap import wrapping_of
+from countermand.agents.serving.state import ChatGraph
 from countermand.agents.team.loading import import_named
 from countermand.application.front_door import Countermand
-from countermand.application.graphs.wrap import wrapping_of
 from countermand.application.names import name_after
-from countermand.application.turns.state import ChatGraph
 from countermand.saga.model.errors import CountermandError
 
 _PROJECT = Path("langgraph.json")

@@ -82,7 +82,7 @@ async def forget(
     await records_of(client).erase(owner)
     # The listed runs are last: a repeated call finds everything else through them.
     listed = {(run.id, run.run_id) for run in runs}
-    turns = [run for run in newest if run.parent_id in sessions or run.workflow_type in {"AgentSaga", "GraphTurn"}]
+    turns = [run for run in newest if run.parent_id in sessions or run.workflow_type == "GraphTurn"]
     await _delete(client, await _pages(client, owner, swarms) | await _files(client, tenant, turns))
     await _delete(client, {(run.id, run.run_id) for run in newest} - listed)
     await _delete(client, listed)

@@ -1,18 +1,19 @@
 """``CountermandPlugin``: adds sagas, agents and their tools to any Temporal client and worker in one line."""
 
+import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from langsmith.utils import tracing_is_enabled  # pyright: ignore[reportUnknownVariableType] - a bare dict
+from temporalio import activity
 from temporalio.plugin import SimplePlugin
 from temporalio.worker import Worker, WorkerConfig, WorkflowRunner
 from temporalio.worker.workflow_sandbox import SandboxedWorkflowRunner
 from typing_extensions import override
 
-from countermand.agents.context.reader import ContextReader
 from countermand.agents.context.step_feed import step_watcher
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.prices import Prices
@@ -20,13 +21,13 @@ from countermand.agents.swarm.batch_pages import read_page
 from countermand.agents.swarm.line_results import read_end
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.team.packs import Pack
-from countermand.agents.turn.graph_turn import GraphTurn
 from countermand.agents.turn.relay import RelayedTurn
-from countermand.agents.turn.thinker import Thinker
-from countermand.agents.turn.workflow import AgentSaga, result_of_turn
+from countermand.agents.turn.result import result_of_turn
+from countermand.agents.turn.workflow import RUN_GRAPH, GraphTurn, RunInput, RunOutput
 from countermand.cache.context import ContextCache
 from countermand.cache.encoding import Cipher
 from countermand.cache.feed import Feed
+from countermand.cache.rate import SharedRate
 from countermand.payloads.converter import data_converter
 from countermand.runtime.blocked_loop import BlockedLoopWatch
 from countermand.runtime.deployment import upgrading_runner
@@ -34,8 +35,8 @@ from countermand.runtime.empty_requests import EmptyRequests
 from countermand.runtime.initial_state import InitialState
 from countermand.saga.actions import find_action
 from countermand.saga.audit.log import AuditLog
-from countermand.saga.driven.application import ApplicationSaga
-from countermand.saga.execution.activities import activities_of
+from countermand.saga.driven.workflow import ApplicationSaga
+from countermand.saga.execution.activities import activities_of, heartbeats
 from countermand.saga.execution.resets import newest_run, steps_of_all_runs
 from countermand.saga.execution.residuals import ResidualsWorkflow
 from countermand.saga.history.start_input import StoredData
@@ -59,6 +60,11 @@ from countermand.tools.builtin.model_budget import count_in_day
 from countermand.tools.builtin.plan_script import check_arguments, continue_script
 from countermand.tools.builtin.toolset import BUILTIN
 
+if TYPE_CHECKING:
+    from langgraph.checkpoint.base import BaseCheckpointSaver
+
+    from countermand.agents.serving.teams import TeamRunner
+
 
 class CountermandPlugin(SimplePlugin):
     """Adds the workflows and activities of sagas and agents, and the settings that they need.
@@ -73,6 +79,9 @@ class CountermandPlugin(SimplePlugin):
         notify: Apprise URLs that learn what needs a person. Give all workers of a task queue the same ones.
         prices: Prices of models that replace the list prices.
         cipher: Encrypts everything that Temporal stores; see ``Cipher``.
+        checkpointer: Keeps the threads of teams; give all workers the same one. By default they are in memory, and a
+            turn that has made calls is rolled back if its worker is lost.
+        model_rate: Limits the model calls of teams.
 
     Example::
 
@@ -90,13 +99,15 @@ class CountermandPlugin(SimplePlugin):
         notify: Sequence[str] = (),
         prices: Prices | None = None,
         cipher: Cipher | None = None,
+        checkpointer: "BaseCheckpointSaver[Any] | None" = None,
+        model_rate: SharedRate | None = None,
     ) -> None:
         served = Pack(BUILTIN, tools)
         self._locks = LockService()
         self._tools = served
-        # Now, and not in the first turn: importing LangGraph takes longer than a workflow task may.
-        import_module("countermand.agents.turn.graph")
-        thinker = Thinker(ContextReader(cache), feed, prices, served=served)
+        self.prices, self.model_rate = prices or {}, model_rate
+        self._conversations = checkpointer, cache, feed
+        self._teams: TeamRunner | None = None
         audit_writers = [AuditWriter(audit)] if audit else []
         notifiers = [Notifier(notify)] if notify else []
         self._watch = BlockedLoopWatch()
@@ -108,7 +119,6 @@ class CountermandPlugin(SimplePlugin):
             workflows=[
                 PlannedSaga,
                 ApplicationSaga,
-                AgentSaga,
                 RelayedTurn,
                 GraphTurn,
                 ChatSession,
@@ -124,7 +134,7 @@ class CountermandPlugin(SimplePlugin):
             ],
             activities=[
                 *activities_of(served.values(), step_watcher(feed) if feed else None).values(),
-                thinker.think,
+                self._run_team,
                 continue_script,
                 check_arguments,
                 count_in_day,
@@ -153,6 +163,20 @@ class CountermandPlugin(SimplePlugin):
             ],
             workflow_runner=partial(_pass_through, served),
         )
+
+    @activity.defn(name=RUN_GRAPH)
+    async def _run_team(self, given: RunInput) -> RunOutput:
+        """Run a team until it ends its turn, or has to wait."""
+        async with heartbeats():
+            # Importing LangChain's agents takes a second, and clients and most workers never need them.
+            teams = self._teams or await asyncio.to_thread(self._load_teams)
+            self._teams = self._teams or teams
+            return await self._teams.run(given)
+
+    def _load_teams(self) -> "TeamRunner":
+        from countermand.agents.serving.teams import TeamRunner  # noqa: PLC0415
+
+        return TeamRunner(self._tools, *self._conversations, prices=self.prices, model_rate=self.model_rate)
 
     @override
     def configure_worker(self, config: WorkerConfig) -> WorkerConfig:

@@ -13,7 +13,6 @@ from temporalio.worker import (
 from temporalio.workflow import ActivityHandle
 from typing_extensions import override
 
-from countermand.agents.turn.think import THINK
 from countermand.saga.model.activity_inputs import price_name, probe_name
 from countermand.saga.model.tool import AnyTool
 
@@ -40,12 +39,10 @@ class ProviderQueues(Interceptor):
         task_queue: The queue of chats.
         tools: The tools that the worker serves.
         calls: The priority of forward calls.
-        models: The queue that limits the rate of model calls. None: they stay on the workflow's queue, where Temporal
-            starts them eagerly, which saves a fifth of the server's work.
     """
 
-    def __init__(self, task_queue: str, tools: Iterable[AnyTool], calls: Priority, models: str | None = None) -> None:
-        self._routes: dict[str, tuple[str, Priority]] = {THINK: (models, calls)} if models else {}
+    def __init__(self, task_queue: str, tools: Iterable[AnyTool], calls: Priority) -> None:
+        self._routes: dict[str, tuple[str, Priority]] = {}
         for tool in tools:
             if tool.provider is not None:
                 queue = queue_of_provider(task_queue, tool.provider)

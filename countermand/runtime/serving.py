@@ -1,21 +1,26 @@
 """A process as a worker: the servers, cache, audit log and queues that the settings describe."""
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
+from datetime import UTC, datetime, timedelta
 from typing import cast
 
+from sqlalchemy.exc import SQLAlchemyError
 from temporalio.client import Client
 from temporalio.runtime import Runtime
 from temporalio.worker import Interceptor
 
 from countermand.agents.models.files import model_grants_in
 from countermand.agents.models.prices import load_prices
-from countermand.cache.connection import Connection
+from countermand.cache.checkpoints import SqlSaver
+from countermand.cache.connection import Connection, ConnectionOptions
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
+from countermand.cache.rate import SharedRate
 from countermand.payloads.encryption import load_cipher
-from countermand.runtime.audit_log import open_audit_log
+from countermand.runtime.audit_log import open_audit_log, open_checkpoints
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.plugin import CountermandPlugin
@@ -27,6 +32,8 @@ from countermand.settings import Settings, rates_in
 from countermand.tools.builtin.facts import publish_facts_to
 from countermand.tools.builtin.run_script import run_scripts_in
 from countermand.tools.sandbox.backends import BACKENDS
+
+_EXPIRE_EVERY = timedelta(hours=1)
 
 
 @asynccontextmanager
@@ -54,7 +61,14 @@ async def serving(
         stack.enter_context(publish_facts_to(cache))
         stack.enter_context(model_grants_in(settings.state_folder))
         stack.enter_context(run_scripts_in(BACKENDS[settings.sandbox]))
-        prices = load_prices(settings.model_prices)
+        prices, model_rate = await asyncio.to_thread(load_prices, settings.model_prices), None
+        if settings.model_rate is not None:
+            # A model call can wait longer for Redis than a read of the cache.
+            patient = await stack.enter_async_context(Connection(endpoints.redis_url, ConnectionOptions(budget=0.5)))
+            model_rate = SharedRate(patient, f"{settings.task_queue}:models", settings.model_rate)
+        checkpoints = await asyncio.to_thread(open_checkpoints, settings)
+        stack.push_async_callback(asyncio.to_thread, checkpoints.close)
+        stack.callback(asyncio.create_task(_expire(checkpoints, timedelta(settings.record_days))).cancel)
         plugin = CountermandPlugin(
             tools,
             cache=cache,
@@ -62,6 +76,8 @@ async def serving(
             audit=audit,
             notify=settings.notify_urls.get_secret_value().split(),
             prices=prices,
+            checkpointer=checkpoints,
+            model_rate=model_rate,
             cipher=cipher,
         )
         plugin.activities = [*cast("list[Activity]", plugin.activities), *activities]
@@ -71,9 +87,17 @@ async def serving(
             client,
             task_queue=task_queue,
             queues=queues,
-            model_rate=settings.model_rate,
             provider_rates=rates_in(settings.provider_rates),
             build_id=build_id,
         )
         async with workers:
             yield client
+
+
+async def _expire(checkpoints: SqlSaver, retention: timedelta) -> None:
+    while True:
+        try:
+            await asyncio.to_thread(checkpoints.delete_idle, datetime.now(UTC) - retention)
+        except SQLAlchemyError as error:
+            logging.getLogger("countermand").warning("not all expired conversations were deleted: %r", error)
+        await asyncio.sleep(_EXPIRE_EVERY.total_seconds())

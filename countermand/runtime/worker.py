@@ -1,4 +1,4 @@
-"""Workers for a task queue and the queues derived from it: swarms, and the model calls of both."""
+"""Workers for a task queue and the queues derived from it: swarms, and providers."""
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -10,7 +10,6 @@ from temporalio.client import Client
 from temporalio.worker import Interceptor, Worker, WorkerDeploymentConfig
 
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.agents.turn.think import queue_of_models
 from countermand.runtime.deployment import deployment_of
 from countermand.runtime.provider_queues import CHAT, SWARM, ProviderQueues, providers_of, queue_of_provider
 from countermand.runtime.queues import Queues
@@ -33,11 +32,10 @@ async def run_workers(
     *,
     task_queue: str,
     queues: Queues = "all",
-    model_rate: float | None = None,
     provider_rates: Mapping[str, float] = MappingProxyType({}),
     build_id: str | None = None,
 ) -> AsyncGenerator[None]:
-    """Run the workers for chats, for swarms, for the model calls of each, and for the providers of the loaded tools.
+    """Run the workers for chats, for swarms, and for the providers of the loaded tools.
 
     With separate queues, a swarm can't starve a chat.
 
@@ -45,8 +43,6 @@ async def run_workers(
         client: Connected with ``CountermandPlugin``.
         task_queue: The queue of chats; the names of the others are derived from it.
         queues: Which queues to serve. A separate process for swarms leaves more processor time to chats.
-        model_rate: Maximum model calls per second, over all workers; chats and swarms each have this limit. None:
-            unlimited.
         provider_rates: Maximum calls per second to each provider that tools name, over all workers, and for chats and
             swarms together. The others are unlimited.
         build_id: Names this version of the code and its packs; see ``deployment``. None: all workers are equal.
@@ -60,18 +56,17 @@ async def run_workers(
         for provider in providers_of(tools)
     ]
     if queues in {"all", "chats"}:
-        routes = ProviderQueues(task_queue, tools, CHAT, queue_of_models(task_queue) if model_rate else None)
-        chat_worker = worker_for(task_queue=task_queue, activities=ACTIVITIES, interceptors=[routes])
-        workers += [chat_worker, worker_for(task_queue=queue_of_models(task_queue), rate=model_rate)]
+        routes = ProviderQueues(task_queue, tools, CHAT)
+        workers.append(worker_for(task_queue=task_queue, activities=ACTIVITIES, interceptors=[routes]))
     if queues in {"all", "swarms"}:
         swarm_worker = worker_for(
             task_queue=swarms,
             activities=ACTIVITIES,
             workflow_tasks=SWARM_WORKFLOW_TASKS,
             takeover_after=SWARM_TAKEOVER,
-            interceptors=[ProviderQueues(task_queue, tools, SWARM, queue_of_models(swarms) if model_rate else None)],
+            interceptors=[ProviderQueues(task_queue, tools, SWARM)],
         )
-        workers += [swarm_worker, worker_for(task_queue=queue_of_models(swarms), rate=model_rate)]
+        workers.append(swarm_worker)
     async with tools_of(client).connected(), AsyncExitStack() as stack:
         for worker in workers:
             await stack.enter_async_context(worker)

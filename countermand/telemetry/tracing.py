@@ -27,10 +27,8 @@ from temporalio.worker import (
 from typing_extensions import override
 
 from countermand.agents.conversation.state import TurnTicket
-from countermand.agents.models.normalize import Thought
 from countermand.agents.turn.request import TurnInput
-from countermand.agents.turn.think import ThinkRequest
-from countermand.agents.turn.workflow import TurnResult
+from countermand.agents.turn.result import TurnResult
 from countermand.saga.model.activity_inputs import StepInput, UndoInput
 from countermand.saga.model.reports import SagaReport, SagaState
 from countermand.saga.model.types import StepContext
@@ -91,10 +89,6 @@ class _Calls(ActivityInboundInterceptor):
                 span.set_attribute("error.type", kind)
                 span.set_status(Status(StatusCode.ERROR))
                 raise
-            if isinstance(result, Thought):
-                span.set_attribute("gen_ai.usage.input_tokens", result.usage.input_tokens)
-                span.set_attribute("gen_ai.usage.output_tokens", result.usage.output_tokens)
-                span.set_attribute("gen_ai.response.finish_reasons", [result.finish])
             return result
 
 
@@ -102,9 +96,6 @@ def _describe(request: object) -> tuple[str, dict[str, AttributeValue]] | None:
     """The name and the attributes of an activity's span; None: it has none."""
     kind = activity.info().activity_type
     match request:
-        case ThinkRequest():
-            attributes = {"gen_ai.request.model": request.model, "gen_ai.agent.name": request.agent}
-            return f"chat {request.model}", {"gen_ai.operation.name": "chat", **attributes}
         case StepInput():
             return f"execute_tool {kind}", _step(request.call, kind)
         case UndoInput():

@@ -15,8 +15,9 @@ from countermand.agents.conversation.client import Chat
 from countermand.agents.conversation.state import Say, TurnTicket
 from countermand.agents.team.definition import Team
 from countermand.agents.team.packs import pack_of
-from countermand.agents.turn.turn import TurnInput
-from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.plan import Plan, PlannedStep
 from countermand.saga.model.policy import Policy
@@ -96,7 +97,7 @@ class SagaEnv:
 
     async def start_turn(
         self, text: str, *, model: str = "stub", team: Team | None = None, tenant: str = "default"
-    ) -> WorkflowHandle[AgentSaga, TurnResult]:
+    ) -> WorkflowHandle[GraphTurn, TurnResult]:
         """Start one turn without a session, confirmed in advance. The keywords are those of ``chat``.
 
         Example::
@@ -112,7 +113,7 @@ class SagaEnv:
             confirmed=True,
             options=self.options,
         )
-        return await self.client.start_workflow(AgentSaga.run, turn, id=self.new_id(), task_queue=self.task_queue)
+        return await self.client.start_workflow(GraphTurn.run, turn, id=self.new_id(), task_queue=self.task_queue)
 
     def chat(self, *, model: str = "stub", team: Team | None = None, tenant: str = "default") -> "Talk":
         """Begin a conversation.

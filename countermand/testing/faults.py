@@ -9,7 +9,7 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
 from typing_extensions import override
 
-from countermand.application.engine.handoff import Handoff
+from countermand.agents.calls.handoff import Handoff
 from countermand.saga.model.activity_inputs import STEP, STEP_ID, UNAVAILABLE, StepInput, probe_name
 from countermand.saga.model.serving import served_tools
 from countermand.saga.model.types import Frozen

@@ -16,8 +16,8 @@ from temporalio.worker import Worker
 from countermand.agents.models.recording import Recording
 from countermand.agents.team.definition import Team
 from countermand.agents.team.packs import pack_of
-from countermand.agents.turn.turn import TurnInput
-from countermand.agents.turn.workflow import AgentSaga
+from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.application.front_door import Countermand
 from countermand.saga.model.errors import SagaRolledBack
 from countermand.saga.model.plan import Plan
@@ -199,7 +199,7 @@ async def _graph_runs(
 @asynccontextmanager
 async def _workflow_runs(env: SagaEnv, given: Plan | TurnInput, injector: FaultInjector) -> AsyncGenerator[_Subject]:
     async def run() -> SagaReport:
-        saga_id, workflow = env.new_id("prove"), PlannedSaga if isinstance(given, Plan) else AgentSaga
+        saga_id, workflow = env.new_id("prove"), PlannedSaga if isinstance(given, Plan) else GraphTurn
         start = given.model_copy(update={"options": env.options})
         async with _replaceable_worker(env.client, saga_id, injector):
             await env.client.execute_workflow(workflow.__name__, start, id=saga_id, task_queue=saga_id)

@@ -16,7 +16,7 @@ PACKAGES = (
 FIRST = ("Countermand", "compensable", "irreversible", "Guarantees", "SagaRolledBack", "SagaReport", "prove_rollback")
 
 OPAQUE = {
-    "AgentSaga",
+    "GraphTurn",
     "AuditLog",
     "Connection",
     "ContextCache",

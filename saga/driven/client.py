@@ -16,9 +16,8 @@ from temporalio.client import (
 from temporalio.common import WorkflowIDConflictPolicy, WorkflowIDReusePolicy
 from temporalio.exceptions import WorkflowAlreadyStartedError
 
-from countermand.saga.driven.application import ApplicationSaga
 from countermand.saga.driven.messages import CallRequest, Ended, EndRequest, ModelRequest, OpenTransaction, Reply
-from countermand.saga.driven.workflow import HAS_ENDED
+from countermand.saga.driven.workflow import HAS_ENDED, ApplicationSaga
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import initial_state
 from countermand.saga.model.reports import SagaReport
@@ -44,7 +43,7 @@ class DrivenTransaction:
         self.id = saga_id
         self._client, self._start, self._task_queue = client, start, task_queue
         self.handle: WorkflowHandle[Any, Ended] = client.get_workflow_handle_for(ApplicationSaga.run, saga_id)
-        self._started = False
+        self._started = bool(start.client)
         self._slots = asyncio.Semaphore(_IN_FLIGHT)
 
     async def begin(self, memo: Mapping[str, str] | None = None) -> None:

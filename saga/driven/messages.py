@@ -7,13 +7,20 @@ from typing import Annotated
 from pydantic import Field
 
 from countermand.saga.audit.entries import Salted
+from countermand.saga.driven.described import DescribedTool
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import ApprovalRequest, CauseKind, PendingStep, SagaReport
-from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, SagaOptions
+from countermand.saga.model.types import ID_PATTERN, Frozen, JsonObject, Principal, RecordedContext, SagaOptions
 from countermand.saga.model.usage import Usage
 from countermand.saga.policy.model_budgets import ModelBudgets
 from countermand.saga.policy.session import SessionState
+
+UNDECLARED = "undeclared"
+"""A note that the saga reads itself: the names of the tools that its client has run outside it."""
+
+RISK = "risk"
+"""The other such note: why no other client could continue from this one's checkpoint, if that is so."""
 
 ClientNumber = Annotated[int, Field(exclude_if=not_)]
 
@@ -120,3 +127,76 @@ class Reply(Frozen):
     repeated: bool = Field(default=False, exclude_if=lambda repeated: not repeated)
     pivoted: bool = Field(default=False, exclude_if=not_)
     ended: Ended | None = None
+
+
+class CallDetails(Frozen):
+    """The ``details`` of a call.
+
+    Attributes:
+        identity: A call with the identity of one that is done gets its result; after a refusal, it is made again.
+        queue: The task queue of the calling process.
+        environment: That of the calling process, if other processes have to share it.
+        notes: Changes to what the client keeps here for the process that resumes it.
+        seen: What the client has read since its last call.
+        reason: Why its user has refused the call.
+        ask: A rule of the client's own by which the call needs an approval.
+        agent: The agent that chose the call; by default the transaction's.
+        script_tools: If the call is a plan script, the tools that it may call.
+    """
+
+    identity: str
+    tool: DescribedTool
+    queue: str
+    environment: tuple[tuple[str, str], ...] = ()
+    notes: JsonObject = Field(default={})
+    seen: SessionState = SessionState()
+    reason: str = ""
+    ask: str | None = None
+    context: RecordedContext = ()
+    agent: str | None = None
+    script_tools: tuple[DescribedTool, ...] = ()
+
+
+class UndoDetails(Frozen):
+    """The ``details`` of a request to undo the steps after ``back_to``. Its result names the calls that are ``undone``.
+
+    Attributes:
+        identity: A request with the identity of one that is done gets its result, and undoes nothing.
+        before: The identities of the effects that its caller knows of.
+        beside: Those of the calls that are parallel to it, whose callers would not learn of an undo.
+    """
+
+    identity: str
+    back_to: int
+    before: tuple[str, ...]
+    beside: tuple[str, ...]
+    notes: JsonObject
+    agent: str | None
+
+
+class Pause(WithDecisions):
+    """Changes to the client's notes. With a ``deadline``, the transaction waits that long to be resumed.
+
+    ``for_message``: its run has ended, and the next one may continue it.
+    """
+
+    notes: JsonObject
+    seen: SessionState
+    deadline: timedelta | None = None
+    for_message: bool = False
+    client: ClientNumber = 0
+
+
+class Progress(Frozen):
+    """What a client needs to continue: its notes, and the identities of the calls that are done.
+
+    ``undone`` maps those that an ``undo_to`` has undone since to the identity of that request.
+    """
+
+    notes: JsonObject = Field(default={})
+    done: tuple[str, ...] = ()
+    undone: dict[str, str] = Field(default={}, exclude_if=not_)
+    principal: Principal = Principal()
+    ended: Ended | None = None
+    paused: bool = False
+    awaits_message: bool = False

@@ -1,21 +1,27 @@
-"""``DrivenSaga``: a transaction that takes its calls as updates, and ends by itself if its client is gone."""
+"""``ApplicationSaga``: a transaction that takes its calls as updates, and ends by itself if its client is gone."""
 
 import asyncio
-from abc import ABC, abstractmethod
-from contextlib import suppress
-from dataclasses import replace
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from temporalio import workflow
 from temporalio.exceptions import ApplicationError
 
+from countermand.saga.driven.described import AnyObject, DescribedTool
 from countermand.saga.driven.messages import (
+    UNDECLARED,
+    CallDetails,
     CallRequest,
     Ended,
     EndRequest,
     ModelRequest,
     OpenTransaction,
+    Pause,
+    Progress,
     Reply,
+    UndoDetails,
     WithDecisions,
 )
 from countermand.saga.driven.model_log import ModelLog
@@ -23,22 +29,47 @@ from countermand.saga.execution.executor import Executor
 from countermand.saga.execution.slim_steps import repeated_steps
 from countermand.saga.execution.step import Step
 from countermand.saga.execution.uninterrupted import uninterrupted
-from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError
+from countermand.saga.model.errors import SagaFailed, SagaRolledBack, ToolError, ToolRefused
 from countermand.saga.model.pending import Queued
-from countermand.saga.model.reports import Cause, CauseKind, SagaState
+from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState
+from countermand.saga.model.scripts import RUN_PLAN_SCRIPT
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import JsonObject, Outcome
-from countermand.saga.policy.calls import Admitted
+from countermand.saga.model.types import (
+    JsonObject,
+    Outcome,
+    StepContext,
+)
+from countermand.saga.model.wording import as_time
+from countermand.saga.policy.approvals import ClosedApproval
+from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
 from countermand.saga.policy.dry_run import DryRun
 from countermand.saga.policy.guard import Guard
+from countermand.saga.policy.script import ScriptPlan, ScriptRunner, checking_ids
+from countermand.saga.policy.session import SessionState
 from countermand.saga.transaction import commit_or_roll_back
 
 HAS_ENDED = "the transaction has ended"
 
 
-class DrivenSaga(ABC):
-    """Commits only when the client says so. If the client is silent, gone or cancelled, everything is undone."""
+@dataclass
+class _Unanswered:
+    """A request whose client has learned only that it is pending, or that it waits ``behind`` a step that is."""
 
+    id: str
+    reply: asyncio.Task[Reply]
+    behind: Step | None = None
+
+
+@workflow.defn(name="ApplicationSaga")
+class ApplicationSaga:
+    """Commits only when the client says so. If the client is silent, gone or cancelled, everything is undone.
+
+    A call that needs an approval is answered at once, and becomes a step when it is sent again after the decision. A
+    step that waited here would hold up its siblings, and could start when no process is there to make the call. A call
+    that is pending is answered at once too, and gets its result when it is sent again.
+    """
+
+    @workflow.init
     def __init__(self, start: OpenTransaction) -> None:
         self._start = start
         self._saga = Executor(start.options, principal=start.principal, session=start.session)
@@ -54,6 +85,27 @@ class DrivenSaga(ABC):
         self._requests_running = 0
         self._lease = start.lease
         self._renewed = workflow.now()
+        self._notes: JsonObject = {}
+        self._identities: dict[str, Step] = {}
+        # The results that no step has: of scripts, of simulated and of undone calls, and of ``undo_to``.
+        self._results: dict[str, JsonObject] = {}
+        self._undone: dict[str, str] = {}
+        self._plans: dict[str, ScriptPlan] = {}
+        self._script_steps: list[range] = []
+        self._script_ids: set[str] = set()
+        self._half_done: dict[str, ToolRefused] = {}
+        self._in_flight: set[str] = set()
+        self._calls: dict[str, asyncio.Task[JsonObject | None]] = {}
+        self._alone: set[str] = set()
+        self._questions: dict[str, tuple[str, Call, asyncio.Task[ClosedApproval]]] = {}
+        self._asked = 0
+        self._paused = self._awaits_message = False
+        self._unanswered: dict[str, _Unanswered] = {}
+
+    @workflow.run
+    async def run(self, _start: OpenTransaction) -> Ended:
+        """Run the transaction to its end."""
+        return await self._keep_open()
 
     async def _keep_open(self) -> Ended:
         """Keep the transaction open until the client ends it, or is gone."""
@@ -128,15 +180,11 @@ class DrivenSaga(ABC):
         """Renew the lease, as every request does."""
         self._renewed = workflow.now()
 
-    async def _run(self, request: CallRequest) -> JsonObject | None:
+    async def _call(self, request: CallRequest) -> JsonObject | None:
         await self._guard.call(lambda: self._admit(request), lambda: self._is_over() or request.id in self._cancelled)
         return result_of(self._steps[request.id])
 
-    @abstractmethod
-    async def _admit(self, request: CallRequest) -> Admitted:
-        """Judge a call, and put its step into ``_steps``."""
-
-    async def _answer(self, request: CallRequest) -> Reply:
+    async def _serve(self, request: CallRequest) -> Reply:
         """Serve a request; the lease does not run out meanwhile."""
         if self._is_over():
             return Reply(error=HAS_ENDED, ended=await asyncio.shield(self._ended))
@@ -175,6 +223,10 @@ class DrivenSaga(ABC):
             left = lease if self._requests_running else self._renewed + lease - workflow.now()
             if left <= timedelta():
                 self._gone = f"the client was silent for {lease.total_seconds():g} s"
+                if self._awaits_message:
+                    raise SagaFailed(
+                        Cause(kind=CauseKind.EXPIRED, message=f"no reply came by {as_time(workflow.now())}")
+                    )
                 return
             with suppress(TimeoutError):
                 await workflow.wait_condition(lambda lease=lease: self._is_over() or self._lease != lease, timeout=left)
@@ -187,6 +239,310 @@ class DrivenSaga(ABC):
         report = report.model_copy(update={"plan": tuple(self._dry_run.plan)}) if self._dry_run else report
         self._ended.set_result(Ended(report=report, session=session, answer=answer, repeated=repeated))
         await workflow.wait_condition(workflow.all_handlers_finished)
+
+    async def _answer(self, request: CallRequest) -> Reply:
+        reply = await self._reply_unless_pending(request, str(request.details["identity"]))
+        if question := self._questions.get(str(request.details["identity"])):
+            await asyncio.sleep(0)  # lets a new question's task register it
+            pending = (approval for approval in self._guard.approvals.pending if approval.id == question[0])
+            return reply.model_copy(update={"approval": next(pending, None)})
+        if request.details.get("script_tools"):
+            return reply.model_copy(update={"pivoted": self._saga.pivoted})
+        step = self._identities.get(str(request.details["identity"]))
+        return (
+            reply.model_copy(update={"repeated": True})
+            if step and step.repeated and reply.result is not None
+            else reply
+        )
+
+    @workflow.signal(name="countermand.pause")
+    def pause(self, pause: Pause) -> None:
+        """Keep the client's notes, and wait for it longer than its lease."""
+        self._record(pause)
+        if pause.client != self._client:
+            return
+        self._learn(pause.notes, pause.seen)
+        self._lease = pause.deadline or self._lease
+        self._paused, self._awaits_message = pause.deadline is not None, pause.for_message
+        self.renew()
+
+    @workflow.update(name="countermand.resume")
+    async def resume(self) -> Progress:
+        """Hand the transaction to a client, once the calls of the previous one have their outcomes."""
+        self._lease, self._paused = self._start.lease, False
+        self.renew()
+        await workflow.wait_condition(lambda: not self._requests_running or bool(self._saga.pending))
+        if self._is_over():
+            await asyncio.shield(self._ended)
+        progress, self._awaits_message = self.progress(), False
+        return progress
+
+    @workflow.query(name="countermand.progress")
+    def progress(self) -> Progress:
+        """What ``resume`` returns, also after the end."""
+        # An orphan or a script may have its effect at any time, so the client has to account for it.
+        running = {identity for identity, step in self._identities.items() if step.orphaned} | self._alone
+        known = dict.fromkeys((*self._identities, *self._results, *self._alone))
+        done = tuple(identity for identity in known if identity in running or self._result_of(identity) is not None)
+        ended = self._ended.result() if self._ended.done() else None
+        return Progress(
+            notes=self._notes,
+            done=done,
+            undone=self._undone,
+            principal=self._start.principal,
+            ended=ended,
+            paused=self._paused and not self._is_over(),
+            awaits_message=self._awaits_message and not self._is_over(),
+        )
+
+    @workflow.query(name="countermand.result")
+    def result(self, identity: str) -> Reply:
+        """The result of a call that is done."""
+        step = self._identities.get(identity)
+        return Reply(result=self._result_of(identity), repeated=bool(step and step.repeated))
+
+    def _result_of(self, identity: str) -> JsonObject | None:
+        step = self._identities.get(identity)
+        # The step of a script only says that it has started.
+        return self._results.get(identity, result_of(step) if step and step.tool.name != RUN_PLAN_SCRIPT else None)
+
+    def _replace_client(self) -> int:
+        """Take requests only from a new client, and return its number. The calls of the last one are now orphans."""
+        self._client += 1
+        for step in self._identities.values():
+            step.orphaned = step.outcome is None and step.call.queue is not None and step.wait is None
+        return self._client
+
+    def _learn(self, notes: JsonObject, seen: SessionState) -> None:
+        self._notes |= notes
+        self._guard.seen = self._guard.seen.merged(seen)
+        self._guard.spending.earlier = self._guard.seen.spent
+        if isinstance(undeclared := notes.get(UNDECLARED), list):
+            self._saga.note_undeclared(tuple(map(str, undeclared)))
+
+    async def _reply_unless_pending(self, request: CallRequest, identity: str) -> Reply:
+        earlier = self._unanswered.get(identity)
+        sent = earlier or _Unanswered(request.id, asyncio.create_task(self._serve(request)))
+        if earlier and (step := sent.behind or self._steps.get(sent.id)) and step.wait:
+            # Its user has probably acted just now.
+            step.wait.hinted = True
+        while not sent.reply.done():
+            await workflow.wait_condition(lambda: sent.reply.done() or self._awaited_by(sent) is not None)
+            if not sent.reply.done() and (pending := self._awaited_by(sent)):
+                self._unanswered[identity] = sent
+                if pending.step_no != self._steps[sent.id].no:
+                    # No process would be there to make the call when its turn comes.
+                    sent.behind = self._saga.steps[pending.step_no - 1]
+                    self.cancel_call(sent.id)
+                return Reply(pending=pending)
+        self._unanswered.pop(identity, None)
+        reply = sent.reply.result()
+        # A call that waited for a lock was stopped at once, so the step before it may still be pending.
+        its_turn = sent.behind is not None and sent.behind.outcome in {None, Outcome.DONE}
+        if earlier and (its_turn or reply.result is not None or self._is_over()):
+            return await self._reply_unless_pending(request, identity)
+        return reply
+
+    def _awaited_by(self, sent: _Unanswered) -> PendingStep | None:
+        if (step := self._steps.get(sent.id)) is None or self._is_over():
+            return None
+        held_up = (step.is_waiting and bool(step.irreversible or step.tool.paid_by)) or step.locking
+        waits = [other.wait for other in (self._saga.steps if held_up else [step]) if other.wait]
+        return next((wait.pending for wait in waits if wait.listening and not wait.hinted), None)
+
+    async def _run(self, request: CallRequest) -> JsonObject | None:
+        if "back_to" in request.details:
+            return await self._undo_to(request, UndoDetails.model_validate(request.details))
+        details = CallDetails.model_validate(request.details)
+        self._learn(details.notes, details.seen)
+        earlier = self._identities.get(details.identity)
+        if earlier is not None and earlier.orphaned:
+            earlier.adopt(queue=details.queue, request=request.id)
+            if earlier.tool.repeatable and details.identity in self._in_flight:
+                self._steps[request.id] = earlier
+                return await asyncio.shield(self._calls[details.identity])
+        async with self._turn_of(details.identity, alone=bool(details.script_tools)):
+            if (result := self._result_of(details.identity)) is not None:
+                return result
+            if details.script_tools:
+                result = await self._run_script(request, details)
+            elif (result := await self._simulate(request, details)) is None:
+                call = self._calls[details.identity] = asyncio.create_task(self._call(request))
+                return await call
+            self._results[details.identity] = result
+            return result
+
+    @asynccontextmanager
+    async def _turn_of(self, identity: str, *, alone: bool) -> AsyncGenerator[None]:
+        """A request that may undo steps runs ``alone``, or it could undo those of another."""
+
+        def must_wait() -> bool:
+            return identity in self._in_flight or bool(
+                self._alone or (alone and self._in_flight and not self._saga.pending)
+            )
+
+        while must_wait():
+            await workflow.wait_condition(lambda: not must_wait())
+        if alone and self._in_flight:
+            raise ToolRefused("another call is still pending: wait for its result first")
+        self._in_flight.add(identity)
+        self._alone = {identity} if alone else set()
+        try:
+            yield
+        finally:
+            self._in_flight.remove(identity)
+            self._alone.discard(identity)
+
+    async def _simulate(self, request: CallRequest, details: CallDetails) -> JsonObject | None:
+        """In a dry run, the result of a call that is not made."""
+        if self._dry_run is None:
+            return None
+        call = await self._prepare(request, details)
+        asks = self._guard.judge(call) or details.ask
+        if not self._dry_run.skips(call, asks):
+            return None
+        result = await self._dry_run.simulate(self._guard, call, asks)
+        return result if isinstance(result, dict) else {}
+
+    async def _run_script(self, request: CallRequest, details: CallDetails) -> JsonObject:
+        """Its steps run on any process of the application, so that it outlives the one that has sent it."""
+
+        def detach(step: Step) -> None:
+            step.call = step.call.model_copy(update={"request": request.id, "context": details.context})
+
+        if failure := self._half_done.get(details.identity):
+            raise failure
+        tools = {tool.name: tool for tool in map(DescribedTool.as_tool, details.script_tools)}
+        self._guard.follows_values |= any(tool.sensitive is not None for tool in tools.values())
+        runner, call = ScriptRunner(self._guard, self._dry_run, tools, detach), await self._prepare(request, details)
+        plan = self._plans.get(details.identity)
+        if plan is None or plan.script != call.args["script"]:
+            plan = await runner.plan(call)
+            # Nobody has seen this plan yet.
+            request = request.model_copy(update={"approved": None}) if request.approved else request
+        if self._dry_run is not None:
+            return plan.result.model_dump(mode="json")
+        self._plans[details.identity] = plan
+        admitted = self._decide(request, details, plan.added_to(call), details.ask or plan.asks)
+        del self._plans[details.identity]
+        owned = {*self._guard.seen.owned}
+        try:
+            result = await runner.execute(plan, admitted)
+        except ToolRefused as failure:
+            if any(step.may_be_in_effect for step in self._saga.steps[admitted.step.no :]):
+                # A repeat would have these effects again.
+                self._half_done[details.identity] = failure
+            raise
+        finally:
+            self._script_ids |= {*self._guard.seen.owned} - owned
+        self._script_steps.append(range(admitted.step.no, len(self._saga.steps)))
+        return result.model_dump(mode="json")
+
+    async def _undo_to(self, request: CallRequest, details: UndoDetails) -> JsonObject:
+        self._learn(details.notes, SessionState())
+        async with self._turn_of(details.identity, alone=True):
+            self._check_sender(request)
+            later = {
+                identity: result
+                for identity, step in self._identities.items()
+                if step.no > details.back_to and identity not in self._undone
+                if (result := self._result_of(identity)) is not None
+            }
+            if details.identity in self._results:
+                if later.keys() & details.before:
+                    # Its caller would take these calls for undone.
+                    self._end = self._end or EndRequest(commit=False, reason="undo_to was repeated after other calls")
+                return self._results[details.identity]
+            if later.keys() & details.beside:
+                raise ToolRefused("it would undo a call that was made at the same time: call it alone")
+            for steps in self._script_steps:
+                if details.back_to in steps:
+                    raise ToolRefused(f"a script is undone as a whole: name step {steps.start - 1} or {steps.stop}")
+            self._guard.allow_builtin(request.tool, request.args, self._caller(details.agent))
+            # A client that takes over meanwhile must not take these calls for done.
+            before, self._undone = self._undone, self._undone | dict.fromkeys(later, details.identity)
+            try:
+                await self._saga.undo_to(details.back_to)
+            except ToolRefused:
+                self._undone = before
+                raise
+            self._results |= {**later, details.identity: {"undone": [*later]}}
+            return self._results[details.identity]
+
+    def _check_sender(self, request: CallRequest) -> None:
+        if request.client != self._client:
+            raise ToolRefused("not run, because its worker was lost")
+
+    def _caller(self, agent: str | None) -> Caller:
+        return Caller(agent or self._start.agent)
+
+    async def _prepare(self, request: CallRequest, details: CallDetails) -> Call:
+        # The client does not know which kinds of ids the calls of its scripts have returned.
+        tool = checking_ids(details.tool.as_tool(), request.args, self._script_ids)
+        return await self._guard.prepare(tool, AnyObject(request.args), self._caller(details.agent))
+
+    async def _admit(self, request: CallRequest) -> Admitted:
+        details = CallDetails.model_validate(request.details)
+        admitted = self._decide(request, details, await self._prepare(request, details), details.ask)
+        step = admitted.step
+        # Another process may commit, so any can make a queued call.
+        caller = {} if step.tool.outbox else {"queue": details.queue, "environment": details.environment}
+        step.call = step.call.model_copy(update={"request": request.id, "context": details.context, **caller})
+        step.lease, step.adoptable = self._start.lease, bool(self._client)
+        return admitted
+
+    def _decide(self, request: CallRequest, details: CallDetails, call: Call, ask: str | None) -> Admitted:
+        """Register a call as a step, or ask for its approval and raise ``ToolRefused``."""
+        self._check_sender(request)
+        rule = self._guard.judge(call)
+        rule = (None if call.repeated else ask) or rule or ("user" if request.approved is False else None)
+        consent = self._consent(request, details, call)
+        # Without a known user, the guard refuses a call that needs four eyes.
+        if rule and consent is None and (self._start.principal.user or not self._start.policy.four_eyes):
+            if details.identity not in self._questions:
+                self._ask(details.identity, call, rule)
+            raise ToolRefused("it waits for an approval")
+        self._questions.pop(details.identity, None)
+        admitted = self._guard.admit(call, ask=rule, consent=consent)
+        self._steps[request.id] = self._identities[details.identity] = admitted.step
+        return admitted
+
+    def _consent(self, request: CallRequest, details: CallDetails, call: Call) -> Consent | None:
+        """The decision about a call. Any refusal stands; an approval covers only the arguments and price it showed."""
+        if request.approved is False:
+            return Consent("refused", by="user", reason=details.reason)
+        if question := self._questions.get(details.identity):
+            _, asked, answer = question
+            unchanged = replace(call, tool=asked.tool) == asked
+            if answer.done() and (unchanged or answer.result().consent.answer != "granted"):
+                return answer.result().consent
+            if not unchanged:
+                del self._questions[details.identity]
+                if call.args == asked.args:
+                    return None
+        return Consent("granted", by="user") if request.approved and not self._start.policy.four_eyes else None
+
+    def _ask(self, identity: str, call: Call, rule: str) -> None:
+        self._asked += 1
+        approval_id, policy, principal = f"{self._saga.id}:a{self._asked}", self._start.policy, self._start.principal
+        context = StepContext(
+            saga_id=self._saga.id,
+            step_no=len(self._saga.steps) + 1,
+            key=approval_id,
+            principal=principal,
+            agent=call.caller.agent,
+            rule=rule,
+        )
+        answer = self._guard.approvals.request(
+            Step(call.tool, context, call.args),
+            approval_id=approval_id,
+            cost=call.price,
+            origins=self._guard.seen.untrusted_values(call.tool, call.args),
+            expires_in=policy.approval_within,
+            requester=principal.user if policy.four_eyes else None,
+            stopped=lambda: self._is_over() or approval_id not in self._questions.get(identity, ()),
+        )
+        self._questions[identity] = (approval_id, call, asyncio.create_task(answer))
 
 
 def result_of(step: Step) -> JsonObject | None:

@@ -22,8 +22,7 @@ from countermand.saga.model.workflow_ids import workflow_ids_of
 APPLICATION_WORKFLOWS = {"ApplicationSaga", "GraphTurn"}
 """The workflows that receive their tools as data."""
 
-AGENT_SAGA = "AgentSaga"
-OWN_WORKFLOWS = {AGENT_SAGA, *APPLICATION_WORKFLOWS, PLANNED_SAGA}
+OWN_WORKFLOWS = {*APPLICATION_WORKFLOWS, PLANNED_SAGA}
 """Countermand's own workflows that run a saga. Their start input contains the saga's options."""
 
 _CACHED_SAGAS = 4

@@ -242,7 +242,7 @@ async def pending_approvals(
 ) -> list[ApprovalRequest]:
     """The open requests of all running sagas, or an owner's, newest saga first. Skips sagas that don't answer."""
     # A turn's dry run has no SagaState, but may have to ask for a larger budget.
-    query = "(SagaState = 'open' OR WorkflowType = 'AgentSaga') AND ExecutionStatus = 'Running'"
+    query = "(SagaState = 'open' OR WorkflowType = 'GraphTurn') AND ExecutionStatus = 'Running'"
     query += f" AND {owner_query(owner)}" if owner else ""
     running = [execution async for execution in client.list_workflows(query)]
     # The list may not show the memo of a new request yet.

@@ -2,8 +2,7 @@
 
 from temporalio.client import Client
 
-from countermand.saga.driven.application import CallDetails
-from countermand.saga.driven.messages import CallRequest
+from countermand.saga.driven.messages import CallDetails, CallRequest
 from countermand.saga.history.ledgers import APPLICATION_WORKFLOWS, describe_workflow
 from countermand.saga.history.steps import decode
 from countermand.saga.model.serving import tools_of

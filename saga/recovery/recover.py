@@ -12,7 +12,6 @@ from countermand.saga.execution.residuals import ResidualsInput
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import (
-    AGENT_SAGA,
     all_steps,
     describe_workflow,
     inherited_options,
@@ -123,6 +122,7 @@ async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
 
 class _TurnStart(BaseModel):
     policy: Policy = Field(default_factory=Policy, validation_alias=AliasPath("team", "policy"))
+    agents: list[object] = Field(default=[], validation_alias=AliasPath("team", "agents"))
 
 
 async def _planned_irreversible(
@@ -132,10 +132,10 @@ async def _planned_irreversible(
     if workflow_type == PLANNED_SAGA:
         return (await read_start_input(client, saga_id, Plan)).irreversible_steps(tools)
     # History does not show the calls that were still queued.
-    if workflow_type != AGENT_SAGA or any(tool.outbox for tool in tools.values()):
+    if workflow_type != "GraphTurn" or any(tool.outbox for tool in tools.values()):
         return None
     turn = await read_start_input(client, saga_id, _TurnStart)
-    return irreversible_steps_if_whole(turn.policy, [Step.of(step, tools) for step in steps])
+    return irreversible_steps_if_whole(turn.policy, [Step.of(step, tools) for step in steps]) if turn.agents else None
 
 
 async def _roll_back(client: Client, saga_id: str, snapshot: SagaSnapshot, options: SagaOptions) -> bool:

@@ -47,7 +47,7 @@ PUBLIC = {
     """,
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
-        AgentSaga DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Recording Rule SagaEnv
+        GraphTurn DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Recording Rule SagaEnv
         ScriptCall ScriptStep ScriptedModel Talk check_tool load_model load_team load_tools prove_rollback
         FaultSwitch Simulator SimulatorState temporal_local temporal_skipping until
         OfflineModel RerunResult rerun simulator_url
@@ -73,7 +73,7 @@ def test_the_public_names_are_unchanged_and_can_be_imported(package: str) -> Non
 
 
 OPAQUE = {
-    "AgentSaga",
+    "GraphTurn",
     "AuditLog",
     "Connection",
     "ContextCache",

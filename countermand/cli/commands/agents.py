@@ -6,7 +6,6 @@ from rich.table import Table
 
 from countermand.agents.team.definition import Agent, Team
 from countermand.agents.team.loading import load_tools
-from countermand.agents.turn.graph import draw_handoffs
 from countermand.cli.options.models import TeamChoice, resolve_team
 from countermand.cli.terminal.console import COMMITTED, Json, print_json, stderr, stdout
 from countermand.saga.model.guarantee import guarantee_of
@@ -99,3 +98,9 @@ def _format_limit(limit: Limit) -> str:
     count = [] if limit.count is None else [counted(limit.count, "call")]
     money = [] if limit.money is None else [str(limit.money)]
     return ", ".join(count + money)
+
+
+def draw_handoffs(team: Team) -> str:
+    """Draw in Mermaid which agent may hand over to which."""
+    handoffs = [f"\t{agent.name} -.-> {colleague};" for agent in team.agents for colleague in agent.handoffs]
+    return "\n".join(["graph TD;", f"\t__start__ --> {team.entry.name};", *handoffs, ""])

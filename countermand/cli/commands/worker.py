@@ -7,10 +7,10 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
+from countermand.agents.serving.state import ChatGraph
 from countermand.agents.team.loading import load_tools
-from countermand.application.engine.engine import Role
+from countermand.application.engine import Role
 from countermand.application.front_door import Countermand
-from countermand.application.turns.state import ChatGraph
 from countermand.cli.options.graphs import ApplicationChoice, choose_application, default_graph
 from countermand.cli.terminal.console import USAGE, CommandError, print_json, stdout
 from countermand.cli.terminal.logs import log_to_stderr

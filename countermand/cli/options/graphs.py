@@ -16,8 +16,8 @@ from countermand.saga.model.errors import CountermandError
 from countermand.settings import Settings
 
 if TYPE_CHECKING:
+    from countermand.agents.serving.state import ChatGraph
     from countermand.application.front_door import Countermand
-    from countermand.application.turns.state import ChatGraph
 
 ApplicationChoice = Annotated[
     str | None,

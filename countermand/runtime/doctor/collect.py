@@ -16,7 +16,6 @@ from temporalio.envconfig import ClientConfigProfile
 
 from countermand.agents.swarm.client import queue_of_swarms
 from countermand.agents.team.loading import load_tools
-from countermand.agents.turn.think import queue_of_models
 from countermand.cache.redis_urls import make_client
 from countermand.payloads.encryption import KEY_FILE, key_id_of, load_cipher
 from countermand.runtime.audit_log import log_location, salts_location
@@ -108,9 +107,7 @@ async def _unserved_queues(client: Client, task_queue: str) -> tuple[str, ...]:
     swarms = queue_of_swarms(task_queue)
     queues = {
         task_queue: workflows,
-        queue_of_models(task_queue): activities,
         swarms: workflows,
-        queue_of_models(swarms): activities,
         **{queue_of_provider(task_queue, provider): activities for provider in providers_of(tools_of(client).values())},
     }
     unserved: list[str] = []

@@ -11,10 +11,10 @@ from temporalio.client import Client
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.agents.context.withdrawn import Withdrawn
-from countermand.agents.turn.graph_turn import GraphTurn
 from countermand.agents.turn.relay import RelayedTurn
 from countermand.agents.turn.request import Relay
-from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.history.closed import read_closed, why_gone
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.start_input import read_start_input
@@ -30,7 +30,7 @@ from countermand.servers.web.markdown import as_elements
 from countermand.servers.web.subjects import subjects_of
 from countermand.servers.web.views import SagaView, StepView, is_final, step_views, total
 
-_TURNS = {AgentSaga.__name__, GraphTurn.__name__, RelayedTurn.__name__}
+_TURNS = {GraphTurn.__name__, RelayedTurn.__name__}
 _QUERY_TIMEOUT = timedelta(seconds=1)
 
 _RELAYED_INTERVAL = 0.3

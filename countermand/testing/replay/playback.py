@@ -5,6 +5,7 @@ import json
 from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import timedelta
+from typing import Any as ThinkRequest
 
 from pydantic import JsonValue
 from temporalio import activity
@@ -17,7 +18,8 @@ from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, 
 from typing_extensions import override
 
 from countermand.agents.models.normalize import Thought
-from countermand.agents.turn.think import THINK, ThinkRequest
+
+THINK = "think"
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.steps import decode, failure_message, recorded_steps, scheduled_event_id
 from countermand.saga.model.activity_inputs import REFUSED, StepInput, UndoInput

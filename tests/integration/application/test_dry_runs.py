@@ -21,8 +21,8 @@ from countermand import (
     irreversible,
     read_only,
 )
+from countermand.agents.calls.details import calling_agent
 from countermand.agents.conversation.client import Chat
-from countermand.application.calls.details import calling_agent
 from countermand.saga.model.scope import bound
 from countermand.saga.policy.calls import Caller
 from tests.support.own_graphs import GO, THREAD, Desk, chain

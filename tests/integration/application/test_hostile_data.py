@@ -25,9 +25,9 @@ from temporalio.client import Client
 
 from countermand import Countermand, CountermandError, ExternalResult, SagaState
 from countermand.agents.context.messages import Messages
+from countermand.agents.graphs.threads import STAMP
 from countermand.agents.models.cassette import Cassette
 from countermand.agents.models.scripted import load_script
-from countermand.application.graphs.threads import STAMP
 from countermand.cache.connection import Connection
 from countermand.cache.context import ContextCache
 from countermand.cache.values import Context

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from temporalio.client import Client
 
 from countermand import Countermand, Policy, Principal, SagaRolledBack, Trust, read_only
-from countermand.application.langgraph_internals import VALIDATES_ANSWERS
+from countermand.agents.calls.langgraph_internals import VALIDATES_ANSWERS
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from countermand.testing import until
 from tests.support.own_graphs import GO, THREAD, Desk, chain

@@ -20,7 +20,7 @@ from temporalio.client import Client
 
 from countermand import Countermand, Policy, Principal, Trust, read_only
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.turn.graph_turn import RUN_GRAPH
+from countermand.agents.turn.workflow import RUN_GRAPH
 from countermand.cache.connection import Connection
 from countermand.runtime.audit_log import open_checkpoints, salts_location
 from countermand.runtime.erasure import forget

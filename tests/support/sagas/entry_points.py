@@ -35,10 +35,9 @@ from countermand.agents.swarm.batch_store import split_into_pages
 from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.state import SwarmState
 from countermand.runtime.approver import load_approver
-from countermand.saga.driven.application import CallDetails
 from countermand.saga.driven.client import DrivenTransaction
 from countermand.saga.driven.described import describe
-from countermand.saga.driven.messages import CallRequest, EndRequest, OpenTransaction
+from countermand.saga.driven.messages import CallDetails, CallRequest, EndRequest, OpenTransaction
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.policy.approvals import decide_approval
 from countermand.testing.waiting import until

@@ -10,8 +10,8 @@ from temporalio.client import WorkflowExecutionDescription, WorkflowExecutionSta
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand import Plan, PlannedSaga
-from countermand.agents.turn.turn import TurnInput
-from countermand.agents.turn.workflow import AgentSaga
+from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.workflow_ids import RECOVER
 from countermand.testing.waiting import DEADLINE, until
 from order_desk.teams import ORDER_TEAM
@@ -74,7 +74,7 @@ async def begin(testbed: CrashTestbed, held: Held) -> None:
     hostname = f"{held.saga_id}.example.dev"
     given = Plan(steps=order_plan(hostname)) if case.plan is Order.PLAN else _turn(hostname)
     await testbed.client.start_workflow(
-        PlannedSaga.__name__ if case.plan is Order.PLAN else AgentSaga.__name__,
+        PlannedSaga.__name__ if case.plan is Order.PLAN else GraphTurn.__name__,
         given,
         id=held.saga_id,
         task_queue=testbed.task_queue,

@@ -127,7 +127,7 @@ async def test_an_order_is_placed_although_one_of_two_workers_is_lost(machine: M
 
 async def worker_of_the_order(client: Client) -> int:
     """The process that makes the order's pending call; 0 if Temporal does not list it yet."""
-    async for turn in client.list_workflows("WorkflowType = 'AgentSaga' AND ExecutionStatus = 'Running'"):
+    async for turn in client.list_workflows("WorkflowType = 'GraphTurn' AND ExecutionStatus = 'Running'"):
         described = await client.get_workflow_handle(turn.id).describe()
         for call in described.raw_description.pending_activities:
             return int(call.last_worker_identity.partition("@")[0])

@@ -15,7 +15,7 @@ from countermand.agents.conversation.state import MAX_TEXT
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
 from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.workflow import TurnResult
+from countermand.agents.turn.result import TurnResult
 from countermand.cli import main
 from countermand.runtime.client import connect
 from countermand.settings import Settings
@@ -94,7 +94,7 @@ async def test_an_impossible_order_is_explained_and_has_no_effect(
         "-1 small environments in eu-west for ada@example.com at ada.example.dev": "quantity -1",
         "1000000000 small environments in eu-west for ada@example.com at ada.example.dev": "quantity 1000000000",
         "10^9 small environments in eu-west for ada@example.com at ada.example.dev": "quantity 1000000000",
-        "a small environment in eu-west for ada@@example at ada.example.dev": "ada@@example",
+        "a small environment in eu-west for adaexample at ada.example.dev": "adaexample",
         "a small environment in eu-west for ada@example.com, host name ada_.example": "hostname",
     }
 

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from countermand import CountermandError
-from countermand.application.langgraph_internals import check_supported
+from countermand.agents.calls.langgraph_internals import check_supported
 
 
 def test_the_installed_release_is_supported() -> None:
@@ -23,6 +23,6 @@ def test_a_release_that_renames_a_key_is_rejected(monkeypatch: pytest.MonkeyPatc
 
 
 def test_the_strict_setting_for_checkpoints_is_supported() -> None:
-    program = "from countermand.application.langgraph_internals import check_supported; check_supported()"
+    program = "from countermand.agents.calls.langgraph_internals import check_supported; check_supported()"
 
     subprocess.run([sys.executable, "-c", program], env={**os.environ, "LANGGRAPH_STRICT_MSGPACK": "true"}, check=True)

@@ -5,10 +5,10 @@ from collections.abc import Iterator
 import kubernetes_validate  # pyright: ignore[reportMissingTypeStubs]
 import pytest
 import yaml
+from countermand.agents.turn.think import queue_of_models
 from pydantic import BaseModel, JsonValue, TypeAdapter
 
 from countermand.agents.swarm.client import queue_of_swarms
-from countermand.agents.turn.think import queue_of_models
 from countermand.cli.main import app
 from countermand.settings import Settings
 from tests.support.servers.compose_services import ROOT

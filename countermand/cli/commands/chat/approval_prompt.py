@@ -4,7 +4,7 @@ from textwrap import indent
 
 from rich.console import Console
 
-from countermand.agents.turn.graph_turn import INTERRUPT
+from countermand.agents.turn.workflow import INTERRUPT
 from countermand.cli.commands.chat.dry_run import plan_table
 from countermand.cli.terminal.escaping import one_line
 from countermand.cli.terminal.interruption import exit_requested

@@ -22,7 +22,7 @@ from countermand.agents.conversation.client import (
 from countermand.agents.conversation.state import MAX_TEXT, Say, TurnTicket
 from countermand.agents.team.packs import pack_of
 from countermand.agents.team.simulator import Simulator
-from countermand.agents.turn.workflow import TurnResult, describe_settlement
+from countermand.agents.turn.result import TurnResult, describe_settlement
 from countermand.cli.commands.chat import slash_commands
 from countermand.cli.commands.chat.approval_prompt import ask, describe, how_to_grant
 from countermand.cli.commands.chat.dry_run import NOTHING_DONE, show_plan

@@ -13,7 +13,8 @@ from countermand.agents.context.messages import open_calls
 from countermand.agents.conversation.client import Chat, SessionClosed
 from countermand.agents.conversation.state import Say, TurnState
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.errors import CountermandError
 from countermand.testing.env import Talk
 from countermand.testing.waiting import until
@@ -24,8 +25,8 @@ from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 ORDER = "a medium environment in eu-west for ada@example.com at ada.example.dev, two load balancers"
 
 
-def saga_of(env: DemoEnv, result_id: str) -> WorkflowHandle[AgentSaga, TurnResult]:
-    return env.client.get_workflow_handle_for(AgentSaga.run, result_id)
+def saga_of(env: DemoEnv, result_id: str) -> WorkflowHandle[GraphTurn, TurnResult]:
+    return env.client.get_workflow_handle_for(GraphTurn.run, result_id)
 
 
 def session_of(env: DemoEnv, talk: Talk) -> WorkflowHandle[ChatSession, object]:

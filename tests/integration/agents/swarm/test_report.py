@@ -17,7 +17,7 @@ from countermand.agents.swarm.line_results import money_moved
 from countermand.agents.swarm.report import ReportLine, SwarmReport, read_report, summarize
 from countermand.agents.swarm.state import SwarmState
 from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.workflow import TurnResult
+from countermand.agents.turn.result import TurnResult
 from countermand.cli.commands.swarm.report_files import as_csv, as_html
 from countermand.saga.model.reports import Compensation, Residual, StepReport
 from countermand.saga.model.types import Outcome

@@ -12,8 +12,8 @@ from temporalio.client import Client
 
 from countermand import Policy, Principal, SagaState
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.turn import TurnInput
-from countermand.agents.turn.workflow import AgentSaga
+from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.audit.keys import LocalSigner
 from countermand.saga.model.types import JsonObject
@@ -127,7 +127,7 @@ async def test_a_decision_of_another_user_of_the_machine_is_refused(saga_env: De
         options=options,
     )
     turn = await saga_env.client.start_workflow(
-        AgentSaga.run, request, id=saga_env.new_id(), task_queue=saga_env.task_queue
+        GraphTurn.run, request, id=saga_env.new_id(), task_queue=saga_env.task_queue
     )
     (waiting,) = await wait_for_approvals(turn)
 
@@ -145,7 +145,7 @@ async def test_who_sent_a_message_can_not_approve_its_calls(saga_env: DemoEnv) -
         text=TEXT, model="cashier", team=team, confirmed=True, principal=Principal(user="ada"), options=saga_env.options
     )
     turn = await saga_env.client.start_workflow(
-        AgentSaga.run, order, id=saga_env.new_id(), task_queue=saga_env.task_queue
+        GraphTurn.run, order, id=saga_env.new_id(), task_queue=saga_env.task_queue
     )
     (waiting,) = await wait_for_approvals(turn)
 
@@ -201,7 +201,7 @@ async def test_an_approval_request_survives_its_worker(temporal_local: Client, w
     queue = f"test-{uuid.uuid4().hex[:12]}"
     order = TurnInput(text=TEXT, model="cashier", team=team_with_approvals(authorize_payment="always"), confirmed=True)
     async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
-        turn = await temporal_local.start_workflow(AgentSaga.run, order, id=queue, task_queue=queue)
+        turn = await temporal_local.start_workflow(GraphTurn.run, order, id=queue, task_queue=queue)
         await wait_for_approvals(turn)
     async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
         mine = [one for one in await pending_approvals(temporal_local) if one.id.startswith(queue)]

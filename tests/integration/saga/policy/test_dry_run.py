@@ -2,8 +2,9 @@
 
 from countermand import Policy
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.turn import TurnInput
-from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.types import Frozen
 from countermand.saga.policy.simulated_values import simulated_result
 from order_desk.teams import FOUR_AGENTS
@@ -13,7 +14,7 @@ from tests.support.models.chat_orders import TEXT
 
 async def planned(env: DemoEnv, team: Team) -> TurnResult:
     turn = TurnInput(text=TEXT, model="stub", team=team, confirmed=True, dry_run=True, options=env.options)
-    return await env.client.execute_workflow(AgentSaga.run, turn, id=env.new_id(), task_queue=env.task_queue)
+    return await env.client.execute_workflow(GraphTurn.run, turn, id=env.new_id(), task_queue=env.task_queue)
 
 
 async def test_a_dry_run_lists_every_step_without_effect(saga_env: DemoEnv) -> None:

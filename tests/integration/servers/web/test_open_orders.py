@@ -8,7 +8,7 @@ import httpx2
 import pytest
 
 from countermand import JsonObject, Policy, Principal, SagaState
-from countermand.agents.turn.workflow import AgentSaga
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.connection import Connection
 from countermand.runtime.erasure import NotErased, forget
@@ -54,5 +54,5 @@ async def test_an_open_order_is_approved_and_stopped(
 
         assert (await desk.post("/api/stop", {"saga": turn})).is_success
 
-    ended = await client.get_workflow_handle_for(AgentSaga.run, turn.replace("/t2", "/s1")).result()
+    ended = await client.get_workflow_handle_for(GraphTurn.run, turn.replace("/t2", "/s1")).result()
     assert (ended.saga.state, len(ended.saga.steps)) == (SagaState.COMPENSATED, 2)

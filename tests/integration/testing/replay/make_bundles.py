@@ -10,8 +10,8 @@ from tempfile import TemporaryDirectory
 from temporalio.client import Client
 
 from countermand import Countermand, Plan, PlannedSaga, PlannedStep
-from countermand.agents.turn.turn import TurnInput
-from countermand.agents.turn.workflow import AgentSaga
+from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sweep import SweepInput, sweep
@@ -42,7 +42,7 @@ class Recorder:
     async def order(self, saga_id: str) -> None:
         """Start an order with the stub model."""
         turn = TurnInput(text=ORDER, model="stub", team=ORDER_TEAM, confirmed=True)
-        await self.client.start_workflow(AgentSaga.run, turn, id=saga_id, task_queue=self.queue)
+        await self.client.start_workflow(GraphTurn.run, turn, id=saga_id, task_queue=self.queue)
 
     async def hold_stock(self, saga_id: str, *more: PlannedStep) -> None:
         """Start a short plan: a quote, a reservation, a payment authorization."""

@@ -13,7 +13,7 @@ from temporalio.client import Client
 from countermand import CauseKind, SagaState, compensable
 from countermand.agents.conversation.client import TeamNotServed
 from countermand.agents.team.definition import Agent, Team
-from countermand.agents.turn.workflow import TurnResult
+from countermand.agents.turn.result import TurnResult
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.toolset import Toolset

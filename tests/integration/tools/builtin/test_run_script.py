@@ -5,8 +5,8 @@ from collections.abc import Callable
 import pytest
 
 from countermand import ToolRefused
-from countermand.agents.turn.turn import TurnInput
-from countermand.agents.turn.workflow import AgentSaga
+from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.types import JsonObject, StepContext
 from countermand.tools.builtin.run_script import Script, run_script
 from order_desk.testing import DemoEnv
@@ -42,7 +42,7 @@ async def test_a_dry_run_neither_runs_a_script_nor_waits_for_its_approval(
     turn = TurnInput(text=TEXT, model=model, team=TEAM, dry_run=True, options=saga_env.options)
 
     result = await saga_env.client.execute_workflow(
-        AgentSaga.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
+        GraphTurn.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
     )
 
     assert [(line.tool, line.asks) for line in result.plan] == [("run_script", "approval.always")]

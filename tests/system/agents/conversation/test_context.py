@@ -13,7 +13,7 @@ from countermand.agents.context.history import MAX_CONVERSATION_BYTES
 from countermand.agents.context.step_feed import STEP, TEXT
 from countermand.agents.conversation.state import MAX_TEXT
 from countermand.agents.conversation.workflow import ChatSession
-from countermand.agents.turn.workflow import TurnResult
+from countermand.agents.turn.result import TurnResult
 from countermand.cache.connection import ConnectionOptions
 from countermand.cache.feed import BEGINNING
 from countermand.cache.values import FeedEvent

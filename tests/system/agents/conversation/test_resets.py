@@ -10,7 +10,8 @@ from countermand import CauseKind, SagaState
 from countermand.agents.context.messages import as_json
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.models.scripted import ScriptStep
-from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.testing.waiting import until
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, COMMIT, MAIL, QUOTE, RESERVE, TEXT, calls
@@ -18,7 +19,7 @@ from tests.support.sagas.planned_orders import EFFECTS, active_kinds
 from tests.support.sagas.resetting import reset, reset_points
 
 Script = Callable[..., str]
-Handle = WorkflowHandle[AgentSaga, TurnResult]
+Handle = WorkflowHandle[GraphTurn, TurnResult]
 
 THIRD_THOUGHT = 4
 """The workflow task, from 0, with the third model call: each model call and each tool call adds one."""
@@ -37,7 +38,7 @@ async def reset_with_new_decisions(
     _rewrite(model, script(*new_steps))
     points, run_id = await reset_points(env.client, turn.id)
     new = await reset(env.client, turn.id, run_id, points[THIRD_THOUGHT])
-    return env.client.get_workflow_handle_for(AgentSaga.run, turn.id, run_id=new)
+    return env.client.get_workflow_handle_for(GraphTurn.run, turn.id, run_id=new)
 
 
 def _rewrite(model: str, other: str) -> None:

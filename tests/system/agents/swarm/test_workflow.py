@@ -22,7 +22,8 @@ from countermand.agents.swarm.line import Line, saga_id
 from countermand.agents.swarm.state import MAX_ATTEMPTS, StopAfter, SwarmState, SwarmStatus
 from countermand.agents.swarm.workflow import Swarm
 from countermand.agents.turn.ending import Ending
-from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.model.workflow_ids import SWARM
 from countermand.testing.waiting import until
@@ -86,7 +87,7 @@ class Batch:
 
     async def result(self, place: int, attempt: int = 1) -> TurnResult:
         saga = saga_id(self.id, self.lines[place], attempt)
-        return await self.env.client.get_workflow_handle_for(AgentSaga.run, saga).result()
+        return await self.env.client.get_workflow_handle_for(GraphTurn.run, saga).result()
 
 
 def batch(env: DemoEnv, lines: list[Line], **settings: object) -> Batch:

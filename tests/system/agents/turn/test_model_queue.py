@@ -3,11 +3,12 @@
 import asyncio
 from datetime import UTC, datetime
 
+from countermand.agents.turn.think import queue_of_models
 from temporalio.client import Client, WorkflowHandle
 
-from countermand.agents.turn.think import queue_of_models
-from countermand.agents.turn.turn import TurnInput
-from countermand.agents.turn.workflow import AgentSaga, TurnResult
+from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import run_workers
 from order_desk.client import providers_at
 from order_desk.teams import ORDER_TEAM
@@ -16,7 +17,7 @@ from order_desk.testing import DemoEnv, WorldUnderTest
 RATE = 10
 
 
-async def thoughts(turn: WorkflowHandle[AgentSaga, TurnResult]) -> list[tuple[str, datetime]]:
+async def thoughts(turn: WorkflowHandle[GraphTurn, TurnResult]) -> list[tuple[str, datetime]]:
     """The task queue and the time of each model call of a turn."""
     queues: dict[int, str] = {}
     asked: list[tuple[str, datetime]] = []
@@ -38,7 +39,7 @@ async def test_model_calls_use_their_task_queue_and_respect_its_rate_limit(
     greeting = TurnInput(text="hello", model="stub", team=ORDER_TEAM, options=env.options)
     async with providers_at(world.url), run_workers(env.client, task_queue=env.task_queue, model_rate=RATE):
         turns = [
-            await env.client.start_workflow(AgentSaga.run, greeting, id=env.new_id(), task_queue=env.task_queue)
+            await env.client.start_workflow(GraphTurn.run, greeting, id=env.new_id(), task_queue=env.task_queue)
             for _ in range(3 * RATE)
         ]
         await asyncio.gather(*(turn.result() for turn in turns))

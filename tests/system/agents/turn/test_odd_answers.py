@@ -12,7 +12,7 @@ from pydantic import JsonValue
 from countermand import CauseKind, SagaState
 from countermand.agents.context.messages import open_calls, provider_messages
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
-from countermand.agents.turn.workflow import TurnResult
+from countermand.agents.turn.result import TurnResult
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, COMMIT, ORDER, QUOTE, RESERVE, calls

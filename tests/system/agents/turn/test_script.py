@@ -10,8 +10,8 @@ from temporalio.client import Client
 from countermand import Policy, SagaState
 from countermand.agents.models.scripted import ScriptStep
 from countermand.agents.team.definition import Team
-from countermand.agents.turn.turn import TurnInput
-from countermand.agents.turn.workflow import AgentSaga
+from countermand.agents.turn.request import TurnInput
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.runtime.worker import build_worker
 from countermand.saga.policy.approvals import NotApprovable, decide_approval
 from order_desk.client import providers_at
@@ -154,7 +154,7 @@ async def test_another_worker_continues_a_script_at_the_same_call(
     model = script(run_script(PLACE + UNPLANNED_MAIL), COMMIT, BYE)
     order = TurnInput(text=TEXT, model=model, team=ASKS, confirmed=True)
     async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
-        turn = await temporal_local.start_workflow(AgentSaga.run, order, id=queue, task_queue=queue)
+        turn = await temporal_local.start_workflow(GraphTurn.run, order, id=queue, task_queue=queue)
         (request,) = await wait_for_approvals(turn)
     before = await world.operations()
     async with providers_at(world.url), build_worker(temporal_local, task_queue=queue):
@@ -170,7 +170,7 @@ async def test_a_dry_run_of_a_script_has_its_plan_and_no_effect(saga_env: DemoEn
     turn = TurnInput(text=TEXT, model=model, team=team(), confirmed=True, dry_run=True, options=saga_env.options)
 
     result = await saga_env.client.execute_workflow(
-        AgentSaga.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
+        GraphTurn.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
     )
 
     assert [line.tool for line in result.plan if line.point_of_no_return] == ["send_confirmation"]

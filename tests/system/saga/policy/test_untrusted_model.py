@@ -9,7 +9,7 @@ from langchain_core.messages import ToolMessage
 from countermand import CauseKind, SagaState
 from countermand.agents.context.messages import open_calls
 from countermand.agents.models.scripted import RawCall, ScriptCall, ScriptStep
-from countermand.agents.turn.workflow import TurnResult
+from countermand.agents.turn.result import TurnResult
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import DemoEnv
 from tests.support.models.chat_orders import BYE, CHARGE, CLUSTER, COMMIT, MAIL, ORDER, QUOTE, QUOTED, RESERVE, calls

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from countermand import Limits, Plan, PlannedStep, Policy, SagaState
 from countermand.agents.turn.request import TurnInput
-from countermand.agents.turn.workflow import AgentSaga
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.operations import Choice, Decision, decide
 from countermand.saga.model.money import Limit, Money
 from countermand.testing import prove_rollback, until
@@ -106,7 +106,7 @@ async def test_a_dry_run_plans_the_order_with_simulated_ids(saga_env: DemoEnv) -
     turn = TurnInput(text=ORDER, model="stub", team=team, confirmed=True, dry_run=True, options=saga_env.options)
 
     result = await saga_env.client.execute_workflow(
-        AgentSaga.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
+        GraphTurn.run, turn, id=saga_env.new_id(), task_queue=saga_env.task_queue
     )
 
     assert [line.tool for line in result.plan] == [

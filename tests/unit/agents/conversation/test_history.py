@@ -1,4 +1,5 @@
 import pytest
+from countermand.agents.turn.compactor import Compactor
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolCall, ToolMessage
 from pydantic import BaseModel
 
@@ -21,7 +22,6 @@ from countermand.agents.context.messages import (
 )
 from countermand.agents.models.requests import ModelRequests
 from countermand.agents.team.definition import REMINDER
-from countermand.agents.turn.compactor import Compactor
 from order_desk.teams import FOUR_AGENTS
 
 LONG = "x" * (MAX_CONVERSATION_BYTES // 3)

@@ -1,0 +1,80 @@
+"""Says what a rollback has undone, so that neither a user nor a model takes it to be still in effect."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
+from temporalio.exceptions import TemporalError
+
+from countermand.agents.calls.engine import Engine
+from countermand.agents.context.messages import Notice, as_notice
+from countermand.saga.history.ledgers import all_steps
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.masking import masked
+from countermand.saga.model.reports import Compensation, SagaReport, SagaState, was_revoked
+from countermand.saga.model.types import JsonObject
+
+_LONGEST_CALL = 160
+
+
+def describe_call(tool: str, args: JsonObject) -> str:
+    """A call with its arguments, in one short line without secrets."""
+    given = masked(", ".join(f"{name}={value!r}" for name, value in args.items()))
+    return f"{tool}({given if len(given) <= _LONGEST_CALL else given[:_LONGEST_CALL] + '…'})"
+
+
+async def notice_of(engine: Engine, report: SagaReport, *, earlier: bool = False) -> str:
+    """The outcome of a saga that did not commit, for a customer. Its calls' arguments are read from the history."""
+    calls = {step.no: step.tool for step in report.steps}
+    if report.residuals or any(step.compensation is Compensation.DONE for step in report.steps):
+        with suppress(TemporalError, CountermandError):  # The names alone still tell the truth.
+            steps = await all_steps(await engine.client(), report.id)
+            calls |= {step.call.step_no: describe_call(step.tool, step.args) for step in steps}
+    undone = ", ".join(calls[step.no] for step in report.steps if step.compensation is Compensation.DONE)
+    residuals = [residual.for_customer() for residual in report.residuals]
+    left = "; ".join(f"{calls.get(each.step_no, each.tool)}: {each.message}" for each in residuals) or "its effects"
+    uncovered = report.cause.uncovered if report.cause else ""
+    ending = {
+        SagaState.COMPENSATED: "" if uncovered else "Nothing of it remains in effect.",
+        SagaState.PARTLY_COMPENSATED: f"Not undone: {left}.",
+        SagaState.COMPENSATING: f"Still being undone: {left}.",
+    }
+    which = "An earlier" if earlier or was_revoked(report) else "This"
+    ended = "stopped" if report.state is SagaState.NEEDS_ATTENTION and not undone else "rolled back"
+    why = report.cause.for_customer(report.id).message if report.cause else report.state
+    sentences = (
+        f"{which} transaction was {ended} ({why}).",
+        undone and f"Undone: {undone}.",
+        ending.get(report.state, f"Not undone, and left to a person: {left}."),
+        uncovered,
+    )
+    return " ".join(filter(None, sentences))
+
+
+def last_turn(messages: Sequence[object]) -> int:
+    """The place of the user's last message; 0 if there is none."""
+    return max((place for place, message in enumerate(messages) if isinstance(message, HumanMessage)), default=0)
+
+
+def unanswered_calls(messages: Sequence[object]) -> dict[str, str]:
+    """The tools of the model's last calls that have no answer, by the ids of the calls."""
+    unanswered: dict[str, str] = {}
+    for message in messages:
+        if isinstance(message, AIMessage):
+            unanswered = {call["id"] or "": call["name"] for call in message.tool_calls}
+        elif isinstance(message, ToolMessage):
+            unanswered.pop(message.tool_call_id, None)
+    return unanswered
+
+
+def closing_messages(messages: Sequence[object], report: SagaReport, notice: str) -> list[BaseMessage]:
+    """The messages that add a notice to a conversation; none if the conversation has it."""
+    last = as_notice(AIMessage(notice, id=f"{report.id}-{report.state}"), Notice.ROLLBACK)
+    if any(isinstance(message, BaseMessage) and message.id == last.id for message in messages):
+        return []
+    # Model providers reject a conversation in which a call has no answer.
+    answers = [
+        ToolMessage(notice, id=f"{last.id}-{call_id}", tool_call_id=call_id, name=name, status="error")
+        for call_id, name in unanswered_calls(messages).items()
+    ]
+    return [*answers, last]

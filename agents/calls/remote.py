@@ -1,0 +1,303 @@
+"""``RemoteSaga``: the requests to one ``ApplicationSaga``, and its lease. Its coroutines run on the engine's loop."""
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from datetime import timedelta
+from typing import TypeVar
+
+from temporalio.client import WorkflowFailureError, WorkflowQueryFailedError
+from temporalio.exceptions import TemporalError, WorkflowAlreadyStartedError
+from temporalio.service import RPCError
+
+from countermand.agents.calls.decisions import Decisions
+from countermand.agents.calls.engine import Engine
+from countermand.agents.calls.handoff import Handoff
+from countermand.saga.driven.client import DrivenTransaction
+from countermand.saga.driven.messages import (
+    CallRequest,
+    Ended,
+    EndRequest,
+    ModelDecision,
+    ModelRequest,
+    OpenTransaction,
+    Pause,
+    Progress,
+    Reply,
+)
+from countermand.saga.driven.workflow import ApplicationSaga
+from countermand.saga.execution.late_attempts import LateResult, report_late
+from countermand.saga.execution.residuals import FINISHED
+from countermand.saga.history.requests import if_found
+from countermand.saga.model.errors import TemporalUnreachable
+from countermand.saga.model.reports import Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.types import JsonObject
+from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS, REVOKE
+from countermand.saga.policy.session import SessionState
+from countermand.saga.recovery.recover import recover
+from countermand.saga.recovery.residuals import settled
+
+T = TypeVar("T")
+
+_CHECK_EVERY, _SILENT_CHECKS = 10.0, 2
+"""Seconds between checks that a saga still answers, and how many may fail. Temporal itself would wait forever."""
+
+_APPROVAL_POLL = 0.5
+_ASK_WITHIN = timedelta(seconds=5)
+
+
+class RemoteSaga:
+    """A saga that may not have been started yet.
+
+    Attributes:
+        start: How it runs, if the next call starts it.
+        started: Whether its workflow may exist.
+        ended: How it has ended, once this process knows.
+        unattended_since: Since when (``time.monotonic``) nobody has read its stream; its lease then runs out.
+    """
+
+    def __init__(self, engine: Engine, saga_id: str, start: OpenTransaction) -> None:
+        self.id, self.start, self.started = saga_id, start, False
+        self.ended: Ended | None = None
+        self.unattended_since: float | None = None
+        self._engine = engine
+        self._driven: DrivenTransaction | None = None
+        self._renewing: asyncio.Task[None] | None = None
+        self._calls: dict[Handoff, asyncio.Event] = {}
+        self._paused = False
+        self._waiting = 0
+
+    async def call(self, request: CallRequest, handoff: Handoff, unsent: Decisions) -> Reply:
+        """Make a call, whose attempts go to the ``handoff``."""
+        activities = self._engine.activities
+        activities.handoffs[request.id], self._calls[handoff] = handoff, asyncio.Event()
+        self.started = True
+        try:
+            await self._engine.client()
+            activities.remember(self.id, request.id, handoff)
+            await self.hold()
+            async with unsent.sending() as decisions:
+                reply = await self._request(
+                    lambda driven: driven.call(request.model_copy(update={"decisions": decisions}))
+                )
+        except WorkflowFailureError:
+            reply = Reply(ended=self._terminated())
+        except TemporalUnreachable:
+            await self._hand_in(handoff.only_evidence)
+            raise
+        finally:
+            del activities.handoffs[request.id]
+            self._calls.pop(handoff).set()
+            handoff.close()
+        if reply.ended is not None:
+            self._release(reply.ended)
+            left, evidence = reply.ended.report.residuals, handoff.only_evidence
+            in_doubt = {residual.key for residual in left if residual.status is ResidualStatus.IN_DOUBT}
+            if evidence and evidence.call.step_key in in_doubt:
+                await self._hand_in(evidence)
+        return reply
+
+    async def ask(self, update: str, request: CallRequest | ModelRequest, unsent: Decisions) -> Reply:
+        """Send a request that makes no call in this process, such as ``undo_to``. It may start the saga."""
+        await self._engine.client()
+        self.started = True
+        await self.hold()
+        try:
+            async with unsent.sending() as decisions:
+                request = request.model_copy(update={"decisions": decisions})
+                reply = await self._request(lambda driven: driven.ask(update, request))
+        except WorkflowFailureError:
+            reply = Reply(ended=self._terminated())
+        if reply.ended is not None:
+            self._release(reply.ended)
+        return reply
+
+    async def begin(self, memo: Mapping[str, str] | None = None) -> None:
+        """Start the saga without a call. Raises ``WorkflowAlreadyStartedError``."""
+        self.started = True
+        await self._request(lambda driven: driven.begin(memo))
+
+    async def progress(self) -> Progress | None:
+        """How far the saga is, without taking it over; None if it does not exist."""
+        return await self._request(lambda driven: if_found(driven.handle.query(ApplicationSaga.progress)))
+
+    async def end_or_pause(self, is_awaited: Callable[[], bool]) -> Ended | None:
+        """Wait for a saga that another run drives. None if it is paused, is not awaited any more, or has no history."""
+        handle = (await self._engine.client()).get_workflow_handle_for(ApplicationSaga.run, self.id)
+        result = asyncio.create_task(if_found(handle.result()))
+        try:
+            while not (await asyncio.wait([result], timeout=_APPROVAL_POLL))[0]:
+                # The worker that is asked may have died with the other run.
+                with suppress(RPCError, WorkflowQueryFailedError):
+                    if (
+                        not is_awaited()
+                        or (await handle.query(ApplicationSaga.progress, rpc_timeout=_ASK_WITHIN)).paused
+                    ):
+                        return None
+            return result.result()
+        except WorkflowFailureError:
+            return self._terminated()
+        finally:
+            result.cancel()
+
+    async def finish_by(self, saga_id: str) -> SagaReport | None:
+        """Commit a saga that has stopped after its pivot, since another one has taken its run to the end."""
+        held = (await self._engine.client()).get_workflow_handle(f"{RESIDUALS}{self.id}")
+        return await self._request(lambda _: if_found(held.execute_update(FINISHED, saga_id, result_type=SagaReport)))
+
+    async def result(self, identity: str) -> Reply:
+        """The recorded result of a call."""
+        return await self._request(lambda driven: driven.handle.query(ApplicationSaga.result, identity))
+
+    async def is_pending(self, approval_id: str) -> bool:
+        """Whether an approval is still open after a moment."""
+        await asyncio.sleep(_APPROVAL_POLL)
+        return any(approval.id == approval_id for approval in (await self.status()).approvals)
+
+    async def still_awaits(self, pending: PendingStep, *, after: float) -> bool:
+        """Whether a step is pending as before, ``after`` some seconds."""
+        self._waiting += 1
+        try:
+            await asyncio.sleep(min(after, self.start.lease.total_seconds() / 6))
+            return pending in (await self.status()).pending
+        finally:
+            self._waiting -= 1
+
+    async def status(self) -> SagaReport:
+        """The saga's current report."""
+        return await self._request(DrivenTransaction.status)
+
+    async def pause(self, pause: Pause) -> None:
+        """Send notes; with a deadline, leave the saga to whoever resumes it."""
+        pause = pause.model_copy(update={"client": self.start.client})
+        if pause.deadline is not None:
+            self._paused = True
+            self._release(None, pause.deadline)
+        await self._request(lambda driven: if_found(driven.handle.signal(ApplicationSaga.pause, pause)))
+
+    async def resume(self) -> Progress | None:
+        """Take the saga over; None if it does not exist."""
+
+        async def take_over(driven: DrivenTransaction) -> Progress | None:
+            progress = await if_found(driven.handle.execute_update("countermand.resume", result_type=Progress))
+            if progress is None and await if_found(driven.handle.result()):
+                return await self._after_revocation(await driven.handle.query(ApplicationSaga.progress))
+            return progress
+
+        try:
+            return await self._request(take_over)
+        except WorkflowFailureError:
+            return Progress(ended=self._terminated())
+
+    async def end(
+        self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[ModelDecision, ...] = ()
+    ) -> Ended | None:
+        """Commit, or roll back for a cause; None if the saga does not exist. It may have ended otherwise before."""
+        calls, ended = self._calls.copy(), None
+        try:
+            for handoff in calls:
+                handoff.close()
+            # Cancelling their activities would turn calls that are about to answer into unknown outcomes.
+            for answered in calls.values():
+                await answered.wait()
+            request = EndRequest(commit=True, answer=answer or {})
+            request = EndRequest(commit=False, reason=cause.message, kind=cause.kind) if cause else request
+            request = request.model_copy(update={"decisions": decisions})
+            ended = await self._request(lambda driven: if_found(driven.end(request)))
+        except WorkflowFailureError:
+            ended = self._terminated()
+        finally:
+            self._release(ended)
+        return ended
+
+    async def _hand_in(self, evidence: LateResult | None) -> None:
+        """In the background, deliver a result that an outage has kept from the saga, so that it needs no person."""
+        if evidence is not None:
+            delivery = asyncio.create_task(report_late(await self._engine.client(), evidence))
+            self._engine.before_exit[delivery] = lambda: delivery
+            delivery.add_done_callback(self._engine.before_exit.pop)
+
+    async def _after_revocation(self, progress: Progress) -> Progress:
+        """A run that is replayed must not get the results of calls that were revoked since."""
+        client = await self._engine.client()
+        report = await if_found(client.get_workflow_handle(f"{REVOKE}{self.id}", result_type=SagaReport).result())
+        if report is None or progress.ended is None:
+            return progress
+        return progress.model_copy(update={"ended": progress.ended.model_copy(update={"report": report})})
+
+    async def _request(self, send: Callable[[DrivenTransaction], Awaitable[T]]) -> T:
+        client = await self._engine.client()
+        # Lists of sagas leave a dry run out, and recovery has nothing to undo.
+        options = self._engine.options.model_copy(update={"visibility": False} if self.start.dry_run else {})
+        start = self.start.model_copy(update={"options": options})
+        driven = self._driven = self._driven or DrivenTransaction(
+            client, self.id, start, task_queue=self._engine.task_queue
+        )
+        request, silent = asyncio.ensure_future(send(driven)), 0
+        try:
+            while not (await asyncio.wait([request], timeout=_CHECK_EVERY))[0]:
+                try:
+                    await driven.status()
+                    silent = 0
+                except (RPCError, WorkflowQueryFailedError):
+                    if (silent := silent + 1) == _SILENT_CHECKS:
+                        raise
+            return request.result()
+        except (WorkflowFailureError, WorkflowAlreadyStartedError):
+            raise
+        except TemporalError as error:
+            raise TemporalUnreachable(
+                f"saga {self.id} does not answer ({error}). Unless it has committed, it is rolled back when Temporal "
+                f"and a worker of its application run: see 'countermand saga show {self.id}'"
+            ) from error
+        finally:
+            request.cancel()
+
+    async def hold(self) -> None:
+        """Renew the lease until the saga is paused or ended. A saga that starts its own clients needs none."""
+        if self._renewing is None and not (self._paused or self.start.client):
+            self._renewing = asyncio.create_task(self._renew())
+            self._engine.before_exit[self] = lambda: self.end(
+                Cause(kind=CauseKind.CANCELLED, message="its process exited")
+            )
+
+    def _release(self, ended: Ended | None, open_for: timedelta = timedelta()) -> None:
+        """Stop renewing the lease. The saga's tools are kept for as long as it may need their undos."""
+        self.ended = ended or self.ended
+        if self._renewing is not None:
+            self._renewing.cancel()
+        self._engine.before_exit.pop(self, None)
+        if ended is not None and ended.report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}:
+            self._forget()
+        elif self.id in self._engine.activities.used:
+            if ended is not None and ended.report.state is SagaState.COMPENSATING:
+                self._engine.before_exit[self] = lambda: self._settle(ended.report)
+            kept = open_for + self.start.lease + self._engine.options.heal_for
+            asyncio.get_running_loop().call_later(kept.total_seconds(), self._forget)
+
+    async def _settle(self, report: SagaReport) -> None:
+        client = await self._engine.client()
+        if report.cause is not None and report.cause.kind is CauseKind.TERMINATED:
+            # The janitor may come after this process, which has the undos, is gone.
+            await recover(client, self.id, self._engine.options)
+            await if_found(client.get_workflow_handle(f"{RECOVER}{self.id}").result())
+        else:
+            await settled(client, report)
+
+    def _forget(self) -> None:
+        self._engine.activities.forget(self.id)
+        self._engine.before_exit.pop(self, None)
+
+    async def _renew(self) -> None:
+        while True:
+            await asyncio.sleep(self.start.lease.total_seconds() / 3)
+            unattended = timedelta(seconds=time.monotonic() - (self.unattended_since or time.monotonic()))
+            # No lease runs out while a step is pending, and days of renewals would fill the history.
+            if self._driven is not None and not self._waiting and unattended < self.start.lease:
+                with suppress(RPCError):
+                    await self._driven.renew()
+
+    def _terminated(self) -> Ended:
+        cause = Cause(kind=CauseKind.TERMINATED, message="its workflow was terminated, and is left to recovery")
+        return Ended(report=SagaReport(id=self.id, state=SagaState.COMPENSATING, cause=cause), session=SessionState())

@@ -1,0 +1,122 @@
+"""Not twice: what a repeated request gets in place of its effects, and what a thread must not do again."""
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from temporalio.client import Client
+
+from countermand.agents.calls.caller import Caller, CallerLeft
+from countermand.agents.calls.engine import Engine
+from countermand.agents.calls.remote import RemoteSaga
+from countermand.saga.driven.messages import OpenTransaction, Reply
+from countermand.saga.history.closed import read_closed
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.errors import IdempotencyError, SagaRolledBack
+from countermand.saga.model.reports import ResidualStatus, SagaReport, SagaState, was_revoked
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Effect, JsonObject, Outcome
+from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.saga.requests import Request, start_once
+
+REPEAT = "repeat"
+"""The rule by which a call is refused, or needs an approval, because of an effect that its thread has left."""
+
+
+@dataclass
+class FirstOutcome:
+    """How the first delivery of a request has ended: its saga is committed, or waits to be resumed.
+
+    Attributes:
+        report: None if it had no saga.
+        answer: What its run has returned; empty if that was not kept.
+        steps: The calls that the repeat has not asked for yet.
+    """
+
+    key: str
+    report: SagaReport | None
+    answer: JsonObject
+    steps: list[RecordedStep]
+    _has_called: bool = False
+
+    @property
+    def is_paused(self) -> bool:
+        """Whether its run was interrupted."""
+        return self.report is not None and self.report.state is SagaState.OPEN
+
+    def reply_to(self, tool: AnyTool, args: JsonObject) -> Reply:
+        """The recorded outcome of a call. Raises ``IdempotencyError`` if the first request did not make that call."""
+        step = next((step for step in self.steps if (step.tool, step.args) == (tool.name, args)), None)
+        if step is None:
+            raise IdempotencyError(self.key)
+        self.steps.remove(step)
+        self._has_called |= tool.effect is not Effect.READ
+        return Reply(result=step.result) if step.outcome is Outcome.DONE else Reply(error=step.message or "refused")
+
+    def left_over(self) -> IdempotencyError | None:
+        """An error if a repeat has made some of the first request's calls, and not all. It may skip them all."""
+        is_partial = self._has_called and any(step.outcome is Outcome.DONE for step in self.steps)
+        return IdempotencyError(self.key) if is_partial else None
+
+
+async def claim(
+    engine: Engine, request: Request, start: OpenTransaction, caller: Caller
+) -> tuple[RemoteSaga, FirstOutcome | None]:
+    """A request's saga, and its outcome unless this delivery has started it. Raises as ``Transaction.claim``."""
+
+    async def begin(saga_id: str, memo: Mapping[str, str]) -> None:
+        await RemoteSaga(engine, saga_id, start).begin(memo)
+
+    while True:
+        saga_id, is_new = await start_once(await engine.client(), request, begin)
+        remote = RemoteSaga(engine, saga_id, start)
+        if is_new:
+            remote.started = True
+            return remote, None
+        try:
+            return remote, await first_outcome(engine, remote, request.key, caller)
+        except SagaRolledBack as failed:
+            if failed.report.state is not SagaState.COMPENSATED or was_revoked(failed.report):
+                raise
+
+
+async def first_outcome(engine: Engine, remote: RemoteSaga, key: str, caller: Caller) -> FirstOutcome:
+    """Wait until another run's saga commits or is paused. Raises ``SagaRolledBack`` if it ends otherwise."""
+    client, ended = await engine.client(), await remote.end_or_pause(lambda: not caller.left)
+    if caller.left:
+        raise CallerLeft
+    saga = await read_saga(client, remote.id)
+    report = ended.report if ended and saga.state is SagaState.OPEN else saga.as_report()
+    if report.state not in {SagaState.OPEN, SagaState.COMMITTED}:
+        raise SagaRolledBack(report)
+    kept = ended or await read_closed(client, remote.id)
+    steps = sorted([*saga.steps, *(kept.repeated if kept else ())], key=lambda step: step.no)
+    return FirstOutcome(key, report, kept.answer if kept else {}, steps)
+
+
+@dataclass
+class Remains:
+    """The effects that a thread has left behind. A model that tries again would make them a second time.
+
+    Attributes:
+        tools: Their tools. Since a model may word the same call differently, any call of these needs an approval.
+        calls: Those of sagas that are not resolved. The very same call is refused.
+    """
+
+    tools: set[str] = field(default_factory=set[str])
+    calls: list[RecordedStep] = field(default_factory=list[RecordedStep])
+
+    async def add(self, client: Client, saga_ids: Iterable[str]) -> None:
+        """Add the residuals of some sagas."""
+        for saga_id in saga_ids:
+            with suppress(SagaNotFound):
+                saga = await read_saga(client, saga_id)
+                left = {each.key for each in saga.residuals if each.status is not ResidualStatus.SECOND_CHECK}
+                self.calls += [step for step in saga.steps if step.call.step_key in left]
+        self.tools.update(step.tool for step in self.calls)
+
+    def why_not(self, tool: str, args: JsonObject) -> str:
+        """Why a call is refused; empty if it is not."""
+        same = (step.call.saga_id for step in self.calls if (step.tool, step.args) == (tool, args))
+        saga_id = next(same, "")
+        return saga_id and f"the same call of {tool} may still be in effect from saga {saga_id}, which is not resolved"

@@ -1,0 +1,471 @@
+"""Takes one call of a declared tool through its saga, and gives the caller what the tool would have given it."""
+
+import inspect
+import uuid
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from typing import cast
+from uuid import UUID
+
+from langchain_core.messages import AIMessage, ToolMessage
+from langchain_core.tools import ToolException
+from langgraph.config import get_stream_writer
+from langgraph.errors import GraphInterrupt
+from langgraph.types import Interrupt
+from pydantic import BaseModel, RootModel
+from pydantic_core import to_jsonable_python
+
+from countermand.agents.calls.approvals import Answer, Edit, Questions
+from countermand.agents.calls.caller import Caller, CallerLeft, Job
+from countermand.agents.calls.details import agent_in, script_tools_of
+from countermand.agents.calls.handoff import Handoff
+from countermand.agents.calls.langgraph_internals import Answers, interrupts, skip_answers
+from countermand.agents.calls.ledger import Position
+from countermand.agents.calls.notices import describe_call
+from countermand.agents.calls.repeats import REPEAT
+from countermand.agents.calls.transaction import Transaction, logger
+from countermand.saga.driven.described import describe
+from countermand.saga.driven.messages import CallDetails, CallRequest, Reply
+from countermand.saga.model.errors import (
+    CountermandError,
+    NoTransaction,
+    PolicyRefused,
+    ToolDeclarationError,
+    ToolError,
+    ToolRefused,
+    ToolUnavailable,
+)
+from countermand.saga.model.masking import masked_refusal
+from countermand.saga.model.once import ALREADY_DONE
+from countermand.saga.model.pending import Failed, Queued
+from countermand.saga.model.reports import ApprovalRequest, PendingStep, SagaState
+from countermand.saga.model.scope import bound
+from countermand.saga.model.sizes import json_bytes, over_limit
+from countermand.saga.model.types import Effect, JsonObject, StepContext
+from countermand.saga.model.values import load
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.arguments import parse_arguments, stored_arguments
+from countermand.tools.langchain.call_context import CallContext
+from countermand.tools.langchain.declaring import record_result
+from countermand.tools.langchain.invocation import is_async, message_in, parse, text_of
+from countermand.tools.langchain.results import ExternalResult, as_plain
+from countermand.tools.langchain.saga_tool import Invocation
+from countermand.tools.refusals import is_refusal
+
+_LONGEST_BLOCK = timedelta(hours=1)
+"""A run that can be resumed is interrupted, rather than wait longer than this for a pending step."""
+
+_FIRST_PAUSE, _LONGEST_PAUSE = 0.1, 5.0
+"""Seconds between looks at a pending step."""
+
+running_tool: ContextVar[tuple[Transaction, str] | None] = ContextVar("running_tool", default=None)
+"""The declared tool whose code is running. Work that it starts in the background may outlive its transaction."""
+
+
+@dataclass
+class Task:
+    """One execution of a graph's task, or the code of a block.
+
+    Attributes:
+        questions: None if it can't be interrupted.
+        only_call: The tool for whose single call the task exists.
+        finished: The identities of its calls that have a result.
+        on_failure: For each of its calls and graphs: the LangChain run that made it, and what to do if that fails.
+    """
+
+    position: Position = ()
+    questions: Questions | None = None
+    only_call: str | None = None
+    messages: Sequence[object] = ()
+    finished: set[str] = field(default_factory=set[str])
+    on_failure: list[tuple[UUID | None, Callable[[], None]]] = field(default_factory=lambda: [])  # noqa: PIE807 - typed
+
+    def calls_of(self, tool: str) -> int:
+        """How many of a model's calls of a tool it answers. A hand-written tool node passes on no ids."""
+        last = self.messages[-1] if self.messages else None
+        return sum(call["name"] == tool for call in last.tool_calls) if isinstance(last, AIMessage) else 0
+
+    def show_messages(self, transaction: Transaction) -> None:
+        """Let the transaction's policy know what the task has read."""
+        transaction.reads.scan(self.messages, of_user=len(self.position) <= 1, tainted=transaction.earlier.tainted)
+
+
+class StepCall:
+    """One call. The caller waits for ``run`` within ``entered``, and then takes the ``result``."""
+
+    def __init__(
+        self, transaction: Transaction, task: Task, invocation: Invocation, args: JsonObject, *, excused: bool
+    ) -> None:
+        transaction.check_open()
+        self._transaction, self._task, self._invocation = transaction, task, invocation
+        self._tool, call_id = invocation.tool.declaration, invocation.call_id
+        self._script_tools = [each.tool for each in invocation.tool.definition.script_tools]
+        # The ledger counts a script as one effect.
+        self._is_read = self._tool.effect is Effect.READ and not self._script_tools
+        self._agent = agent_in(invocation.config.get("metadata") or {})
+        self._by_model = call_id is not None or task.calls_of(self._tool.name) > 0
+        self._entry = entry = transaction.ledger.enter(
+            task.position,
+            self._tool.name,
+            args,
+            by_model=call_id is not None or task.calls_of(self._tool.name) > 1,
+            only_call=task.only_call == self._tool.name,
+        )
+        entry.call_id, entry.excused, entry.shown = call_id, excused, describe_call(self._tool.name, args)
+        alternatives = invocation.tool.definition.declared.alternatives
+        # With a cost, a payment to Bob must not replace one to Alice.
+        entry.may_differ = None if alternatives is None and not self._tool.price else frozenset(alternatives or ())
+        task.on_failure.append((invocation.run_manager and invocation.run_manager.parent_run_id, entry.abandon))
+        self._context = CallContext.capture(invocation.config)
+        self._reply, self._answers = Reply(), Answers()
+        # What the tool's code did in the last attempt, if one ran in this process. A refusal can be returned, too.
+        self._returned: list[object] = []
+        self._refused: list[object] = []
+        self._raised: BaseException | None = None
+
+    @contextmanager
+    def entered(self) -> Generator[None]:
+        """Keep the ledger's entry up to date, however the wait for ``run`` ends."""
+        transaction, entry = self._transaction, self._entry
+        try:
+            if not entry.committed_in:
+                transaction.prepare(self._invocation.tool.definition)
+            yield
+            entry.done = self._reply.result is not None
+            entry.refusal = "" if interrupts(self._raised) else self._reply.error
+            if entry.done and entry.identity not in self._task.finished:
+                self._task.finished.add(entry.identity)
+                if entry.interrupts and not self._answers.places:
+                    entry.interrupts = skip_answers(entry.interrupts)
+        except Exception as error:
+            if not interrupts(error):
+                transaction.fail(error)
+            raise
+        except BaseException:
+            # It was cancelled, and its effect may still land. Only a repeat of the call can account for it.
+            entry.done = entry.released = True
+            raise
+        finally:
+            entry.running = False
+            entry.superseded |= self._is_read or self._reply.repeated
+
+    async def run(self, caller: Caller) -> None:
+        """On the engine's loop: send the call until it no longer waits for an approval, or for its provider."""
+        transaction, questions, entry = self._transaction, self._task.questions, self._entry
+        if entry.committed_in:
+            self._reply = await transaction.saga(entry.committed_in).result(entry.identity)
+            return
+        if transaction.first is not None:
+            self._reply = transaction.first.reply_to(self._tool, _recorded_arguments(self._invocation))
+            return
+        await transaction.engine.client()
+        while not caller.left:
+            answers = await caller.call(questions.answers, None, entry) if questions and entry.questions else []
+            try:
+                self._reply = reply = await self._send(answers, caller)
+            except PolicyRefused as refusal:
+                self._reply = reply = Reply(error=f"{self._tool.name}: {refusal}")
+                entry.args = "" if refusal.rule == "schema" else entry.args
+            if reply.pending is not None:
+                # It may have its effect at any time, so the run has to account for it.
+                entry.done = True
+                await self._await_pending(reply.pending, caller)
+            elif reply.approval is None:
+                return
+            elif questions is None:
+                await self._await_approval(reply.approval, caller)
+            elif transaction.served:
+                # The decision comes from the inbox, and the turn then starts another run.
+                raise await self._suspension({"countermand_approval": reply.approval.id}, questions)
+            else:
+                await caller.call(questions.ask, None, entry, reply.approval)
+                await transaction.save()
+
+    def result(self) -> object:
+        """The tool's result, or its refusal as the caller expects it."""
+        transaction, reply, saga_id = self._transaction, self._reply, self._transaction.remote.id
+        if not self._is_read and not interrupts(self._raised):
+            outcome = "failed" if reply.result is None else "queued" if self._tool.outbox else "done"
+            outcome = "planned" if transaction.terms.dry_run and reply.result is not None else outcome
+            event = {"countermand": "step", "saga": saga_id, "tool": self._tool.name, "call": self._entry.shown}
+            show_in_stream({**event, "outcome": outcome})
+        if reply.ended is not None:
+            committed = reply.ended.report.state is SagaState.COMMITTED
+            transaction.fail(
+                CountermandError(f"another run of this thread has committed saga {saga_id}")
+                if committed
+                else self._raised
+            )
+            transaction.check_open()
+        if reply.result is None:
+            return self._refusal()
+        try:
+            return self._restored(reply.result)
+        except ToolError as error:
+            # The call had its effect. A graph that handles this error would take it for failed, and make another.
+            transaction.fail(error)
+            raise
+
+    def for_caller(self, result: object) -> object:
+        """The ``result``, in which a model also reads if it is that of an earlier call."""
+        tool, call_id = self._invocation.tool, self._invocation.call_id
+        if not self._reply.repeated or call_id is None:
+            return result
+        text = text_of(result) + ALREADY_DONE
+        if message := message_in(result):
+            message.content = text
+            return result
+        return (text, cast("Sequence[object]", result)[1]) if tool.response_format == "content_and_artifact" else text
+
+    async def _send(self, answers: list[Answer | Edit], caller: Caller) -> Reply:
+        transaction, entry, invocation = self._transaction, self._entry, self._invocation
+        if transaction.is_finished:
+            raise NoTransaction(self._tool.name)
+        for answer in answers:
+            invocation = _edited(invocation, answer) if isinstance(answer, Edit) else invocation
+        dry_run, definition, reads = transaction.terms.dry_run, invocation.tool.definition, transaction.reads
+        args, last = _recorded_arguments(invocation, dry_run=dry_run), answers[-1] if answers else None
+        if refusal := transaction.remains.why_not(self._tool.name, args):
+            transaction.ledger.decision.abort_reason = refusal
+            raise PolicyRefused(REPEAT, refusal)
+        tools = self._script_tools or [self._tool]
+        entry.pivots = any(tool.effect is Effect.IRREVERSIBLE and not tool.outbox for tool in tools)
+        if entry.pivots and not entry.done:
+            self._check_pivot()
+        checked = transaction.reads.with_id_checks(self._tool, args) if self._by_model else self._tool
+        details = CallDetails(
+            identity=entry.identity,
+            tool=describe(checked, definition.results.schema() if dry_run else None),
+            queue=transaction.engine.own_queue,
+            environment=(*transaction.engine.environment.items(),),
+            seen=reads.state_for_script(tools) if self._script_tools else reads.state_for(self._tool, args),
+            reason=last.message if isinstance(last, Answer) else "",
+            context=self._context.recorded(transaction.engine.activities.listed, transaction.remote.start.principal),
+            ask=REPEAT if any(tool.name in transaction.remains.tools for tool in tools) else None,
+            agent=self._agent,
+            script_tools=script_tools_of(definition),
+            notes=transaction.ledger.changes(),
+        )
+        request = CallRequest(
+            id=uuid.uuid4().hex,
+            tool=self._tool.name,
+            args=args,
+            approved=last.type != "reject" if last else None,
+            details=details.model_dump(mode="json", exclude_defaults=True),
+        )
+        self._returned, self._refused, self._raised = [], [], None
+        handoff = Handoff(
+            invocation.tool.definition, self._context, caller, lambda step: self._attempt(invocation, step)
+        )
+        call = transaction.remote.call(request, handoff, transaction.decisions)
+        reply = await transaction.showing_undos(call, caller, lambda: self._raised)
+        entry.interrupts = len(self._answers.places) or entry.interrupts
+        entry.pivots = reply.pivoted if self._script_tools else entry.pivots
+        return reply
+
+    def _check_pivot(self) -> None:
+        """An irreversible call is refused while the saga would be rolled back anyway."""
+        ledger = self._transaction.ledger
+        if ledger.decision.abort_reason:
+            raise PolicyRefused("pivot", "it can't be undone, and the transaction was aborted")
+        for other in () if self._transaction.terms.on_refusal == "continue" else ledger.refused():
+            if other.refusal:
+                raise PolicyRefused("pivot", f"it can't be undone, and {other.tool} is still refused")
+
+    def _attempt(self, invocation: Invocation, step: StepContext) -> Job[BaseModel]:
+        def run() -> BaseModel:
+            with self._attempting():
+                return self._record(invocation, invocation.run(step))
+
+        async def arun() -> BaseModel:
+            with self._attempting():
+                return self._record(invocation, await invocation.arun(step))
+
+        return Job(run, arun if is_async(invocation.tool.wrapped) else None)
+
+    @contextmanager
+    def _attempting(self) -> Generator[None]:
+        """Around the tool's code: turns its errors into the ``ToolError`` that says what they mean for the step."""
+        declared, results = self._invocation.tool.definition.declared, self._invocation.tool.definition.results
+        self._returned, self._refused, self._raised = [], [], None
+        try:
+            with bound(running_tool, (self._transaction, self._tool.name)), self._answers.for_attempt():
+                yield
+        except Exception as error:  # noqa: BLE001 - the caller gets it with the step's outcome
+            if self._returned:
+                # It returned ``Pending``, an error, or a result that does not fit its annotation.
+                self._returned = []
+                raise error if isinstance(error, ToolError) else ToolUnavailable(as_one_line(error)) from None
+            self._raised = error
+            if interrupts(error) and (declared.interrupts_first or self._tool.effect is Effect.READ):
+                raise ToolRefused("it interrupted the run before its effect") from None
+            if interrupts(error):
+                self._raised = ToolDeclarationError(
+                    "it called interrupt(), and would run again from its start: if it has no effect before that, "
+                    "declare interrupts_first=True"
+                )
+                # Even if a probe finds the effect, nobody has answered the question.
+                self._transaction.fail(self._raised)
+            raise declared.tool_error(self._raised, results) from None
+
+    def _record(self, invocation: Invocation, result: object) -> BaseModel:
+        if inspect.iscoroutine(result):
+            # Its effect would come after its step has ended, or never.
+            result.close()
+            raise ToolDeclarationError("it returned a coroutine: make it an 'async def', and await that")
+        self._returned = [result]
+        definition = invocation.tool.definition
+        try:
+            recorded = record_result(result, invocation.chosen, definition.results, definition.declared)
+        except ToolRefused:
+            self._refused = [] if isinstance(result, Failed) else [result]
+            raise
+        if definition.declared.record is None:
+            self._context.hold(result if isinstance(recorded, ExternalResult) else recorded)
+        return recorded
+
+    async def _await_approval(self, approval: ApprovalRequest, caller: Caller) -> None:
+        logger.warning(
+            "%s waits for a person: run 'countermand approvals grant %s', or declare it with approval='never'",
+            approval.tool,
+            approval.id,
+        )
+        while not caller.left and await self._transaction.remote.is_pending(approval.id):
+            self._transaction.check_open()
+
+    async def _await_pending(self, pending: PendingStep, caller: Caller) -> None:
+        """Wait until a pending step changes; or interrupt the run, if its user has to act or the wait may be long."""
+        transaction, shown = self._transaction, {"pending": pending.model_dump(mode="json")}
+        is_long = transaction.served or pending.url or pending.deadline - datetime.now(UTC) > _LONGEST_BLOCK
+        if self._task.questions is not None and is_long:
+            raise await self._suspension(shown, self._task.questions)
+        caller.send({"countermand": "pending", "saga": transaction.remote.id, **shown})
+        if not transaction.served:  # The chat or batch of a served graph shows it itself.
+            log_pending(pending, transaction.remote.id)
+        pause = _FIRST_PAUSE
+        while await transaction.remote.still_awaits(pending, after=pause):
+            if caller.left:
+                raise CallerLeft
+            transaction.check_open()
+            pause = min(1.5 * pause, _LONGEST_PAUSE)
+
+    async def _suspension(self, shown: Mapping[str, object], questions: Questions) -> GraphInterrupt:
+        """Not by ``interrupt``: this takes no resume value, and so must not count among the task's questions."""
+        await self._transaction.save()
+        return GraphInterrupt((Interrupt.from_ns(shown, questions.task_id),))
+
+    def _restored(self, recorded: JsonObject) -> object:
+        tool, call_id, returned = self._invocation.tool, self._invocation.call_id, self._returned
+        if returned:
+            return returned[0]
+        if self._transaction.terms.dry_run and not self._script_tools:
+            return _simulated(self._invocation, recorded)
+        if self._tool.outbox:
+            queued = recorded if call_id else Queued()
+            return (queued, None) if tool.response_format == "content_and_artifact" else queued
+        if self._script_tools or (tool.definition.on_worker and call_id):
+            return recorded
+        result = tool.definition.results.restore(load(self._tool.result, recorded))
+        if (message := message_in(result)) and call_id:
+            # A model that was asked again has given the call another id.
+            message.tool_call_id = call_id
+        if tool.response_format == "content_and_artifact":
+            # A probe may return the content alone.
+            return tuple(cast("Sequence[object]", result) if isinstance(result, list | tuple) else (result, None))
+        return result
+
+    def _refusal(self) -> object:
+        """Plain code gets what the tool has raised or returned. A model gets an error message."""
+        raised, refused, tool, call_id = self._raised, self._refused, self._invocation.tool, self._invocation.call_id
+        if call_id is None and refused:
+            return refused[0]
+        if call_id is None or interrupts(raised):
+            raise raised or ToolRefused(self._reply.error)
+        if refused and (message := message_in(refused[0])):
+            message.content, message.status = masked_refusal(message.text) + self._warning(), "error"
+            return refused[0]
+        text, handler = text_of(refused[0]) if refused else self._reply.error, tool.handle_tool_error
+        if isinstance(raised, ToolException) and not isinstance(handler, bool | None):
+            text = text_of(handler(raised)) if callable(handler) else handler
+        elif raised and is_refusal(raised, tool.definition.declared.refusals or ()):
+            text = str(raised)
+        text = masked_refusal(text) + self._warning()
+        message = ToolMessage(text, name=tool.name, tool_call_id=call_id, status="error")
+        return (message, None) if tool.response_format == "content_and_artifact" else message
+
+    def _warning(self) -> str:
+        """Tells the model what the refusal will undo, so that it does not announce those calls as done."""
+        transaction, entry = self._transaction, self._entry
+        effects = [effect.shown for effect in transaction.ledger.effects()]
+        if not effects or entry.excused or self._is_read:
+            return ""
+        same = f"the same arguments, apart from {', '.join(sorted(entry.may_differ))}" if entry.may_differ else ""
+        arguments = (same or "the same arguments") if entry.args else "valid arguments"
+        return (
+            f"\n\nUnless a call of {entry.tool} with {arguments} succeeds before you answer, everything in this "
+            f"transaction will be undone: {', '.join(effects)}. In that case, don't tell the user that it is done."
+        )
+
+
+def show_in_stream(event: JsonObject) -> None:
+    """Write an event to the ``custom`` stream of the running graph. Plain code has none."""
+    with suppress(RuntimeError, KeyError):
+        get_stream_writer()(event)
+
+
+def is_for_pending(interrupt: Interrupt) -> bool:
+    """Whether a pending step has raised an interrupt."""
+    match interrupt.value:
+        case {"pending": {"key": str(), "step_no": int()}}:
+            return True
+        case _:
+            return False
+
+
+def log_pending(pending: PendingStep, saga_id: str) -> None:
+    """Say why a call blocks; without its URL, since whoever has that can act in the user's place."""
+    logger.warning("%s: see 'countermand saga show %s'", pending.model_copy(update={"url": None}), saga_id)
+
+
+def _simulated(invocation: Invocation, recorded: JsonObject) -> object:
+    """The result of a dry run's call. Plain code gets the tool's own type, if that accepts made-up values."""
+    tool, result = invocation.tool, as_plain(ExternalResult.model_validate(recorded))
+    if tool.response_format == "content_and_artifact":
+        return recorded, None
+    with suppress(ToolError, ValueError):
+        return (
+            result if invocation.call_id else tool.definition.results.restore(load(tool.declaration.result, recorded))
+        )
+    return result
+
+
+def _recorded_arguments(invocation: Invocation, *, dry_run: bool = False) -> JsonObject:
+    """The arguments without the injected ones, as the undo will read them. Raises ``PolicyRefused``."""
+    tool, given = invocation.tool.declaration, invocation.chosen
+    # LangChain validates arguments only against a pydantic model, not against a JSON schema.
+    has_json_schema = issubclass(tool.args, RootModel)
+    if invocation.tool.definition.on_worker or has_json_schema:
+        args = parse_arguments(invocation.tool.declaration.args, to_jsonable_python(given), dry_run=dry_run)
+    else:
+        fields = tool.args.model_fields
+        args = tool.args.model_construct(
+            **{name: given[name] for name in fields if name in given and given[name] is not fields[name].default}
+        )
+    recorded = stored_arguments(args)
+    if why := over_limit("arguments", json_bytes(recorded), tool.max_bytes):
+        raise PolicyRefused("schema", why)
+    return recorded
+
+
+def _edited(invocation: Invocation, edit: Edit) -> Invocation:
+    tool, action = invocation.tool, edit.edited_action
+    if action.name != tool.name:
+        raise PolicyRefused("approval", f"the reviewer wants {action.name} to be called instead, with {action.args}")
+    injected = {name: value for name, value in invocation.arguments.items() if name not in invocation.chosen}
+    try:
+        return replace(invocation, arguments=parse(tool.wrapped, {**action.args, **injected}, invocation.call_id))
+    except ValueError as error:
+        raise PolicyRefused("approval", f"the reviewer's arguments are invalid: {as_one_line(error)}") from error

@@ -1,0 +1,454 @@
+"""``Transaction``: one saga, as the process that drives it sees it. Its coroutines run on the engine's loop."""
+
+import asyncio
+import logging
+import uuid
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
+from typing import Any, Literal, Protocol, TypeVar, cast
+
+from langgraph.runtime import Runtime, get_runtime
+from temporalio.exceptions import WorkflowAlreadyStartedError
+from temporalio.service import RPCError
+
+from countermand.agents.calls.caller import Caller
+from countermand.agents.calls.decisions import Decisions
+from countermand.agents.calls.engine import Engine
+from countermand.agents.calls.ledger import Decision, Ledger
+from countermand.agents.calls.notices import notice_of
+from countermand.agents.calls.reads import Reads
+from countermand.agents.calls.remote import RemoteSaga
+from countermand.agents.calls.repeats import FirstOutcome, Remains, claim
+from countermand.saga.driven.messages import OpenTransaction, Pause
+from countermand.saga.model.errors import (
+    CountermandError,
+    NoTransaction,
+    SagaRolledBack,
+    TemporalUnreachable,
+    ToolDeclarationError,
+    ToolRefused,
+)
+from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.policy import Policy
+from countermand.saga.model.reports import Cause, CauseKind, Compensation, SagaReport, SagaState
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.toolset import has_lifespan
+from countermand.saga.model.types import ANONYMOUS, JsonObject, Principal
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.model_budgets import ModelBudgets
+from countermand.saga.policy.session import SessionState
+from countermand.saga.recovery.sagas import read_saga
+from countermand.saga.requests import Request
+from countermand.tools.langchain import catalog
+from countermand.tools.langchain.saga_tool import Definition
+
+T = TypeVar("T")
+ErrorT = TypeVar("ErrorT", bound=Exception)
+OnRefusal = Literal["rollback", "continue"]
+OnUndeclared = Literal["report", "refuse"]
+OnFork = Literal["tell", "undo"]
+Check = Callable[[Any, SagaReport], bool | Awaitable[bool]]
+PrincipalSource = Principal | Callable[[Runtime[Any]], Principal]
+
+logger = logging.getLogger("countermand")
+
+_LOOK_FOR_UNDOS = 0.2
+"""Seconds between looks at a rollback whose undos a stream shows."""
+
+
+@dataclass(frozen=True)
+class Terms:
+    """The arguments of ``wrap`` and ``transaction``; None where none was given."""
+
+    principal: PrincipalSource | None = None
+    policy: Policy | None = None
+    on_refusal: OnRefusal | None = None
+    keep_open: timedelta | None = None
+    reads: Collection[str] = ()
+    undeclared: OnUndeclared = "report"
+    on_fork: OnFork = "tell"
+    check: Check | None = None
+    budgets: ModelBudgets | None = None
+    dry_run: bool = False
+
+    def __post_init__(self) -> None:
+        """Reject what would otherwise be noticed after an effect."""
+        if self.keep_open is not None and not (type(self.keep_open) is timedelta and self.keep_open > timedelta()):
+            raise ValueError(f"keep_open is {self.keep_open!r}: pass a positive timedelta")
+        if self.on_refusal not in {None, "rollback", "continue"}:
+            raise ValueError(f"on_refusal is {self.on_refusal!r}: pass 'rollback' or 'continue'")
+        if self.undeclared not in {"report", "refuse"}:
+            raise ValueError(f"undeclared is {self.undeclared!r}: pass 'report' or 'refuse'")
+        if self.on_fork not in {"tell", "undo"}:
+            raise ValueError(f"on_fork is {self.on_fork!r}: pass 'tell' or 'undo'")
+        if not (self.check is None or callable(self.check)):
+            raise TypeError(f"check is {self.check!r}: pass a function that takes the state and the report")
+        if not isinstance(cast("object", self.budgets), ModelBudgets | None):
+            raise TypeError(f"budgets is {self.budgets!r}: pass ModelBudgets(session=..., day=...)")
+        if isinstance(self.reads, str) or not all(type(name) is str for name in self.reads):
+            raise TypeError(f"reads is {self.reads!r}: pass a list of names, such as ['search', 'get_*']")
+        if not (self.principal is None or isinstance(self.principal, Principal) or callable(self.principal)):
+            raise TypeError(
+                f"principal is {self.principal!r}: pass Principal(user=...), or a function that returns one"
+            )
+
+
+@dataclass(frozen=True)
+class Running:
+    """The state of a transaction whose run or block continues.
+
+    Attributes:
+        failure: Why it can't commit. The error is kept here, since a graph may swallow it.
+    """
+
+    failure: BaseException | None = None
+
+
+@dataclass(frozen=True)
+class Finished:
+    """The state of a transaction whose run or block has ended.
+
+    Attributes:
+        failure: The error that has kept it from committing, if one has.
+        report: The saga's report, which is ``open`` if it waits; None if it had no step.
+        notice: What was undone, in words; empty unless it was rolled back.
+        paused: Whether it waits to be resumed.
+        open_until: Until when it waits for its thread's next message, if it does.
+    """
+
+    failure: BaseException | None
+    report: SagaReport | None = None
+    notice: str = ""
+    paused: bool = False
+    open_until: datetime | None = None
+
+    def note_on(self, error: ErrorT) -> ErrorT:
+        """The error, with a note of what was undone."""
+        error.add_note(f"Saga {self.report and self.report.id}: {self.notice}")
+        return error
+
+
+@dataclass
+class Served:
+    """A run that a worker makes for a turn. Its saga exists already, and outlives it.
+
+    Attributes:
+        name: The name of the turn's runs in the positions of their calls.
+        continues: Whether it starts from a checkpoint of an earlier run of its turn.
+        is_lost: Whether the saga has given it up, or will. It must then leave the saga to the next run.
+        cut_short: Returns why one of its agents has stopped before it was done, if so.
+    """
+
+    name: str
+    continues: bool = False
+    is_lost: bool = False
+    cut_short: Callable[[], str] = str
+
+
+class Reader(Protocol):
+    """A thread on which a transaction has run."""
+
+    async def learn(self, finished: Finished, caller: Caller) -> None:
+        """Bring the thread's messages up to date with the transaction's end."""
+
+
+class Transaction:
+    """A saga whose workflow starts with its first effect, or earlier if it has an idempotency key.
+
+    Attributes:
+        unfinished: The graph runs and nested blocks that have neither ended nor been interrupted.
+        threads: The threads that it has run on.
+        remains: What those threads must not do again.
+        key: The idempotency key by which it has found its saga.
+        first: If it repeats a request, the outcome of the first. It then makes no call.
+        answer: What a repeat of its request will get.
+        shown_undos: The steps whose undos a ``custom`` stream has shown; None if there is no such stream.
+        served: Set if a worker makes its run for a turn.
+    """
+
+    def __init__(self, engine: Engine, terms: Terms, *, lease: timedelta, resume_within: timedelta) -> None:
+        self.engine, self.terms, self.ledger, self.reads = engine, terms, Ledger(), Reads()
+        self._lease, self._resume_within = lease, resume_within
+        self.state: Running | Finished = Running()
+        self.remote = self.saga(f"run-{uuid.uuid4().hex}")
+        self.earlier = SessionState()
+        self.unfinished: set[object] = set()
+        self.threads: dict[object, Reader] = {}
+        self.remains, self.decisions = Remains(), Decisions(engine)
+        self.key: str | None = None
+        self.first: FirstOutcome | None = None
+        self.answer: JsonObject = {}
+        self.shown_undos: set[int] | None = None
+        self.served: Served | None = None
+        self._tools: dict[str, AnyTool] = {}
+        self._principal: Principal | None = None
+        engine.transactions.add(self)
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether its run or block has ended."""
+        return isinstance(self.state, Finished)
+
+    def fail(self, error: BaseException | None) -> None:
+        """Keep it from committing. The first error counts."""
+        if self.state == Running():
+            self.state = Running(error)
+
+    def next_deadline(self) -> datetime | None:
+        """Until when the saga would wait for the next message if its run ended now; None if it would end too."""
+        effects, keep_open = self.ledger.effects(), None if self.terms.dry_run else self.terms.keep_open
+        # After its pivot, neither silence nor a later failure could undo it.
+        if keep_open is None or self.ledger.decision != Decision() or not effects or any(e.pivots for e in effects):
+            return None
+        return datetime.now(UTC) + keep_open
+
+    def saga(self, saga_id: str) -> RemoteSaga:
+        """A handle to a saga of the same application."""
+        return RemoteSaga(self.engine, saga_id, OpenTransaction(lease=self._lease))
+
+    async def claim(self, request: Request, caller: Caller) -> None:
+        """Start the saga of a request; or, if the request is a repeat, wait for the outcome of the ``first``.
+
+        Raises:
+            IdempotencyError: The key was used for another request.
+            SagaRolledBack: The first request has left something in effect, or was revoked.
+        """
+        if self.terms.dry_run:
+            raise ValueError("a dry run must not use up an idempotency_key: pass only one of them")
+        if self.terms.keep_open:
+            raise ValueError("a saga with keep_open takes several requests, so it can't have an idempotency_key")
+        key, principal = request.key, request.principal
+        start = OpenTransaction(lease=self._lease, policy=self.terms.policy or Policy(), principal=principal)
+        try:
+            self.remote, self.first = await claim(self.engine, request, start, caller)
+        except RPCError as error:
+            raise TemporalUnreachable(f"request {key!r} was not run, as Temporal does not answer ({error})") from error
+        self.key, self._principal = key, principal
+        if self.first is None and not self.is_finished:  # If the run was cancelled meanwhile, the lease runs out.
+            await self.remote.hold()
+
+    def join(self, inner: Terms) -> None:
+        """Take on the principal and policy of a nested block or graph. Raises ``CountermandError``."""
+        outer = self.terms
+        if inner.dry_run and not outer.dry_run:
+            error = CountermandError("a dry run is a whole saga: pass dry_run to the outermost run or block")
+            self.fail(error)
+            raise error
+        if inner.policy not in (None, outer.policy) and (outer.policy or self._tools or self.key or outer.budgets):
+            raise CountermandError("a saga has one policy: pass it to the outermost wrap() or transaction()")
+        if outer.budgets and inner.budgets not in (None, outer.budgets):
+            raise CountermandError("a saga has one set of budgets: pass it to the outermost wrap()")
+        are_fixed = isinstance(outer.principal, Principal) and isinstance(inner.principal, Principal)
+        if are_fixed and outer.principal != inner.principal:
+            raise CountermandError(
+                f"a saga has one principal, but got both {outer.principal!r} and {inner.principal!r}"
+            )
+        self.terms = replace(
+            outer,
+            principal=outer.principal or inner.principal,
+            policy=outer.policy or inner.policy,
+            budgets=outer.budgets or inner.budgets,
+        )
+
+    def check_open(self) -> None:
+        """Raise why the saga takes no further steps, if so."""
+        ended, failure = self.remote.ended, self.state.failure
+        if ended is not None and ended.report.state is not SagaState.COMMITTED:
+            raise SagaRolledBack(ended.report) from failure
+        if isinstance(failure, Exception):
+            raise failure
+
+    def prepare(self, definition: Definition) -> None:
+        """Before each step: check that it could be undone, and settle how the saga runs."""
+        tool, policy = definition.tool, self.terms.policy or Policy()
+        for each in definition.script_tools:
+            self.prepare(each)
+        if self.is_finished:
+            raise NoTransaction(tool.name)
+        if self._tools.setdefault(tool.name, tool) is not tool and catalog.tools().get(tool.name) is not tool:
+            raise ToolDeclarationError(f"two different tools of one saga are named {tool.name!r}: declare it once")
+        if definition.on_worker and has_lifespan(tool) and self.engine.tools.get(tool.name) is not tool:
+            raise ToolDeclarationError(f"tool {tool.name!r} needs a lifespan: pass its toolset to Countermand(...)")
+        # With budgets, a model call has started the saga, and not a thread that has found it again.
+        is_continued = self.remote.started and not self.terms.budgets
+        if self.terms.keep_open and not (self.threads or self.served or is_continued or self.terms.dry_run):
+            raise CountermandError(
+                "keep_open needs a graph with a checkpointer and a thread_id, to find the saga again"
+            )
+        if unknown := policy.ruled_tools - catalog.names():
+            raise ToolDeclarationError(f"the policy has a rule for {min(unknown)!r}, which is not a declared tool")
+        if self.apply_terms() == ANONYMOUS and definition.needs_principal:
+            raise ToolDeclarationError(
+                f"tool {tool.name!r}: it asks for the principal: pass one to wrap() or transaction()"
+            )
+
+    def apply_terms(self) -> Principal:
+        """Within a task, where LangGraph's runtime is known: settle how the saga runs, and return for whom."""
+        source, policy = self.terms.principal, self.terms.policy or Policy()
+        principal = source(get_runtime()) if callable(source) else source or self.remote.start.principal
+        if self.ledger.finishes:
+            self.check_principal(principal)
+        if not self.remote.started:
+            self.remote.start = OpenTransaction(
+                lease=self._lease, policy=policy, principal=principal, earlier=self.earlier, dry_run=self.terms.dry_run
+            )
+        self.check_principal(principal)
+        self._principal = principal
+        return principal
+
+    def continue_for(self, principal: Principal) -> None:
+        """Act for the principal of the saga that it takes over, and for nobody else."""
+        self.remote.start = self.remote.start.model_copy(update={"principal": principal})
+        if isinstance(self.terms.principal, Principal):
+            # The run may commit without another call.
+            try:
+                self.check_principal(self.terms.principal)
+            except CountermandError as error:
+                self.fail(error)
+
+    def check_principal(self, principal: Principal) -> None:
+        """Raise ``CountermandError`` if the saga runs for someone else."""
+        if principal != self.remote.start.principal:
+            raise CountermandError(f"saga {self.remote.id} belongs to another principal than {principal}")
+
+    async def save(self, *, pause: bool = False) -> None:
+        """Send the ledger to the saga; with ``pause``, that then waits to be resumed."""
+        remote = self.remote
+        has_news = (
+            self.ledger.refused() or self.reads.read_untrusted or any(e.committed_in for e in self.ledger.entries)
+        )
+        if pause and not remote.started and self._principal and (has_news or self.decisions.announce_step):
+            # Only the saga can tell the run that resumes this one.
+            with suppress(WorkflowAlreadyStartedError):
+                await remote.begin()
+        if remote.started:
+            deadline = self._resume_within if pause else None
+            await self._pause(deadline)
+
+    async def _pause(self, deadline: timedelta | None, *, for_message: bool = False) -> None:
+        async with self.decisions.sending() as decisions:
+            notes, seen = self.ledger.changes(), self.reads.state()
+            await self.remote.pause(
+                Pause(notes=notes, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions)
+            )
+
+    async def finish(self, error: BaseException | None, caller: Caller) -> Finished:
+        """Commit, roll back or pause, after a run or block that ended with ``error``.
+
+        Raises:
+            CountermandError: The saga's end is not known.
+        """
+        remote, failure = self.remote, error or self.state.failure
+        self.state = Finished(self.state.failure)
+        if self.served and (self.served.is_lost or isinstance(self.state.failure, TemporalUnreachable)):
+            return self.state
+        if self.first is not None:
+            failure = failure or self.first.left_over()
+            self.state = Finished(failure, None if failure else self.first.report)
+            return self.state
+        if failure is None and remote.ended is None and self.ledger.paused and not self.unfinished:
+            await self.save(pause=True)
+            self.state = Finished(None, await remote.status() if remote.started else None, paused=True)
+            return self.state
+        cause = self._why_not_commit(failure)
+        deadline = self.next_deadline() if cause is None and remote.ended is None else None
+        if deadline and (report := await remote.status()).state is SagaState.OPEN:
+            await self._pause(self.terms.keep_open, for_message=True)
+            self.state = Finished(None, report, open_until=deadline)
+            return self.state
+        report = await self._end(cause, error, caller)
+        finished = self.state = await self._finished(report)
+        for thread in self.threads.values():
+            try:
+                await thread.learn(replace(finished, failure=failure), caller)
+            except Exception as problem:  # noqa: BLE001 - its checkpointer may be closed by now
+                logger.info("the thread of saga %s learns of its end in its next run: %r", remote.id, problem)
+        if self.ledger.finishes and (report is None or report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}):
+            report = await self._resumed_saga(cause or (report and report.cause))
+            self.state = await self._finished(report)
+        return self.state
+
+    async def _finished(self, report: SagaReport | None) -> Finished:
+        if report is not None and report.state is not SagaState.COMMITTED:
+            return Finished(self.state.failure, report, await notice_of(self.engine, report))
+        for refusal in map(masked_for_log, self.ledger.refusals() if report else ()):
+            logger.warning("saga %s committed without a call that was refused: %s", report and report.id, refusal)
+        return Finished(self.state.failure, report)
+
+    async def _resumed_saga(self, cause: Cause | None) -> SagaReport:
+        """The report of the saga that this one ``finishes``. It commits, unless its run has failed again."""
+        stopped = self.saga(self.ledger.finishes)
+        report = None if cause else await stopped.finish_by(self.remote.id)
+        report = report or (await read_saga(await self.engine.client(), stopped.id)).as_report()
+        return report.model_copy(update={"cause": cause}) if cause and report.cause else report
+
+    async def showing_undos(self, request: Awaitable[T], caller: Caller, expected: Callable[[], object]) -> T:
+        """Wait for a request to the saga. While a rollback is ``expected``, show its undos as they happen."""
+
+        async def look() -> None:
+            while self.shown_undos is not None:
+                await asyncio.sleep(_LOOK_FOR_UNDOS)
+                if expected():
+                    with suppress(CountermandError):  # The request reports an outage.
+                        self.show_undos(await self.remote.status(), caller)
+
+        looking = asyncio.create_task(look())
+        try:
+            return await request
+        finally:
+            looking.cancel()
+
+    def show_undos(self, report: SagaReport, caller: Caller) -> None:
+        """Send an event for each undo that is done, once."""
+        shown = self.shown_undos
+        for step in sorted(report.steps, key=lambda step: step.undo_no or 0):
+            if step.compensation is Compensation.DONE and shown is not None and step.no not in shown:
+                shown.add(step.no)
+                caller.send({"countermand": "undo", "saga": report.id, "tool": step.tool, "step": step.no})
+
+    async def _end(self, cause: Cause | None, error: BaseException | None, caller: Caller) -> SagaReport | None:
+        remote = self.remote
+        # Only its key has started the saga, so that the run ends as one without a saga would.
+        in_vain = cause is not None and self.key is not None and not self.ledger.entries
+        cause = cause and (cause.model_copy(update={"kind": CauseKind.NO_EFFECT}) if in_vain else cause)
+        if remote.started and remote.ended is None:
+            try:
+                if cause and (self.ledger.undeclared or any(entry.pivots for entry in self.ledger.entries)):
+                    await self.save()
+                async with self.decisions.sending() as decisions:
+                    await self.showing_undos(remote.end(cause, self.answer, decisions), caller, lambda: cause)
+            except CountermandError as problem:
+                if isinstance(error, Exception | None):
+                    # The caller's own error would not say that effects may remain.
+                    raise problem from error or problem.__cause__
+                error.add_note(str(problem))
+        if remote.ended is not None:
+            self.show_undos(remote.ended.report, caller)
+            return None if in_vain else remote.ended.report
+        if error is not None or self.state.failure is not None:
+            return None
+        if remote.started:
+            raise CountermandError(f"Temporal no longer has saga {remote.id}: check its effects by hand")
+        if cause is None or not self.ledger.entries or self.ledger.finishes:
+            return None
+        # None of its calls has reached Temporal.
+        cause = cause.model_copy(update={"undeclared": tuple(sorted(self.ledger.undeclared))})
+        return SagaReport(id=remote.id, state=SagaState.COMPENSATED, cause=cause)
+
+    def _why_not_commit(self, error: BaseException | None) -> Cause | None:
+        ledger = self.ledger
+        if isinstance(error, Exception) and not ledger.decision.failed_check:
+            kind = CauseKind.ABORTED if isinstance(error, ToolRefused) else CauseKind.ERROR
+            return Cause(kind=kind, message=masked_for_log(f"{type(error).__name__}: {as_one_line(error)}"))
+        if not isinstance(error, Exception | None) or self.unfinished or ledger.is_midway():
+            return Cause(kind=CauseKind.CANCELLED, message="the run was stopped before its end")
+        if reason := ledger.decision.failed_check or ledger.decision.abort_reason:
+            return Cause(kind=CauseKind.CHECK if ledger.decision.failed_check else CauseKind.ABORTED, message=reason)
+        if message := ledger.why_misjudged():
+            return Cause(kind=CauseKind.NOT_COMMITTED, message=message)
+        if self.terms.on_refusal != "continue" and (refused := ledger.refused()):
+            kind = CauseKind.REFUSED if ledger.effects() else CauseKind.NO_EFFECT
+            return Cause(kind=kind, message=ledger.why_unsettled(refused[0]))
+        return None

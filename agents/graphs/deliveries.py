@@ -1,0 +1,227 @@
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""A run as one delivery of a request: whether it is a repeat, and the result that its saga keeps for repeats."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, fields, is_dataclass, replace
+from typing import Any, NamedTuple, cast
+
+from langchain_core.messages import BaseMessage, convert_to_messages, message_to_dict, messages_from_dict
+from langchain_core.runnables import RunnableConfig
+from langgraph.types import Command, Interrupt
+from pydantic import BaseModel, JsonValue
+from pydantic_core import to_jsonable_python
+
+from countermand.agents.calls.caller import Caller
+from countermand.agents.calls.langgraph_internals import Graph, configured, with_runtime
+from countermand.agents.calls.ledger import Ledger
+from countermand.agents.calls.notices import last_turn
+from countermand.agents.calls.repeats import FirstOutcome, first_outcome
+from countermand.agents.calls.transaction import Transaction
+from countermand.agents.graphs.branches import branches
+from countermand.agents.graphs.threads import Origin, Stamp, Thread, is_open, is_over
+from countermand.saga.audit.entries import digest
+from countermand.saga.model.errors import CountermandError, ToolError
+from countermand.saga.model.masking import masked_json
+from countermand.saga.model.sizes import json_bytes
+from countermand.saga.model.types import JsonObject, Principal
+from countermand.saga.model.workflow_ids import REQUEST
+from countermand.saga.requests import Request, check_key
+from countermand.tools.langchain.results import AnyResults, ExternalResult, as_json, as_plain
+
+_MAX_BYTES = 250_000
+"""Of a kept result. It travels with the commit, and is written into the saga's record."""
+
+_HIDDEN = "**********"
+"""How pydantic shows the value of a secret."""
+
+
+class Result(NamedTuple):
+    """What a run has ended with."""
+
+    state: dict[str, Any]
+    interrupts: tuple[Interrupt, ...] = ()
+
+
+@dataclass(frozen=True)
+class Start:
+    """The arguments of ``invoke`` or ``stream``, and the kept results of their graph."""
+
+    graph: Graph
+    input: object
+    config: RunnableConfig
+    context: object
+    output_keys: str | Sequence[str]
+    results: "KeptResults"
+
+
+class Delivery:
+    """A request may arrive more than once, and so may the answer to one of its interrupts.
+
+    Attributes:
+        key: The idempotency key in the run's config.
+        resumed_by: If the run is an answer, the names by which its repeat is recognized.
+    """
+
+    def __init__(self, transaction: Transaction, thread: Thread | None, start: Start, *, undoes: bool) -> None:
+        key = configured(start.graph, start.config, "idempotency_key")
+        self.key = None if key is None else check_key(key)
+        self.resumed_by: list[str] = []
+        self._transaction, self._thread, self._start, self._undoes = transaction, thread, start, undoes
+
+    async def principal(self, caller: Caller) -> Principal:
+        """For whom the run acts."""
+        source, start = self._transaction.terms.principal, self._start
+        if callable(source):
+            return await caller.call(with_runtime, None, start.graph, start.config, start.context, source)
+        return source or self._transaction.remote.start.principal
+
+    async def first_result(self, origin: Origin | None, caller: Caller) -> Result | None:
+        """The result of the first delivery; None if this is the first, which starts the saga of its key."""
+        transaction, thread, given, request = self._transaction, self._thread, self._start.input, None
+        if self.key is not None:
+            # The checkpoint says which answer a run without input regenerates.
+            asked = thread.checkpoint_id if given is None and thread else given
+            content = await caller.call(_content_of, None, self._start.graph, asked)
+            request = Request(self.key, transaction.engine.task_queue, await self.principal(caller), content)
+        if thread and origin and await self._resumes(thread, origin.stamp, request, caller):
+            await self._resume_once(thread, origin.stamp, request, caller)
+        elif request is not None:
+            await transaction.claim(request, caller)
+        return transaction.first and await self._result_of(transaction.first, caller)
+
+    async def keep(self, output: Any, caller: Caller) -> None:  # noqa: ANN401 - whatever the graph returns
+        """Let the saga keep the run's output if its request has a key. The run that resumes it need not have that."""
+        if self._transaction.remote.id.startswith(REQUEST):
+            state, thread_id = _as_state(output, self._start.output_keys), self._thread and self._thread.id
+            self._transaction.answer = await caller.call(self._start.results.kept, None, state, thread_id)
+
+    async def _resumes(self, thread: Thread, stamp: Stamp, request: Request | None, caller: Caller) -> bool:
+        """Whether the input belongs to the request of the thread's last run, and is not a request of its own."""
+        transaction, given = self._transaction, self._start.input
+        if (is_answer := getattr(given, "resume", None) is not None) or request is None:
+            return is_answer
+        if given is None:
+            regenerates = thread.checkpoint_id and not stamp.saga.startswith(request.name)
+            return not (regenerates and await is_over(transaction, stamp))
+        if isinstance(given, Command):
+            return not await is_over(transaction, stamp)
+        return await thread.is_answered_by(given, caller) and await is_open(transaction, stamp)
+
+    async def _resume_once(self, thread: Thread, stamp: Stamp, request: Request | None, caller: Caller) -> None:
+        """An answer that comes twice must neither answer the next question, nor fork the thread."""
+        transaction, given = self._transaction, self._start.input
+        if given is None:
+            return
+        # The key of the run's own request names no answer.
+        names = [request.name] if request and not stamp.saga.startswith(request.name) else []
+        self.resumed_by += names
+        if thread.checkpoint_id and self._undoes:
+            name = await caller.call(_content_of, None, self._start.graph, [thread.checkpoint_id, given])
+            self.resumed_by.append(name)
+            # At the newest checkpoint, the same words may answer a task's next question.
+            names += [name] if (await branches(thread, caller, start=thread.start)).others else []
+        remote = transaction.saga(stamp.saga)
+        # The saga has them too, since a task can ask again without writing a checkpoint.
+        progress = await remote.progress() if names else None
+        if not {*stamp.resumed_by, *(Ledger.of(progress).resumed_by if progress else ())}.isdisjoint(names):
+            first = await first_outcome(transaction.engine, remote, names[0], caller) if progress else None
+            transaction.first = FirstOutcome(names[0], first and first.report, {}, [])
+
+    async def _result_of(self, first: FirstOutcome, caller: Caller) -> Result:
+        """From its saga, or else from its thread."""
+        thread, report = self._thread and replace(self._thread, checkpoint_id=None), first.report
+        if first.answer:
+            return Result(await caller.call(self._start.results.restored, None, first.answer, thread and thread.id))
+        origin = await thread.origin(caller) if thread else None
+        if thread and origin and (report is None or report.id in {origin.stamp.saga, origin.stamp.finishes}):
+            state = await thread.state(caller)
+            return Result(_as_state(state.values, self._start.graph.stream_channels_asis), state.interrupts)
+        why = "waits to be resumed on its thread" if first.is_paused else "has committed, and its result was not kept"
+        raise CountermandError(f"the request was not repeated: its saga {report and report.id} {why}")
+
+
+def _as_state(output: Any, keys: str | Sequence[str]) -> dict[str, Any]:  # noqa: ANN401
+    """An output by its keys. For a single key, as that of an ``@entrypoint``, LangGraph gives the bare value."""
+    return {keys: output} if isinstance(keys, str) else {**(output or {})}
+
+
+def _content_of(graph: Graph, given: object) -> str:
+    """The digest of what a run is asked to do. Message ids don't count: each delivery may make new ones."""
+    plain = to_jsonable_python(_without_ids(given), fallback=lambda value: type(value).__name__, bytes_mode="base64")
+    return digest(repr([graph.name, _sorted(plain)]))
+
+
+def _without_ids(value: object, name: object = None) -> object:
+    if name == "messages":
+        with suppress(ValueError, NotImplementedError):
+            value = convert_to_messages(cast("Any", value if isinstance(value, list) else [value]))
+    match value:
+        case BaseMessage():
+            return value.model_dump(exclude={"id"})
+        case Mapping() | BaseModel():
+            return {str(key): _without_ids(item, key) for key, item in dict(value).items()}
+        case list() | tuple():
+            return [*map(_without_ids, value)]
+        case set() | frozenset():
+            return sorted(map(repr, value))
+        case _ if is_dataclass(value):
+            return _without_ids({field.name: getattr(value, field.name) for field in fields(value)})
+        case _:
+            return value
+
+
+def _sorted(value: JsonValue) -> object:
+    if isinstance(value, dict):
+        return {name: _sorted(value[name]) for name in sorted(value)}
+    return [*map(_sorted, value)] if isinstance(value, list) else value
+
+
+class KeptResults:
+    """Keeps the results of one graph. As with a tool's result, kept data can only choose among known classes."""
+
+    def __init__(self, graph: Graph) -> None:
+        self._graph = graph
+        self._results: dict[str, AnyResults] = {}
+
+    def kept(self, state: dict[str, Any], thread: str | None) -> JsonObject:
+        """A state without its secrets, and without its oldest messages if it is large; empty if it is too large."""
+        state = {name: _without_secrets(value, name) for name, value in state.items()}
+        while True:
+            kept = {name: self._of(name).record(value).model_dump(mode="json") for name, value in state.items()}
+            if json_bytes({**kept}) <= _MAX_BYTES:
+                return {"state": {**kept}, "thread": thread}
+            if not (isinstance(messages := state.get("messages"), list) and len(messages) > 1):
+                return {}
+            state["messages"] = messages[len(messages) // 2 :]
+
+    def restored(self, answer: JsonObject, thread: str | None) -> dict[str, Any]:
+        """The state that was ``kept``. Another thread does not get the earlier turns of the first one."""
+        kept: Any = answer["state"]
+        state = {name: self._restored(name, ExternalResult.model_validate(value)) for name, value in kept.items()}
+        if thread != answer["thread"] and isinstance(messages := state.get("messages"), list):
+            state["messages"] = messages[last_turn(messages) :]
+        return state
+
+    def _restored(self, name: str, recorded: ExternalResult) -> object:
+        try:
+            return self._of(name).restore(recorded)
+        except ToolError:
+            # Its class has changed, or is neither declared in the state nor was returned in this process.
+            return as_plain(recorded)
+
+    def _of(self, name: str) -> AnyResults:
+        if name not in self._results:
+            channel = self._graph.channels.get(name)
+            self._results[name] = AnyResults(Any if name == "messages" else getattr(channel, "ValueType", Any))
+        return self._results[name]
+
+
+def _without_secrets(value: object, name: str) -> object:
+    if isinstance(value, list):
+        return [_without_secrets(item, name) for item in value]
+    plain: Any = as_json(message_to_dict(value) if isinstance(value, BaseMessage) else value)
+    masked: Any = masked_json(plain, name)
+    if masked == plain and _HIDDEN not in str(plain):
+        return value
+    return messages_from_dict([masked])[0] if isinstance(value, BaseMessage) else masked

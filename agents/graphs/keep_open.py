@@ -1,0 +1,108 @@
+# pyright: reportMissingTypeStubs=false
+"""The middleware for sagas over several messages: the model says when one is complete."""
+
+from datetime import datetime
+from typing import Annotated, Any, NotRequired
+
+from langchain.agents.middleware.types import AgentMiddleware, AgentState, OmitFromInput
+from langchain_core.messages import AIMessage, BaseMessage, RemoveMessage, ToolMessage
+from langchain_core.tools import tool
+from langgraph.graph.message import REMOVE_ALL_MESSAGES
+from langgraph.runtime import Runtime
+from typing_extensions import override
+
+from countermand.agents.calls.caller import SyncCaller
+from countermand.agents.calls.langgraph_internals import Graph
+from countermand.agents.calls.scope import CallScope
+from countermand.agents.calls.transaction import Transaction
+from countermand.saga.model.errors import NoTransaction
+from countermand.saga.model.masking import masked
+from countermand.saga.model.types import Effect
+from countermand.tools.langchain.saga_tool import DECLARED, current_scope
+
+
+def _transaction() -> Transaction:
+    if not isinstance(scope := current_scope(), CallScope):
+        raise NoTransaction(commit_transaction.name)
+    return scope.transaction
+
+
+def _save(transaction: Transaction) -> None:
+    SyncCaller(transaction.engine.submit, lambda _: transaction.save()).wait()
+
+
+@tool
+def commit_transaction() -> str:
+    """Make everything final that tools have changed, also in earlier messages. Call it once the user wants no more.
+
+    Until then nothing is final, and everything is undone if the user stops replying: say so in your answers.
+    """
+    transaction = _transaction()
+    transaction.apply_terms()
+    transaction.ledger.decision.commit = True
+    _save(transaction)
+    if not transaction.ledger.entries:
+        return "Nothing is open. What was rolled back earlier stays undone: do it again if the user wants it."
+    return "It commits when you have answered."
+
+
+@tool
+def abort_transaction(reason: str) -> str:
+    """Undo everything that is not final yet, also from earlier messages."""
+    transaction = _transaction()
+    transaction.ledger.decision.abort_reason = masked(reason) or "the agent aborted it"
+    _save(transaction)
+    if not transaction.ledger.effects():
+        return "Nothing is open. What was committed earlier stays in effect. Call no more tools."
+    return "It is undone when you have answered. Call no more tools."
+
+
+commit_transaction.metadata = abort_transaction.metadata = {DECLARED: Effect.READ.value}
+
+
+class _OpenState(AgentState[Any]):
+    open_until: NotRequired[Annotated[datetime | None, OmitFromInput]]
+
+
+class KeepOpenMiddleware(AgentMiddleware[Any, Any, Any]):
+    """Lets the model of an agent that is wrapped with ``keep_open`` decide when its saga ends.
+
+    It adds the tools ``commit_transaction`` and ``abort_transaction``, which another graph can take from ``tools``. It
+    also adds ``open_until`` to the agent's output: a time, or None if nothing waits.
+
+    Example::
+
+        agent = create_agent(model, tools, middleware=[KeepOpenMiddleware()], checkpointer=saver)
+        agent = sagas.wrap(agent, keep_open=timedelta(minutes=15))
+    """
+
+    state_schema = _OpenState
+    tools = (commit_transaction, abort_transaction)
+
+    @override
+    def before_model(self, state: Any, runtime: Runtime[Any]) -> dict[str, Any] | None:
+        """Move the messages that came while a call was pending behind its answer, as model providers require."""
+        ordered: list[BaseMessage] = []
+        next_answer = 0
+        for message in state["messages"]:
+            if isinstance(message, ToolMessage) and next_answer:
+                ordered.insert(next_answer, message)
+                next_answer += 1
+            else:
+                ordered.append(message)
+                next_answer = len(ordered) if isinstance(message, AIMessage) and message.tool_calls else next_answer
+        return None if ordered == state["messages"] else {"messages": [RemoveMessage(REMOVE_ALL_MESSAGES), *ordered]}
+
+    @override
+    def after_agent(self, state: Any, runtime: Runtime[Any]) -> dict[str, Any]:
+        return {"open_until": _transaction().next_deadline()}
+
+
+def takes_while_pending(graph: Graph, given: object) -> bool:
+    """Whether new input can join an interrupted run. It must not bypass a ``before_agent`` hook, such as a filter."""
+    return (
+        f"{KeepOpenMiddleware.__name__}.before_model" in graph.nodes
+        and not any(node.endswith(".before_agent") for node in graph.nodes)
+        and isinstance(given, dict)
+        and given.keys() == {"messages"}
+    )

@@ -1,0 +1,329 @@
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false
+"""``Run``: the run of an outermost wrapped graph, which finds its saga, and pauses or ends it.
+
+Its coroutines run on the engine's loop.
+"""
+
+import asyncio
+import inspect
+import time
+import uuid
+from collections.abc import Awaitable, Generator
+from contextlib import contextmanager
+from dataclasses import replace
+
+from langchain_core.runnables import RunnableConfig, ensure_config
+from langchain_core.runnables.config import merge_configs
+from langgraph.errors import GraphDrained
+from langgraph.types import Command
+
+from countermand.agents.calls.approvals import drop_unanswered
+from countermand.agents.calls.caller import Caller, blocking
+from countermand.agents.calls.langgraph_internals import (
+    interrupts,
+    names_interrupts,
+    without_stale_answers,
+)
+from countermand.agents.calls.notices import notice_of
+from countermand.agents.calls.scope import CallScope
+from countermand.agents.calls.transaction import Check, Finished, Terms, Transaction, logger
+from countermand.agents.graphs.branches import Fork, ThreadOfRun, branches
+from countermand.agents.graphs.deliveries import Delivery, Result, Start
+from countermand.agents.graphs.keep_open import takes_while_pending
+from countermand.agents.graphs.model_calls import model_handlers
+from countermand.agents.graphs.tasks import GraphRun, TaskWatcher, is_failure
+from countermand.agents.graphs.threads import (
+    REMEMBERED,
+    STAMP,
+    Origin,
+    Stamp,
+    Thread,
+    awaits_provider,
+    is_open,
+    is_unsettled,
+    resume,
+    settle,
+)
+from countermand.saga.driven.messages import Pause
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.masking import masked_for_log
+from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.types import JsonObject
+from countermand.saga.model.wording import as_one_line
+from countermand.saga.policy.session import SessionState
+from countermand.saga.recovery.sagas import read_saga
+
+
+class Run:
+    """One ``invoke`` or ``stream``.
+
+    Attributes:
+        input: The input to run the graph with.
+        owns: Whether the transaction ends with this run, and not with a block around it.
+        thread: None without a checkpointer, in a dry run, and for the turn of a served graph.
+        repeated: If it repeats a request, the result of the first. The graph is then not run.
+    """
+
+    def __init__(self, outer: CallScope, terms: Terms, start: Start, *, owns: bool) -> None:
+        self.transaction, self.input, self.owns, config = outer.transaction, start.input, owns, start.config
+        # The session of a served run keeps track of its thread's sagas.
+        served = self.transaction.served if owns else None
+        # A dry run must not continue or settle the sagas of its thread.
+        self.thread = None if served or self.transaction.terms.dry_run else Thread.of(start.graph, config)
+        self.delivery = Delivery(self.transaction, self.thread, start, undoes=terms.on_fork == "undo")
+        if not owns and self.delivery.key not in {None, self.transaction.key}:
+            raise ValueError("a saga has one idempotency_key: pass it to the transaction() around this run")
+        self.repeated: Result | None = None
+        name = served.name if served else uuid.uuid4().hex[:8]
+        self._root = GraphRun((), name, resumable=bool(served or self.thread))
+        self.watcher = TaskWatcher(outer, terms, self._root)
+        if served:
+            self.watcher.continues, served.cut_short = served.continues, self.watcher.cut_short
+        self.scope, self._config, self._paused = self.watcher.countermand_scope, config, False
+        self._terms, self._handlers = terms, model_handlers(self.scope)
+        self._run_id = (ensure_config().get("metadata", {}) | (config.get("metadata") or {})).get("run_id")
+        self.transaction.unfinished.add(self)
+
+    @property
+    def config(self) -> RunnableConfig:
+        """The config to run the graph with."""
+        watched = merge_configs(
+            {"callbacks": self._config.get("callbacks")}, {"callbacks": [*self._handlers, self.watcher]}
+        )
+        return self._config | {"callbacks": watched.get("callbacks")}
+
+    @property
+    def must_pause(self) -> bool:
+        """Whether the saga has to be paused now: the reader of an interrupt's chunk may never ask for another."""
+        return self._root.interrupted and self._root.resumable and not self._paused
+
+    @contextmanager
+    def handing_over(self) -> Generator[None]:
+        """Around a chunk that goes to the stream's reader. If the reader never returns, the saga's lease runs out."""
+        # A graph may have handled the error of a call, and would go on to call its model.
+        self.transaction.check_open()
+        self.transaction.remote.unattended_since = time.monotonic() if self.owns else None
+        yield
+        self.transaction.remote.unattended_since = None
+
+    async def begin(self, caller: Caller) -> None:
+        """Find the run's saga: that of its key, or of its thread's checkpoint. Raises if the run can't take place."""
+        thread, transaction = self.thread, self.transaction
+        origin = await thread.origin(caller) if thread else None
+        if self.owns:
+            self.repeated = await self.delivery.first_result(origin, caller)
+        if transaction.first is None and thread is not None:
+            await self._join(thread, origin, caller)
+        elif origin is not None:
+            # A run in a repeated block settles nothing, and must not make the thread forget its sagas.
+            self._stamp_checkpoints(origin.stamp)
+
+    async def _join(self, thread: Thread, origin: Origin | None, caller: Caller) -> None:
+        """Continue the saga of the thread's checkpoint, or settle it."""
+        transaction = self.transaction
+        fork, since = await self._leave_branches(thread, origin, caller)
+        if origin and fork.starts_over:
+            origin = replace(origin, stamp=origin.stamp.model_copy(update={"saga": f"run-{uuid.uuid4().hex}"}))
+        before = await self._follow(thread, origin, caller) if origin else Stamp(saga="", run="")
+        await self._tell_branch(thread, fork, caller)
+        await fork.pass_on()
+        if not (thread.checkpoint_id and transaction.remote.ended):
+            head, first_step = replace(thread, checkpoint_id=None), origin.step + origin.edits if origin else -2
+            of_run = ThreadOfRun(
+                transaction, head, since, fork, self._run_id, lambda: max(self._root.step - first_step, 1)
+            )
+            transaction.threads[id(thread.graph.checkpointer), thread.id] = of_run
+        transaction.ledger.resumed_by.extend(self.delivery.resumed_by)
+        # The ids that the thread owns are in its messages.
+        stamp = Stamp(
+            saga=transaction.remote.id,
+            run=self._root.name,
+            earlier=transaction.earlier.model_copy(update={"owned": ()}),
+            may_stay_open=transaction.terms.keep_open is not None,
+            committed=tuple(dict.fromkeys((*before.committed, *fork.committed)))[-REMEMBERED:],
+            unsettled=tuple({*before.unsettled, *(report.id for report, _ in fork.notices if is_unsettled(report))}),
+            finishes=transaction.ledger.finishes,
+            since=since,
+            asks=tuple(sorted({*before.asks, *fork.tools})),
+            resumed_by=(*before.resumed_by, *self.delivery.resumed_by)[-REMEMBERED:],
+        )
+        self._stamp_checkpoints(stamp)
+        transaction.check_open()
+        transaction.remains.tools.update(stamp.asks)
+        if unsettled := {*stamp.unsettled} - {stamp.finishes}:
+            await transaction.remains.add(await transaction.engine.client(), unsettled)
+        if transaction.key is not None and transaction.earlier != SessionState():
+            # Its saga was started before the thread was read.
+            await transaction.remote.pause(Pause(notes={}, seen=transaction.earlier))
+        if self._root.name in transaction.ledger.paused:
+            transaction.ledger.paused.remove(self._root.name)
+
+    def _stamp_checkpoints(self, stamp: Stamp) -> None:
+        # A notice may have moved the checkpoint that the run starts from.
+        start = {"checkpoint_id": self.thread.checkpoint_id} if self.thread and self.thread.checkpoint_id else {}
+        self._config = self._config | {
+            "configurable": self._config.get("configurable", {}) | start,
+            "metadata": {**(self._config.get("metadata") or {}), STAMP: stamp.model_dump_json(exclude_defaults=True)},
+        }
+
+    async def _leave_branches(self, thread: Thread, origin: Origin | None, caller: Caller) -> tuple[Fork, str]:
+        """End what the run leaves behind if it forks. Also returns the checkpoint after which other runs overlap."""
+        fork = Fork(self.transaction, origin, self._terms.on_fork == "undo")
+        if thread.checkpoint_id and thread.start is None and fork.undoes:
+            raise CountermandError(f"on_fork='undo' needs a checkpoint of the outermost graph: {thread.checkpoint_id}")
+        newest = thread.start or ""
+        if thread.start and (thread.checkpoint_id or (origin and origin.edits)):
+            found = await branches(thread, caller, start=thread.start)
+            # A block may have run on another branch before.
+            found.others.pop(self.transaction.remote.id, None)
+            if found.others:
+                fork.principal = await self.delivery.principal(caller)
+                await fork.leave(found, continues=self.input is None or isinstance(self.input, Command))
+                for report in fork.undone:
+                    caller.send(_report_event(report))
+                return fork, found.newest
+            newest = found.newest
+        # A run that has not reached its end has not looked for overlapping ones.
+        return fork, origin.stamp.since if origin and origin.is_unfinished else newest
+
+    async def _tell_branch(self, thread: Thread, fork: Fork, caller: Caller) -> None:
+        if not (self.input is None or isinstance(self.input, Command)):
+            for report, notice in fork.notices:
+                await thread.tell(report, notice, caller, run_id=None)
+        elif fork.notices and (update := await thread.with_notices(fork.notices, caller)):
+            command = self.input or Command()
+            self.input = command if command.update else replace(command, update={"messages": update})
+
+    async def pause(self, _caller: Caller) -> None:
+        """Leave the saga to whoever resumes the run."""
+        self._note_pause()
+        if self.owns:
+            await self.transaction.save(pause=True)
+
+    async def end(self, error: BaseException | None, caller: Caller) -> Finished | None:
+        """Note how the graph has ended, and finish the transaction if it is the run's own."""
+        transaction, root = self.transaction, self._root
+        if self._paused and isinstance(error, GeneratorExit):
+            # By now another run may have resumed the saga.
+            return None
+        transaction.unfinished.discard(self)
+        if self._paused:
+            transaction.ledger.paused.remove(root.name)
+        pauses = interrupts(error) or isinstance(error, GraphDrained) or (error is None and root.stopped)
+        if pauses and root.resumable:
+            self._note_pause()
+        elif pauses and transaction.remote.started:
+            why = "as a dry run" if transaction.terms.dry_run else "without a checkpointer"
+            transaction.fail(CountermandError(f"the run was interrupted, and can't be resumed {why}"))
+        if self.owns and is_failure(error):
+            # The error is the cause anyway, and after a pivot the run may be resumed.
+            transaction.ledger.stopped_by_error(root.name, root.step)
+        elif root.cut_short or is_failure(error):
+            transaction.ledger.set_failed(root.parent, root.name, failed=True)
+            if self.owns:
+                transaction.ledger.decision.abort_reason = transaction.ledger.decision.abort_reason or root.cut_short
+        if error is None and not pauses and transaction.first is None:
+            await self._before_commit(caller)
+        return await self._finish(error, caller) if self.owns else None
+
+    async def _finish(self, error: BaseException | None, caller: Caller) -> Finished:
+        finished = await self.transaction.finish(error if is_failure(error) else None, caller)
+        if finished.report is not None:
+            caller.send(_report_event(finished.report))
+            if finished.notice and not isinstance(error, Exception | None):
+                # No error tells the application.
+                logger.warning("saga %s: %s", finished.report.id, finished.notice)
+        return finished
+
+    async def _before_commit(self, caller: Caller) -> None:
+        """Check the result of a run that has reached its end, and keep it for a repeat of its request."""
+        transaction, ledger, output = self.transaction, self.transaction.ledger, self.watcher.output
+        doomed = transaction.state.failure or transaction.remote.ended or ledger.decision.abort_reason
+        # A check would look for effects that a dry run has not had.
+        checked = ledger.effects() and not transaction.terms.dry_run
+        try:
+            if self._terms.check and checked and not (doomed or transaction.next_deadline()):
+                await _check(self._terms.check, output, transaction, caller)
+            if self.owns:
+                await self.delivery.keep(output, caller)
+        except Exception as problem:  # noqa: BLE001 - raised after the rollback
+            transaction.fail(problem)
+
+    def _note_pause(self) -> None:
+        self._paused = True
+        self.transaction.unfinished.discard(self)
+        self.transaction.ledger.paused.append(self._root.name)
+
+    async def _follow(self, thread: Thread, origin: Origin, caller: Caller) -> Stamp:
+        """Continue the run that has written a checkpoint, or end it. Returns what the thread has yet to learn."""
+        transaction, stamp = self.transaction, origin.stamp
+        if stamp.may_stay_open and not thread.checkpoint_id and takes_while_pending(thread.graph, self.input):
+            waits = await awaits_provider(transaction, await thread.state(caller), stamp)
+            self.input = Command(update=self.input) if waits else self.input
+        if self.input is None or isinstance(self.input, Command):
+            stamp = await self._continue(origin)
+            if names_interrupts(self.input):
+                self.input = without_stale_answers(self.input, (await thread.state(caller)).interrupts)
+            if origin.edits or thread.checkpoint_id:
+                self.watcher.renumbered = (origin.step, origin.edits + bool(thread.checkpoint_id))
+        elif await thread.is_answered_by(self.input, caller) and await is_open(transaction, stamp):
+            stamp = await self._continue(origin)
+            transaction.ledger.abandon_after(stamp.run, origin.step)
+        elif stamp.saga == transaction.remote.id:
+            if stamp.run in transaction.ledger.paused:
+                transaction.ledger.paused.remove(stamp.run)
+                transaction.ledger.set_failed((), stamp.run, failed=True)
+        else:
+            undone, stamp = await settle(transaction, stamp)
+            for report in undone:
+                notice = await notice_of(transaction.engine, report, earlier=report.id != stamp.saga)
+                if await thread.tell(report, notice, caller, run_id=origin.run_id):
+                    logger.warning("saga %s: %s", report.id, notice)
+                    caller.send(_report_event(report))
+        return stamp
+
+    async def _continue(self, origin: Origin) -> Stamp:
+        transaction, stamp = self.transaction, origin.stamp
+        self._root.name, self.watcher.continues = stamp.run, True
+        if stamp.saga != transaction.remote.id:
+            stamp = await resume(transaction, origin)
+        if getattr(self.input, "resume", None) is None:
+            drop_unanswered(transaction.ledger)
+        return stamp
+
+
+async def _check(check: Check, state: object, transaction: Transaction, caller: Caller) -> None:
+    """Keep a transaction from committing unless the check passes within the lease. Raises what the check raises."""
+    remote, decision = transaction.remote, transaction.ledger.decision
+    seconds = remote.start.lease.total_seconds()
+    report = await remote.status() if remote.started else SagaReport(id=remote.id, state=SagaState.OPEN)
+    if finishes := transaction.ledger.finishes:
+        earlier = (await read_saga(await transaction.engine.client(), finishes)).as_report()
+        report = report.model_copy(update={"steps": (*earlier.steps, *report.steps)})
+
+    async def awaited(verdict: Awaitable[bool]) -> bool:
+        return await asyncio.wait_for(verdict, seconds)
+
+    def run() -> object:
+        verdict = check(state, report)
+        return blocking(awaited)(verdict) if inspect.isawaitable(verdict) else verdict
+
+    async def arun() -> object:
+        verdict = await asyncio.wait_for(asyncio.to_thread(check, state, report), seconds)
+        return await awaited(verdict) if inspect.isawaitable(verdict) else verdict
+
+    # A thread can't be stopped, but the rollback need not wait for it.
+    limit = asyncio.timeout(seconds)
+    try:
+        async with limit:
+            passed = await caller.call(run, arun)
+    except Exception as error:
+        failure = "took too long" if limit.expired() else f"raised {type(error).__name__}: {as_one_line(error)}"
+        decision.failed_check = masked_for_log(f"the check {failure}")
+        raise
+    if not passed:
+        decision.failed_check = f"the check returned {passed!r}"
+
+
+def _report_event(report: SagaReport) -> JsonObject:
+    return {"countermand": "report", "saga": report.id, "report": report.for_customer().model_dump(mode="json")}

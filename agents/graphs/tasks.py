@@ -1,0 +1,350 @@
+"""``TaskWatcher``: the callback handler by which a run sees each task of its graph and of all graphs within it."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import takewhile
+from typing import Any, cast
+from uuid import UUID
+
+from langchain_core.messages import AIMessage, HumanMessage, ToolMessage
+from langchain_core.outputs import LLMResult
+from langgraph.callbacks import GraphCallbackHandler, GraphInterruptEvent
+from langgraph.errors import GraphBubbleUp, GraphInterrupt
+from pydantic_core import to_jsonable_python
+from typing_extensions import override
+
+from countermand.agents.calls.approvals import Questions
+from countermand.agents.calls.langgraph_internals import interrupts, is_called, is_error_handler, subgraph_number
+from countermand.agents.calls.ledger import CALLED, DETACHED, HANDLER, Level, Position
+from countermand.agents.calls.scope import TASK, CallScope
+from countermand.agents.calls.step import Task
+from countermand.agents.calls.transaction import Terms
+from countermand.agents.graphs.keep_open import KeepOpenMiddleware
+from countermand.agents.graphs.model_calls import answer_in, has_effect
+from countermand.agents.graphs.undo_to import undo_to
+from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, finish_of
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.masking import masked
+from countermand.tools.langchain import catalog
+from countermand.tools.langchain.invocation import error_in, message_in
+from countermand.tools.langchain.saga_tool import DECLARED, current_scope
+
+MAY_CONTINUE = "__countermand_may_continue"
+"""The entry of the metadata by which a nested graph with ``on_refusal="continue"`` marks its tasks."""
+
+_LIMITS = ("ModelCallLimitMiddleware", "ToolCallLimitMiddleware")
+_MODEL_NODES = {"model", "agent"}
+
+
+@dataclass
+class GraphRun:
+    """One run of the outermost graph or of a subgraph.
+
+    Attributes:
+        parent: The position of the task that runs it.
+        name: Its name in positions; the same when it is run again.
+        resumable: Whether its tasks can be interrupted.
+        interrupted: Whether a task has asked a question, or a breakpoint was reached.
+        stopped: Whether it has ended at that interrupt.
+        cut_short: Why its agent has stopped before it was done, if so.
+        calling_answer: The id of its model's last answer, if that has calls.
+    """
+
+    parent: Position
+    name: str
+    resumable: bool = False
+    interrupted: bool = False
+    stopped: bool = False
+    cut_short: str = ""
+    calling_answer: str | None = None
+    messages: Sequence[object] = ()
+    step: int = 0
+    may_continue: bool = False
+
+
+@dataclass
+class _Execution:
+    """One attempt at a task.
+
+    Attributes:
+        run_id: Its LangChain run.
+        first_subgraph: LangGraph's number for its first subgraph, which does not start over in a retry.
+    """
+
+    task: Task
+    graph: GraphRun
+    node: str
+    run_id: UUID
+    first_subgraph: int
+    subgraphs: list[int] = field(default_factory=list[int])
+    detached: int = 0
+
+
+class TaskWatcher(GraphCallbackHandler):
+    """Gives each task its position, and tells the ledger which code has failed or runs again.
+
+    Attributes:
+        countermand_scope: The scope of the run's calls.
+        root: The run of the outermost graph.
+        output: What that graph has returned.
+        continues: Whether the run continues from a checkpoint, and not from new input.
+        renumbered: After which superstep an update or a fork has added steps, and how many at most.
+    """
+
+    run_inline = True
+    raise_error = True
+    ignore_chat_model = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+
+    def __init__(self, outer: CallScope, terms: Terms, root: GraphRun) -> None:
+        self._tasks: dict[str, Task] = {}
+        self.countermand_scope, self.root = outer.nested(terms, self._tasks), root
+        self.output: object = None
+        self.continues = False
+        self.renumbered: tuple[int, int] | None = None
+        self._transaction, self._ledger = outer.transaction, outer.transaction.ledger
+        self._graphs: dict[UUID | None, GraphRun] = {}
+        self._executions: dict[str, _Execution] = {}
+        self._within: dict[UUID | None, _Execution | None] = {}
+        self._parents: dict[UUID | None, UUID | None] = {}
+        self._unanswered: dict[str | None, bool] = {}
+
+    def cut_short(self) -> str:
+        """Why an agent that is still running has stopped before it was done; empty if none has."""
+        running = self._ledger.running_graphs
+        graphs = [graph for graph in [*self._graphs.values()] if (graph.parent, graph.name) in running]
+        return next((graph.cut_short for graph in (self.root, *graphs) if graph.cut_short), "")
+
+    @override
+    def on_chain_start(
+        self,
+        serialized: dict[str, Any] | None,
+        inputs: object,
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        metadata: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        if not self._graphs:
+            self._graphs[run_id], self._within[run_id] = self.root, None
+            return
+        metadata, outer = metadata or {}, self._within.get(parent_run_id)
+        task_id: str = metadata.get(TASK, "")
+        execution = self._executions.get(task_id, None if task_id else outer)
+        # The runnables within a task have its metadata, too.
+        if (
+            task_id
+            and parent_run_id in self._within
+            and (execution is None or execution.task is not (outer and outer.task))
+        ):
+            execution = self._start_task(task_id, inputs, metadata, run_id, parent_run_id)
+        self._within[run_id], self._parents[run_id] = execution, parent_run_id
+
+    @override
+    def on_chain_end(self, outputs: object, *, run_id: UUID, **kwargs: Any) -> None:
+        execution = self._within.get(run_id)
+        match outputs:
+            case _ if graph := self._graphs.get(run_id):
+                self.output = outputs if graph is self.root else self.output
+                self._read_messages(graph, outputs, graph.step + 1)
+                self._end_graph(graph, execution, None)
+            case {"jump_to": "end"} if execution and execution.node.startswith(_LIMITS):
+                execution.graph.cut_short = "the agent reached its limit of calls"
+            case {"messages": [AIMessage(id=str(id_), tool_calls=[])]} if (
+                execution and id_ == execution.graph.calling_answer
+            ):
+                # As ``create_react_agent`` does at its recursion limit.
+                execution.graph.cut_short = "the agent dropped its model's last calls"
+            case _:
+                pass
+
+    @override
+    def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if graph := self._graphs.get(run_id):
+            self._end_graph(graph, self._within.get(run_id), error)
+        elif (execution := self._within.get(run_id)) and isinstance(error, GraphInterrupt):
+            # Before ``on_interrupt``, which a reader who leaves the stream at the interrupt's chunk never reaches.
+            execution.graph.interrupted = True
+        elif is_failure(error):
+            self._note_failure(run_id)
+
+    @override
+    def on_interrupt(self, event: GraphInterruptEvent) -> None:
+        if graph := self._graphs.get(event.run_id):
+            graph.interrupted = graph.stopped = True
+
+    @override
+    def on_tool_start(
+        self,
+        serialized: dict[str, Any],
+        input_str: str,
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        metadata: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        self.on_retriever_start(serialized, input_str, run_id=run_id, parent_run_id=parent_run_id)
+        if DECLARED not in (metadata or {}):
+            scope = current_scope()
+            (scope if isinstance(scope, CallScope) else self.countermand_scope).note_undeclared(serialized["name"])
+
+    @override
+    def on_retriever_start(
+        self, serialized: dict[str, Any], query: str, *, run_id: UUID, parent_run_id: UUID | None = None, **kwargs: Any
+    ) -> None:
+        self._within[run_id], self._parents[run_id] = self._within.get(parent_run_id), parent_run_id
+
+    @override
+    def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
+        if error_in(output) is not None:
+            self._note_failure(run_id)
+        elif message := message_in(output):
+            self._unanswered[message.tool_call_id] = False
+
+    @override
+    def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if is_failure(error):
+            self._note_failure(run_id)
+
+    @override
+    def on_llm_error(self, error: BaseException, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
+        # ``ModelRetryMiddleware`` makes an answer of the last error, and the agent then seems to have finished.
+        if (execution := self._within.get(parent_run_id)) and execution.node == "model":
+            execution.graph.cut_short = f"the agent's model failed with {type(error).__name__}"
+
+    @override
+    def on_llm_end(self, response: LLMResult, *, parent_run_id: UUID | None = None, **kwargs: Any) -> None:
+        if not ((answer := answer_in(response)) and (execution := self._within.get(parent_run_id))):
+            return
+        if self._ledger.entries and not self._transaction.remote.started:
+            # A pause would start the saga, to keep the refusals. Only within a task can its principal be read.
+            self._transaction.apply_terms()
+        # Arguments that are not JSON never reach their tool, and an agent takes that message for its last.
+        for name in filter(has_effect, (call["name"] or "" for call in answer.invalid_tool_calls)):
+            (current_scope() or self.countermand_scope).note_invalid(name, None)
+        if execution.node in _MODEL_NODES:
+            finish = finish_of(answer, reason_expected=False)
+            execution.graph.cut_short = FINISH_DESCRIPTIONS[finish] if finish.is_partial else ""
+            execution.graph.calling_answer = answer.id if answer.tool_calls else None
+
+    def _start_task(
+        self, task_id: str, inputs: object, metadata: dict[str, Any], run_id: UUID, parent_id: UUID | None
+    ) -> _Execution:
+        node, step, outer = metadata["langgraph_node"], metadata["langgraph_step"], self._within[parent_id]
+        path = f"{node}{[part for part in metadata['langgraph_path'] if type(part) is int]}"
+        if is_error_handler(metadata):
+            # One handler can serve several nodes.
+            path = f"{HANDLER}{[*metadata['langgraph_path']]}"
+        if outer and is_called(metadata):
+            graph, position = outer.graph, (*outer.task.position, Level(CALLED, 0, path))
+        else:
+            graph = self._graphs.get(parent_id) or self._start_graph(task_id, parent_id)
+            graph.step, position = step, (*graph.parent, Level(graph.name, step, path))
+        if self.renumbered is not None:
+            (after, at_most), self.renumbered = self.renumbered, None
+            self._ledger.shift(graph.name, after=after, by=min(at_most, step - after - 1))
+        earlier = self._executions.get(task_id)
+        self._ledger.task_started(position, retried=earlier is not None)
+        scope = current_scope()
+        graph.may_continue = MAY_CONTINUE in metadata or (isinstance(scope, CallScope) and scope.may_continue)
+        self._read_messages(graph, inputs, step)
+        if self.continues and not self._transaction.remote.started:
+            self._recall_undeclared(graph)
+        questions = Questions(self._ledger, task_id) if graph.resumable else None
+        self._tasks[task_id] = task = Task(position, questions, _only_call(inputs), graph.messages)
+        first = max([earlier.first_subgraph - 1, *earlier.subgraphs]) + 1 if earlier else 0
+        self._executions[task_id] = _Execution(task, graph, node, run_id, first)
+        return self._executions[task_id]
+
+    def _start_graph(self, task_id: str, run_id: UUID | None) -> GraphRun:
+        """A subgraph shows itself only by its first task."""
+        outer = cast("_Execution", self._within[run_id])
+        if (number := subgraph_number(task_id)) is None:
+            if self._transaction.terms.dry_run:
+                error = CountermandError(
+                    "a dry run can't run a graph with a thread of its own, which would remember it"
+                )
+                self._transaction.fail(error)
+                raise error
+            name, outer.detached = f"{DETACHED}{outer.detached}", outer.detached + 1
+        else:
+            name = str(number - outer.first_subgraph)
+            outer.subgraphs.append(number)
+        position = outer.task.position
+        graph = self._graphs[run_id] = GraphRun(position, name, outer.graph.resumable and number is not None)
+        outer.task.show_messages(self._transaction)
+        outer.task.on_failure.append((run_id, partial(self._ledger.set_failed, position, name, failed=True)))
+        self._ledger.set_failed(position, name, failed=False)
+        self._ledger.running_graphs.add((position, name))
+        return graph
+
+    def _end_graph(self, graph: GraphRun, outer: _Execution | None, error: BaseException | None) -> None:
+        if outer is not None:
+            # Unless the outer graph's own model answers afterwards, nobody has seen that the work is unfinished.
+            outer.graph.cut_short = outer.graph.cut_short or graph.cut_short
+            self._ledger.running_graphs.discard((graph.parent, graph.name))
+            # The interrupt of a graph with its own thread does not pause the graph around it.
+            if graph.cut_short or is_failure(error) or (graph.stopped and graph.name.startswith(DETACHED)):
+                self._ledger.set_failed(graph.parent, graph.name, failed=True)
+
+    def _read_messages(self, graph: GraphRun, state: object, step: int) -> None:
+        """Count a call of a declared tool as refused if it has an answer, but has not reached the tool.
+
+        A limit, a reviewer or the application may answer in its place.
+        """
+        match state:
+            case {"messages": object() as messages} | object(messages=object() as messages):
+                graph.messages = cast("list[object]", messages) if isinstance(messages, list) else ()
+            case _:
+                return
+        answers = [*takewhile(lambda message: isinstance(message, ToolMessage), reversed(graph.messages))]
+        asking = graph.messages[-len(answers) - 1] if len(graph.messages) > len(answers) else None
+        by_id = {answer.tool_call_id: answer for answer in cast("list[ToolMessage]", answers)}
+        for call in asking.tool_calls if isinstance(asking, AIMessage) else ():
+            answer = by_id.get(call["id"] or "")
+            # The answers that new input brings along are those of earlier sagas.
+            if answer and self._unanswered.get(call["id"], self.continues) and has_effect(call["name"]):
+                self._ledger.add_blocked(
+                    (*graph.parent, Level(graph.name, step - 1, "blocked")),
+                    call["name"],
+                    to_jsonable_python(call["args"], fallback=str),
+                    call_id=answer.tool_call_id,
+                    refusal=masked(f"{call['name']}: {answer.text:.200}"),
+                    excused=graph.may_continue,
+                )
+            self._unanswered[call["id"]] = answer is None
+
+    def _recall_undeclared(self, graph: GraphRun) -> None:
+        """A run that was interrupted before its first step has left no notes, but its messages name its tools."""
+        known = catalog.names() | {tool.name for tool in (*KeepOpenMiddleware.tools, undo_to)}
+        for message in takewhile(lambda message: not isinstance(message, HumanMessage), reversed(graph.messages)):
+            if isinstance(message, ToolMessage) and message.name and message.name not in known:
+                self.countermand_scope.note_undeclared(message.name, has_run=True)
+
+    def _note_failure(self, run_id: UUID) -> None:
+        """Release the calls of a node, runnable or tool. A handler, a fallback or a retry may hide that it failed."""
+        if (execution := self._within.get(run_id)) is None:
+            return
+        if execution.run_id == run_id:
+            self._ledger.task_failed(execution.task.position)
+        for inner, release in () if execution.run_id == run_id else execution.task.on_failure:
+            if self._is_within(inner, run_id):
+                release()
+
+    def _is_within(self, inner: UUID | None, outer: UUID) -> bool:
+        return inner is not None and (inner == outer or self._is_within(self._parents.get(inner), outer))
+
+
+def is_failure(error: BaseException | None) -> bool:
+    """Whether an error ends the code that it leaves, unlike an interrupt or a jump to a parent graph."""
+    return error is not None and not isinstance(error, GraphBubbleUp) and not interrupts(error)
+
+
+def _only_call(inputs: object) -> str | None:
+    match inputs:
+        case [{"type": "tool_call", "name": str(name)}] | {"tool_call": {"name": str(name)}}:
+            return name
+        case _:
+            return None

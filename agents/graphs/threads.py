@@ -1,0 +1,396 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownArgumentType=false
+"""Connects a run with the saga of its thread's checkpoint: it continues that saga, or settles it and begins another."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from itertools import takewhile
+from typing import Any, Self, cast
+
+from langchain_core.messages import RemoveMessage, ToolMessage, convert_to_messages
+from langchain_core.runnables import RunnableConfig, ensure_config
+from langgraph.channels import LastValue
+from langgraph.checkpoint.base import BaseCheckpointSaver, CheckpointTuple
+from langgraph.constants import END
+from langgraph.graph.message import REMOVE_ALL_MESSAGES
+from langgraph.pregel import NodeBuilder
+from langgraph.types import StateSnapshot
+
+from countermand.agents.calls.caller import Caller
+from countermand.agents.calls.langgraph_internals import CHECKPOINTER, Graph
+from countermand.agents.calls.ledger import Ledger
+from countermand.agents.calls.notices import closing_messages, last_turn, unanswered_calls
+from countermand.agents.calls.remote import RemoteSaga
+from countermand.agents.calls.step import is_for_pending
+from countermand.agents.calls.transaction import Transaction
+from countermand.saga.driven.messages import Ended, Progress
+from countermand.saga.model.errors import CountermandError, SagaRolledBack
+from countermand.saga.model.reports import (
+    UNFINISHED,
+    Cause,
+    CauseKind,
+    SagaReport,
+    SagaState,
+    can_go_forward,
+    undid_nothing,
+)
+from countermand.saga.model.types import Frozen
+from countermand.saga.policy.session import SessionState
+from countermand.saga.recovery.namespace import retention
+from countermand.saga.recovery.residuals import awaits_decision
+from countermand.saga.recovery.revoke import revoked_among
+from countermand.saga.recovery.sagas import SagaNotFound, read_saga
+from countermand.tools.langchain.invocation import error_in
+
+STAMP = "countermand"
+"""The entry of a run's metadata that holds its ``Stamp``. LangGraph copies it into each checkpoint."""
+
+_EDITS = {"update", "fork"}
+
+WRITER = "countermand_rollback"
+"""The name of the node that adds a notice to a thread."""
+
+MERGED = "countermand_merged"
+"""The entry of a checkpoint's metadata that names the saga whose messages it has taken over from another branch."""
+
+REMEMBERED = 50
+"""How many committed sagas a thread remembers, to learn that they were revoked; and how many keys of resumed runs."""
+
+
+class Stamp(Frozen):
+    """A checkpoint's saga, which exists only if it had a step; its run; and what the thread's earlier sagas did.
+
+    Attributes:
+        unsettled: The sagas that are still being undone, or wait for a person.
+        finishes: The saga that has stopped after its pivot, if the run takes it to the end.
+        since: The thread's newest checkpoint before the run began. Later ones of other runs overlap with it.
+        asks: The tools that the run's fork could not undo.
+        resumed_by: The digests of the idempotency keys with which the thread was resumed.
+    """
+
+    saga: str
+    run: str
+    earlier: SessionState = SessionState()
+    may_stay_open: bool = False
+    committed: tuple[str, ...] = ()
+    unsettled: tuple[str, ...] = ()
+    finishes: str = ""
+    since: str = ""
+    asks: tuple[str, ...] = ()
+    resumed_by: tuple[str, ...] = ()
+
+
+def stamp_of(saved: CheckpointTuple) -> Stamp | None:
+    """The stamp of a checkpoint that a run of a wrapped graph has written; None for an update or a fork."""
+    stamp = None if saved.metadata.get("source") in _EDITS else saved.metadata.get(STAMP)
+    return None if stamp is None else Stamp.model_validate_json(stamp)
+
+
+@dataclass(frozen=True)
+class Origin:
+    """The last checkpoint that a run has written, and the number of ``edits`` (updates and forks) since.
+
+    ``is_unfinished``: a task of that run has failed, or was interrupted.
+    """
+
+    stamp: Stamp
+    step: int
+    edits: int
+    written: datetime
+    run_id: object
+    is_unfinished: bool
+
+
+@dataclass
+class Thread:
+    """A thread of a graph. Its checkpointer is used in the caller's thread or loop.
+
+    Attributes:
+        graph: The graph, with the checkpointer of the run.
+        checkpoint_id: The checkpoint that the run names, if it does not start from the newest.
+        start: The checkpoint at which ``origin`` has begun to look; None if there is none.
+    """
+
+    graph: Graph
+    id: str
+    checkpoint_id: str | None
+    start: str | None = None
+
+    @classmethod
+    def of(cls, graph: Graph, config: RunnableConfig) -> Self | None:
+        """The thread of a run; None if it has no checkpointer."""
+        bound = (graph.config or {}).get("configurable", {})
+        own: dict[str, Any] = {**bound, **config, **(config.get("configurable") or {})}
+        settings: dict[str, Any] = own if "thread_id" in own else {**ensure_config().get("configurable", {}), **own}
+        saver = None if graph.checkpointer is False else settings.get(CHECKPOINTER, graph.checkpointer)
+        if not (isinstance(saver, BaseCheckpointSaver) and "thread_id" in settings):
+            return None
+        # ``Pregel.copy`` would lose the list of the types that its checkpoints may contain.
+        graph = copy(graph)
+        graph.checkpointer = saver
+        return cls(graph, str(settings["thread_id"]), settings.get("checkpoint_id"))
+
+    @property
+    def config(self) -> RunnableConfig:
+        """The address of its checkpoint."""
+        checkpoint = {"checkpoint_id": self.checkpoint_id} if self.checkpoint_id else {}
+        return {"configurable": {"thread_id": self.id, "checkpoint_ns": "", **checkpoint}}
+
+    @property
+    def saver(self) -> "BaseCheckpointSaver[Any]":
+        """Its checkpointer."""
+        return cast("BaseCheckpointSaver[Any]", self.graph.checkpointer)
+
+    def read_only(self) -> dict[str, object]:
+        """The ``configurable`` of a run that starts from this thread's state, and writes nothing to it."""
+
+        def drop(config: RunnableConfig, *_args: object, **_kwargs: object) -> RunnableConfig:
+            return config
+
+        async def adrop(config: RunnableConfig, *_args: object, **_kwargs: object) -> RunnableConfig:
+            return config
+
+        # A copy has all the ways in which a saver reads, such as its serializer and its connections.
+        saver = copy(self.saver)
+        vars(saver).update(put=drop, put_writes=drop, aput=adrop, aput_writes=adrop)
+        return {CHECKPOINTER: saver}
+
+    async def origin(self, caller: Caller) -> Origin | None:
+        """Where a run starts from; None for a new thread, or one that has not run in a wrapped graph."""
+        edits, at = 0, self.config
+        while at and (saved := await caller.call(self.saver.get_tuple, self.saver.aget_tuple, at)):
+            metadata, self.start = saved.metadata, self.start if edits else saved.checkpoint["id"]
+            if stamp := stamp_of(saved):
+                written, run_id = datetime.fromisoformat(saved.checkpoint["ts"]), metadata.get("run_id")
+                return Origin(stamp, metadata.get("step", -1), edits, written, run_id, bool(saved.pending_writes))
+            if metadata.get("source") not in _EDITS:
+                break
+            edits, at = edits + 1, saved.parent_config
+        return None
+
+    async def state(self, caller: Caller) -> StateSnapshot:
+        """The state at its checkpoint."""
+        return await caller.call(self.graph.get_state, self.graph.aget_state, self.config)
+
+    async def tell(self, report: SagaReport, notice: str, caller: Caller, *, run_id: object) -> bool:
+        """Append a notice to the state's ``messages``, if it has any. Returns False if it has this notice already."""
+        if "messages" not in self.graph.channels:
+            return True
+        if added := closing_messages(await self.messages(caller), report, notice):
+            await self.append(added, caller, {"run_id": run_id or report.id})
+        return bool(added)
+
+    async def messages(self, caller: Caller) -> list[Any]:
+        """The ``messages`` of its state."""
+        return [*(await self.state(caller)).values.get("messages", ())]
+
+    async def is_answered_by(self, given: object, caller: Caller) -> bool:
+        """Whether an input answers an interrupted call in its tool's place, which is a way to deny the call."""
+        messages: Any = cast("dict[str, object]", given).get("messages") if isinstance(given, dict) else None
+        try:
+            first, *_ = convert_to_messages(messages if isinstance(messages, list) else [messages])
+        except (ValueError, NotImplementedError):
+            return False
+        return isinstance(first, ToolMessage) and first.tool_call_id in unanswered_calls(await self.messages(caller))
+
+    async def append(self, added: Sequence[object], caller: Caller, metadata: dict[str, object]) -> None:
+        """Append to the state's ``messages``, and drop the tasks that would run next.
+
+        Args:
+            added: The messages.
+            caller: Uses the checkpointer.
+            metadata: Has the server's ``run_id`` of the run that the messages are about. The server deletes a run's
+                checkpoints by it, and LangGraph drops the input of a run whose id is on the last checkpoint.
+        """
+        kept = await self.messages(caller) if isinstance(self.graph.channels["messages"], LastValue) else []
+        # An update as one of the graph's own nodes would run that node's conditional edges.
+        graph = copy(self.graph)
+        graph.nodes = {**graph.nodes, WRITER: NodeBuilder().subscribe_only("messages").write_to("messages").build()}
+        at = self.config
+        # As END, an update keeps the writes of finished tasks, and drops the tasks that would run next.
+        for values, node in ((None, END), ([*kept, *added], WRITER), (None, END)):
+            # A copy, since LangGraph 1.2.0 writes into the metadata that it is given.
+            config: RunnableConfig = {"configurable": at.get("configurable", {}) | metadata, "metadata": {**metadata}}
+            at = await caller.call(graph.update_state, graph.aupdate_state, config, values, node)
+        self.checkpoint_id = self.checkpoint_id and at.get("configurable", {})["checkpoint_id"]
+
+    async def with_notices(self, notices: Sequence[tuple[SagaReport, str]], caller: Caller) -> Sequence[object]:
+        """An update of ``messages`` for a run that continues, with notices before the turn that it is in."""
+        channel = cast("Any", self.graph.channels.get("messages"))
+        if channel is None:
+            return []
+        messages = await self.messages(caller)
+        ids = {getattr(message, "id", None) for message in messages}
+        added = [new for notice in notices for new in closing_messages([], *notice) if new.id not in ids]
+        turn = last_turn(messages)
+        wanted = [*messages[:turn], *added, *messages[turn:]]
+        for update in ([RemoveMessage(REMOVE_ALL_MESSAGES), *wanted], wanted) if added else ():
+            # Only the state's own reducer knows how its messages are replaced.
+            trial = channel.from_checkpoint(copy(messages))
+            with suppress(ValueError, TypeError):
+                if trial.update([update]) and trial.get() == wanted:
+                    return update
+        return [] if unanswered_calls(messages) else [*added]
+
+
+async def awaits_provider(transaction: Transaction, state: StateSnapshot, stamp: Stamp) -> bool:
+    """Whether the thread's saga is open, and its run is interrupted for nothing but pending steps."""
+    if not state.interrupts or not all(map(is_for_pending, state.interrupts)):
+        return False
+    if any(map(error_in, takewhile(lambda message: message.type != "ai", reversed(state.values["messages"])))):
+        # Behind a new message, a parallel call that other middleware has blocked would not count as refused.
+        return False
+    return await is_open(transaction, stamp)
+
+
+async def is_open(transaction: Transaction, stamp: Stamp) -> bool:
+    """Whether a transaction could continue the saga of a checkpoint."""
+    if stamp.saga == transaction.remote.id or transaction.remote.started:
+        return stamp.run in transaction.ledger.paused
+    progress = await transaction.saga(stamp.saga).progress()
+    return progress is not None and progress.ended is None
+
+
+async def is_over(transaction: Transaction, stamp: Stamp) -> bool:
+    """Whether a run from a checkpoint would begin a saga of its own, as a regenerated answer does."""
+    progress = await transaction.saga(stamp.saga).progress()
+    state = progress.ended.report.state if progress and progress.ended else None
+    return not stamp.finishes and (progress is None or state in {SagaState.COMMITTED, SagaState.COMPENSATED})
+
+
+async def settle(transaction: Transaction, stamp: Stamp) -> tuple[list[SagaReport], Stamp]:
+    """Before new input: the rollbacks and revocations that the thread has to learn of, and which may follow."""
+    last, client = await _continue_or_end(transaction, stamp), await transaction.engine.client()
+    undone = [last] if last and last.state is not SagaState.COMMITTED else []
+    committed, unsettled = [*stamp.committed, *([last.id] if last and last.steps and not undone else [])], list[str]()
+    for saga_id in dict.fromkeys([*stamp.unsettled, *(report.id for report in undone if is_unsettled(report))]):
+        with suppress(SagaNotFound):
+            report = (await read_saga(client, saga_id)).as_report()
+            undone = [earlier for earlier in undone if earlier.id != saga_id or report.state in UNFINISHED]
+            if report.state is SagaState.COMMITTED:
+                committed.append(saga_id)
+            elif report.state not in UNFINISHED:
+                undone.append(report)
+            if report.state in UNFINISHED or await awaits_decision(client, saga_id):
+                unsettled.append(saga_id)
+    if committed := committed[-REMEMBERED:]:
+        undone += await revoked_among(client, committed)
+    kept = tuple(saga_id for saga_id in committed if all(report.id != saga_id for report in undone))
+    news = [report for report in undone if not undid_nothing(report)]
+    return news, stamp.model_copy(update={"committed": kept, "unsettled": tuple(unsettled), "asks": ()})
+
+
+def is_unsettled(report: SagaReport) -> bool:
+    """Whether a saga is still being undone, or needs a person."""
+    return report.state in {SagaState.COMPENSATING, SagaState.NEEDS_ATTENTION}
+
+
+async def _continue_or_end(transaction: Transaction, stamp: Stamp) -> SagaReport | None:
+    """Continue the thread's saga if it waits for a message, or else end it and return its report."""
+    remote = transaction.saga(stamp.saga)
+    if stamp.may_stay_open and not transaction.remote.started:
+        progress = await remote.resume()
+        if progress is not None and progress.awaits_message:
+            transaction.earlier = transaction.earlier.merged(stamp.earlier)
+            await _adopt(transaction, remote, progress)
+            return None
+    cause = Cause(kind=CauseKind.NOT_COMMITTED, message="the thread got new input before the run had ended")
+    ended = await remote.end(cause)
+    transaction.earlier = transaction.earlier.merged(ended.session if ended else stamp.earlier)
+    return ended.report if ended else None
+
+
+async def resume(transaction: Transaction, origin: Origin) -> Stamp:
+    """Make the checkpoint's saga the transaction's. If that was rolled back, so is the transaction.
+
+    Returns:
+        What the thread knows after that.
+
+    Raises:
+        CountermandError: The transaction already has another saga, or the checkpoint is too old to tell.
+    """
+    stamp, client = origin.stamp, await transaction.engine.client()
+    if transaction.remote.started and (transaction.ledger.entries or not await is_over(transaction, stamp)):
+        raise CountermandError(
+            "a run that is resumed continues its own saga: resume it before the block's first effect, and without a key"
+        )
+    remote = transaction.saga(stamp.saga)
+    progress = await remote.resume()
+    transaction.earlier = transaction.earlier.merged(stamp.earlier)
+    if progress is None and stamp.finishes:
+        # The last try to finish that saga had no step.
+        return await resume(transaction, _within(origin, saga=stamp.finishes, finishes=""))
+    if progress is None:
+        if datetime.now(UTC) - origin.written > await retention(client):
+            raise CountermandError(
+                "the checkpoint is older than Temporal's histories, so its effects may have been undone: send new input"
+            )
+        transaction.remote = transaction.remote if transaction.remote.started else transaction.saga(stamp.saga)
+    elif progress.ended is None:
+        await _adopt(transaction, remote, progress)
+    else:
+        return await _resume_ended(transaction, origin, progress, progress.ended)
+    return stamp
+
+
+async def _resume_ended(transaction: Transaction, origin: Origin, progress: Progress, ended: Ended) -> Stamp:
+    stamp, report = origin.stamp, ended.report
+    if report.state is SagaState.NEEDS_ATTENTION:
+        # An operator may have decided since.
+        report = (await read_saga(await transaction.engine.client(), stamp.saga)).as_report()
+    if report.state is SagaState.COMMITTED:
+        transaction.earlier = transaction.earlier.merged(ended.session)
+        transaction.ledger.load(progress, committed_in=stamp.saga)
+        if stamp.finishes:
+            # Its process may have died between the two commits.
+            await transaction.saga(stamp.finishes).finish_by(stamp.saga)
+        return stamp.model_copy(update={"committed": tuple(dict.fromkeys((*stamp.committed, stamp.saga)))})
+    if can_go_forward(report) and _has_made_all(progress):
+        # With a derived id, runs that resume it at the same time share their calls.
+        rest = transaction.saga(f"{stamp.saga}-rest")
+        if await rest.progress() is not None:
+            return await resume(transaction, _within(origin, saga=rest.id, finishes=stamp.saga))
+        transaction.remote, transaction.earlier = rest, transaction.earlier.merged(ended.session)
+        transaction.ledger.load(progress, finishes=stamp.saga)
+        transaction.continue_for(progress.principal)
+        return stamp.model_copy(update={"unsettled": tuple(dict.fromkeys((*stamp.unsettled, stamp.saga)))})
+    if stamp.finishes:
+        raise SagaRolledBack((await read_saga(await transaction.engine.client(), stamp.finishes)).as_report())
+    if not (undid_nothing(report) or _precedes_calls(origin, progress)):
+        if transaction.remote.started:
+            raise SagaRolledBack(report)
+        transaction.remote = transaction.saga(stamp.saga)
+        transaction.remote.ended = ended.model_copy(update={"report": report})
+    return stamp
+
+
+def _within(origin: Origin, **sagas: str) -> Origin:
+    return replace(origin, stamp=origin.stamp.model_copy(update=sagas))
+
+
+def _has_made_all(progress: Progress) -> bool:
+    """Whether each call that a run takes for done has had its effect. A queued one may have failed, or be dropped."""
+    ledger = Ledger.of(progress)
+    return not ledger.finishes and all(e.identity in progress.done or e.committed_in for e in ledger.effects())
+
+
+async def _adopt(transaction: Transaction, remote: RemoteSaga, progress: Progress) -> None:
+    transaction.remote, remote.started = remote, True
+    transaction.ledger.load(progress)
+    if not transaction.is_finished:  # Otherwise the run was cancelled meanwhile, and the lease runs out.
+        await remote.hold()
+    transaction.continue_for(progress.principal)
+
+
+def _precedes_calls(origin: Origin, progress: Progress) -> bool:
+    """Whether a run can start over from a checkpoint: it knows nothing of a saga of which nothing remains."""
+    # A checkpoint also holds the results of the next superstep's finished tasks.
+    later = (
+        entry.position
+        and entry.position[0].graph == origin.stamp.run
+        and entry.position[0].step > origin.step + 1 + origin.edits
+        for entry in Ledger.of(progress).entries
+    )
+    return progress.ended is not None and progress.ended.report.state is SagaState.COMPENSATED and all(later)

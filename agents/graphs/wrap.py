@@ -1,0 +1,320 @@
+# pyright: reportUnknownArgumentType=false, reportUnknownVariableType=false, reportUnknownMemberType=false
+"""``wrap``: a graph of the same class, each of whose runs is a saga.
+
+Every way to run a graph leads through ``stream`` or ``astream``. So a subclass overrides these two, which are the sync
+and the async edge of a ``Run``, and nothing of LangGraph itself is changed.
+"""
+
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import aclosing, closing
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Literal, TypeVar, cast
+
+from langchain_core.runnables import Runnable, RunnableConfig, RunnableLambda
+from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.types import GraphOutput, Interrupt
+
+from countermand.agents.calls.caller import AsyncCaller, SyncCaller
+from countermand.agents.calls.langgraph_internals import (
+    CACHE,
+    Graph,
+    as_output,
+    check_supported,
+    configured,
+    with_inherited,
+)
+from countermand.agents.calls.notices import closing_messages
+from countermand.agents.calls.scope import CallScope, task_ids
+from countermand.agents.calls.transaction import Finished, Terms, Transaction
+from countermand.agents.graphs.deliveries import KeptResults, Result, Start
+from countermand.agents.graphs.node_cache import CacheWithoutSteps
+from countermand.agents.graphs.run import Run
+from countermand.agents.graphs.tasks import MAY_CONTINUE
+from countermand.agents.graphs.threads import WRITER, Thread
+from countermand.saga.model.errors import SagaRolledBack
+from countermand.saga.model.reports import SagaReport, SagaState, undid_nothing
+from countermand.saga.model.types import JsonObject
+from countermand.tools.langchain.saga_tool import SCOPE, Scope, current_scope
+
+GraphT = TypeVar("GraphT", bound=Graph)
+OnRollback = Literal["raise", "return"]
+
+_REPEAT = "countermand_repeat"
+"""The name of the node from which a stream has the result of a repeated request."""
+
+
+@dataclass(frozen=True)
+class Wrapping:
+    """The arguments of ``wrap``. ``begin`` begins a transaction of the ``application``."""
+
+    application: object
+    begin: Callable[[Terms], Transaction]
+    terms: Terms
+    on_rollback: OnRollback
+
+
+class RunResult(dict[str, Any]):
+    """The state that ``invoke`` returns. The report is no key, so the state is equal to that of the plain graph."""
+
+    report: SagaReport | None
+
+
+def wrap(graph: GraphT, wrapping: Wrapping) -> GraphT:
+    """See ``Countermand.wrap``."""
+    if not isinstance(cast("object", graph), Pregel):
+        raise TypeError(f"wrap takes a compiled graph or an entrypoint, not a {type(graph).__name__}: call compile()")
+    if wrapping_of(graph):
+        raise ValueError(f"the graph {graph.name!r} is already wrapped: wrap the original")
+    if wrapping.on_rollback not in {"raise", "return"}:
+        raise ValueError(f"on_rollback is {wrapping.on_rollback!r}: pass 'raise' or 'return'")
+    if wrapping.on_rollback == "return" and "messages" not in graph.output_channels:
+        raise ValueError(f"on_rollback='return' needs 'messages' in the output of {graph.name!r}, for the notice")
+    check_supported()
+    # On the class, the wrapping survives LangGraph's copies of the graph.
+    subclass = type(
+        type(graph).__name__,
+        (_Wrapped, type(graph)),
+        {"_wrapping": wrapping, "countermand_results": KeptResults(graph)},
+    )
+    wrapped: Any = object.__new__(subclass)
+    vars(wrapped).update(vars(graph))
+    return wrapped
+
+
+def wrapping_of(graph: object) -> Wrapping | None:
+    """None unless the graph is wrapped."""
+    return graph._wrapping if isinstance(graph, _Wrapped) else None  # noqa: SLF001  # pyright: ignore[reportPrivateUsage]
+
+
+class _Wrapped:
+    """Precedes a graph's own class. ``invoke`` is overridden only to attach the report, and lends ``stream`` a list."""
+
+    _wrapping: Wrapping
+    countermand_results: KeptResults
+
+    def invoke(self, input: object, config: RunnableConfig | None = None, **options: object) -> object:  # noqa: A002 - LangGraph's name
+        ended: list[Finished] = []
+        return _with_report(cast("Any", super()).invoke(input, config, _ended=ended, **options), ended)
+
+    async def ainvoke(self, input: object, config: RunnableConfig | None = None, **options: object) -> object:  # noqa: A002
+        ended: list[Finished] = []
+        return _with_report(await cast("Any", super()).ainvoke(input, config, _ended=ended, **options), ended)
+
+    def stream(self, input: object, config: RunnableConfig | None = None, **options: object) -> Iterator[object]:  # noqa: A002
+        stream = _Stream(cast("Graph", self), self._wrapping, input, config or {}, options)
+        return stream.chunks(cast("Any", super()).stream)
+
+    def astream(self, input: object, config: RunnableConfig | None = None, **options: object) -> AsyncGenerator[object]:  # noqa: A002
+        stream = _Stream(cast("Graph", self), self._wrapping, input, config or {}, options)
+        return stream.achunks(cast("Any", super()).astream)
+
+    def astream_events(self, *given: object, **options: object) -> object:
+        # Its reader takes the result from ``on_chain_end``, which precedes a rollback. Only an error can correct that.
+        raising = {} if options.get("version") == "v3" else {"_wrapping": replace(self._wrapping, on_rollback="raise")}
+        return cast("Any", super()).astream_events(*given, **options, **raising)
+
+
+class _Stream:
+    """One call of ``stream`` or ``astream``: LangGraph's chunks, and the saga's own in the same format."""
+
+    def __init__(
+        self, graph: Graph, wrapping: Wrapping, given: object, config: RunnableConfig, options: dict[str, Any]
+    ) -> None:
+        self._ended: list[Finished] = options.pop("_ended", [])
+        self._wrapping: Wrapping = options.pop("_wrapping", wrapping)
+        self._graph, self._input, self._config, self._options = graph, given, config, options
+        self._output_keys: str | Sequence[str] = options.get("output_keys") or graph.stream_channels_asis
+        mode = options.get("stream_mode") or graph.stream_mode
+        self._modes: Iterable[str] = [mode] if isinstance(mode, str) else mode
+        self._names_modes, self._values = isinstance(mode, list), None
+        # A stream that a block has opened belongs to that block, even if it is read after the block's end.
+        self._opened_in = _open(current_scope(config))
+
+    def chunks(self, original: Callable[..., Generator[object]]) -> Generator[object]:
+        """The sync edge."""
+        if (run := self._begin()) is None:
+            yield from original(self._input, self._config, **self._options)
+            return
+        submit, error = run.transaction.engine.submit, None
+        try:
+            if run.thread is not None or run.delivery.key is not None:
+                yield from self._shown(beginning := SyncCaller(submit, run.begin))
+                beginning.outcome.result()
+            config = self._with_scope(run.config, run.scope)
+            source = self._repeated(run.repeated) if run.repeated else original(run.input, config, **self._options)
+            with closing(source) as chunks:
+                for chunk in chunks:
+                    if run.must_pause:
+                        SyncCaller(submit, run.pause).wait()
+                    with run.handing_over():
+                        yield self._noted(chunk)
+        except Exception as raised:  # noqa: BLE001 - raised again after the rollback
+            error = raised
+        except BaseException as stop:
+            if run.transaction.engine.running:
+                SyncCaller(submit, partial(run.end, stop)).wait()
+            raise
+        yield from self._shown(ending := SyncCaller(submit, partial(run.end, error)))
+        yield from self._conclude(run, ending.outcome.result(), error)
+
+    async def achunks(self, original: Callable[..., AsyncGenerator[object]]) -> AsyncGenerator[object]:  # noqa: C901 - it has no 'yield from'
+        """The async edge."""
+        if (run := self._begin()) is None:
+            async with aclosing(original(self._input, self._config, **self._options)) as chunks:
+                async for chunk in chunks:
+                    yield chunk
+            return
+        submit, error = run.transaction.engine.submit, None
+        try:
+            if run.thread is not None or run.delivery.key is not None:
+                async with aclosing(self._ashown(beginning := AsyncCaller(submit, run.begin))) as chunks:
+                    async for chunk in chunks:
+                        yield chunk
+                beginning.outcome.result()
+            config = self._with_scope(run.config, run.scope)
+            source = self._arepeated(run.repeated) if run.repeated else original(run.input, config, **self._options)
+            async with aclosing(source) as chunks:
+                async for chunk in chunks:
+                    if run.must_pause:
+                        await AsyncCaller(submit, run.pause).wait()
+                    with run.handing_over():
+                        yield self._noted(chunk)
+        except Exception as raised:  # noqa: BLE001 - raised again after the rollback
+            error = raised
+        except BaseException as stop:
+            if run.transaction.engine.running:
+                await AsyncCaller(submit, partial(run.end, stop)).wait()
+            raise
+        async with aclosing(self._ashown(ending := AsyncCaller(submit, partial(run.end, error)))) as chunks:
+            async for chunk in chunks:
+                yield chunk
+        for chunk in self._conclude(run, ending.outcome.result(), error):
+            yield chunk
+
+    def _begin(self) -> Run | None:
+        """The run; None within another graph, whose run is a saga already, or else lets no declared tool run."""
+        outer, terms = self._opened_in or _open(current_scope(self._config)), self._wrapping.terms
+        self._config = with_inherited(self._graph, self._config)
+        terms = replace(terms, dry_run=True) if configured(self._graph, self._config, "dry_run") else terms
+        if task_ids(self._config):
+            if outer is not None and terms.check:
+                outer.transaction.fail(error := ValueError("check= is for the outermost graph, whose end commits"))
+                raise error
+            if outer is not None:
+                self._config = self._with_scope(self._config, outer.nested(terms))
+            return None
+        owns, outer = outer is None, outer or CallScope(self._wrapping.begin(terms), terms)
+        if owns and "custom" in self._modes:
+            outer.transaction.shown_undos = set()
+        if (
+            outer.transaction.terms.dry_run
+            and not (owns and outer.transaction.served)
+            and (thread := Thread.of(self._graph, self._config))
+        ):
+            self._config = self._config | {"configurable": self._config.get("configurable", {}) | thread.read_only()}
+        context, results = self._options.get("context"), cast("_Wrapped", self._graph).countermand_results
+        start = Start(self._graph, self._input, self._config, context, self._output_keys, results)
+        return Run(outer, terms, start, owns=owns)
+
+    def _repeated(self, first: Result) -> Generator[object]:
+        """The chunks that give a repeated request the result of the first."""
+        yield from self._chunks_of(self._stand_in(first.state).invoke(self._input, self._config), *first)
+
+    async def _arepeated(self, first: Result) -> AsyncGenerator[object]:
+        for chunk in self._chunks_of(await self._stand_in(first.state).ainvoke(self._input, self._config), *first):
+            yield chunk
+
+    def _stand_in(self, state: dict[str, Any]) -> Runnable[object, object]:
+        """Returns a result in the graph's place, so that callbacks and ``astream_events`` see a run."""
+        keys = self._output_keys
+        result = state.get(keys) if isinstance(keys, str) else {key: state[key] for key in keys if key in state}
+        return RunnableLambda[object, object](lambda _: result, name=self._graph.name)
+
+    def _chunks_of(self, result: object, state: dict[str, Any], interrupts: tuple[Interrupt, ...]) -> Iterator[object]:
+        if state.get("messages"):
+            yield from self._formatted("messages", (state["messages"][-1], {"langgraph_node": _REPEAT}))
+        yield from self._formatted("updates", {"__interrupt__": interrupts} if interrupts else {_REPEAT: result})
+        is_typed = self._options.get("version") == "v2" and self._output_keys == self._graph.output_channels
+        yield from self._formatted("values", as_output(self._graph, result) if is_typed else result, interrupts)
+
+    def _with_scope(self, config: RunnableConfig, scope: CallScope) -> RunnableConfig:
+        settings = config.get("configurable") or {}
+        # Subgraphs inherit the entry, so that none uses a cache of its own, which could hold an effect.
+        cache = settings.get(CACHE) or self._graph.cache
+        added = {SCOPE: scope, CACHE: cache and CacheWithoutSteps(cache, scope.transaction.ledger)}
+        metadata = {**(config.get("metadata") or {}), **({MAY_CONTINUE: True} if scope.may_continue else {})}
+        return config | {"configurable": settings | added, "metadata": metadata}
+
+    def _conclude(self, run: Run, finished: Finished | None, error: Exception | None) -> Iterator[object]:
+        """Raise what the run has to raise, or yield the chunks that end a rollback."""
+        self._ended += [finished] if finished else []
+        if finished is None or finished.report is None or not finished.notice:
+            if failure := error or (finished and finished.failure):
+                raise failure
+            return
+        report, own_error = finished.report, None if isinstance(error, SagaRolledBack) else error
+        # A caller may try again after its own error, so that error must not hide an effect that remains.
+        if own_error is not None and report.state is SagaState.COMPENSATED:
+            raise finished.note_on(own_error)
+        if error is None and undid_nothing(report):
+            return
+        state: Any = self._values if run.watcher.output is None else run.watcher.output
+        added = []
+        if isinstance(state, dict) and isinstance(messages := state.get("messages"), list):
+            added = closing_messages(messages, report, finished.notice)
+            state = {**state, "messages": [*messages, *added]}
+        if own_error or self._wrapping.on_rollback == "raise" or (state is not None and not added):
+            rolled_back = SagaRolledBack(report)
+            rolled_back.state = state
+            raise finished.note_on(rolled_back) from own_error or finished.failure
+        added = added or closing_messages([], report, finished.notice)
+        yield from self._formatted("messages", (added[-1], {"langgraph_node": WRITER}))
+        yield from self._formatted("updates", {WRITER: {"messages": added}})
+        yield from self._formatted("values", state or {"messages": added})
+
+    def _shown(self, caller: SyncCaller[Any]) -> Iterator[object]:
+        with closing(caller.events()) as events:
+            for event in events:
+                yield from self._formatted("custom", event)
+
+    async def _ashown(self, caller: AsyncCaller[Any]) -> AsyncGenerator[object]:
+        async with aclosing(caller.events()) as events:
+            async for event in events:
+                for chunk in self._formatted("custom", event):
+                    yield chunk
+
+    def _formatted(self, mode: str, data: JsonObject | object, interrupts: tuple[Interrupt, ...] = ()) -> list[object]:
+        """A chunk of the outermost graph as LangGraph would write it; none unless the reader has asked for its mode."""
+        if mode not in self._modes:
+            return []
+        if self._options.get("version") == "v2":
+            return [{"type": mode, "ns": (), "data": data, **({"interrupts": interrupts} if mode == "values" else {})}]
+        if interrupts and isinstance(data, dict):
+            data = {**data, "__interrupt__": interrupts}
+        labels = (*([()] if self._options.get("subgraphs") else []), *([mode] if self._names_modes else []))
+        return [(*labels, data) if labels else data]
+
+    def _noted(self, chunk: Any) -> object:  # noqa: ANN401 - its form depends on the options
+        """Keep the outermost graph's last state, which a run that raises does not return."""
+        if self._options.get("version") == "v2":
+            labels, data = (chunk["ns"], chunk["type"]), chunk["data"]
+        else:
+            *labels, data = chunk if self._names_modes or self._options.get("subgraphs") else (chunk,)
+        if "values" in self._modes and all(label in ((), "values") for label in labels):
+            self._values = data
+        return chunk
+
+
+def _open(scope: Scope | None) -> CallScope | None:
+    return scope if isinstance(scope, CallScope) and not scope.transaction.is_finished else None
+
+
+def _with_report(result: object, ended: list[Finished]) -> object:
+    if isinstance(result, GraphOutput):
+        return replace(result, value=_with_report(result.value, ended))
+    if not ended or type(result) is not dict:
+        return result
+    state = RunResult(result)
+    state.report = ended[0].report
+    return state

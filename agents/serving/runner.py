@@ -1,0 +1,234 @@
+# pyright: reportMissingTypeStubs=false, reportUnknownMemberType=false
+"""One run of a served graph, as the client of its turn's saga. A turn has a further run after each wait or loss."""
+
+import asyncio
+import contextvars
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from copy import copy
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, cast
+
+from langchain_core.messages import AIMessage, AnyMessage, SystemMessage
+from langchain_core.runnables import RunnableConfig
+from langgraph.channels import LastValue
+from langgraph.checkpoint.base import BaseCheckpointSaver
+from langgraph.errors import GraphDrained
+from langgraph.runtime import RunControl
+from langgraph.types import Interrupt
+from temporalio import activity
+from temporalio.exceptions import ApplicationError
+from typing_extensions import override
+
+from countermand.agents.calls.remote import RemoteSaga
+from countermand.agents.calls.transaction import Finished, Served, Transaction
+from countermand.agents.context.attachments import AttachmentReader, user_message
+from countermand.agents.context.history import Compaction, drop_oldest_turns
+from countermand.agents.context.messages import provider_messages
+from countermand.agents.context.reader import ContextReader
+from countermand.agents.context.step_feed import TEXT
+from countermand.agents.graphs.wrap import Wrapping
+from countermand.agents.serving.interrupts import resumption, waits_of
+from countermand.agents.serving.state import ChatGraph, added_messages, compaction_of, context_for, shown_values
+from countermand.agents.serving.thread import TURN, RunSaver, WriteAhead, last_checkpoint
+from countermand.agents.turn.request import ThreadState
+from countermand.agents.turn.workflow import GraphTurn, RunInput, RunOutput, Waits, transaction_of
+from countermand.cache.context import ContextCache
+from countermand.cache.feed import Feed
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ijson import well_formed
+
+
+@dataclass(frozen=True)
+class Threads:
+    """Where the runs of a process find their conversations: the checkpoints in ``store``, with ``cache`` in front."""
+
+    store: "BaseCheckpointSaver[Any]"
+    cache: ContextCache | None
+    feed: Feed | None
+    files: AttachmentReader = field(default_factory=AttachmentReader)
+
+
+class Run(ABC):
+    """Finds the checkpoint and the input of a run, and reports what the run has added to its conversation."""
+
+    rebuilds_thread = False
+    """Whether the graph has no state but its messages, so that the session's copy can replace a missing thread."""
+
+    def __init__(self, graph: ChatGraph, threads: Threads, given: RunInput, transaction: Transaction) -> None:
+        self._graph, self._threads, self._given, self._turn = graph, threads, given, given.turn
+        self._saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
+        self._thread, self._tenant = given.turn.session or self._saga.id, given.turn.principal.tenant
+        self._cache = threads.cache and threads.cache.for_tenant(self._tenant)
+        start = transaction_of(given.turn).model_copy(update={"client": given.client})
+        transaction.remote, transaction.earlier = RemoteSaga(transaction.engine, self._saga.id, start), start.earlier
+        transaction.remote.started = True
+        transaction.served = self._served = Served(f"t{given.turn.turn}")
+        self._transaction, self._ahead = transaction, WriteAhead(transaction, self._served)
+        self._values: dict[str, Any] = {}
+
+    async def run(self) -> RunOutput:
+        """Run the graph until it ends its turn, or has to wait. Call it in an activity."""
+        given, start, head = self._given, self._turn.thread, self._given.checkpoint
+        if head is None:
+            head = await asyncio.to_thread(last_checkpoint, self._threads.store, self._thread, given.name)
+        self._served.continues = bool(head)
+        is_cached = self._cache is not None and start.digest and not head
+        cached = await self._cache.snapshot(self._thread, start.digest) if self._cache and is_cached else None
+        graph = copy(self._graph)
+        graph.checkpointer = RunSaver(self._threads.store, self._thread, head or start.checkpoint, cached, self._ahead)
+        saver, context = graph.checkpointer, self._turn.context
+        earlier = await ContextReader(self._cache).read(context, self._tenant) if context else []
+        config: RunnableConfig = {"configurable": {"thread_id": self._thread}, "metadata": {TURN: given.name}}
+        if saver.head and cached is None and await saver.aget_tuple(config) is None:
+            if not self.rebuilds_thread:
+                why = "the conversation's state has expired, or was erased: start a new conversation"
+                raise ApplicationError(why, non_retryable=True)
+            saver.head = head = ""
+        if head:
+            first = resumption(given.answers, (await graph.aget_state(config)).interrupts if given.answers else ())
+        else:
+            first = await self._first_input(graph, config, earlier, has_thread=bool(saver.head))
+        return await self._with_conversation(await self._run_graph(graph, first, config, earlier), saver, earlier)
+
+    @abstractmethod
+    async def _run_graph(
+        self, graph: ChatGraph, first: object, config: RunnableConfig, earlier: Sequence[AnyMessage]
+    ) -> RunOutput:
+        """Say how the run has ended. Raises if it was given up, or its saga could not be reached."""
+
+    async def _first_input(
+        self, graph: ChatGraph, config: RunnableConfig, earlier: Sequence[AnyMessage], *, has_thread: bool
+    ) -> dict[str, Any]:
+        """The user's message, after those that the thread lacks: turns that were rolled back, and notices."""
+        turn, kept = self._turn, []
+        if has_thread and isinstance(graph.channels["messages"], LastValue):
+            kept = (await graph.aget_state(config)).values.get("messages", [])
+        told = max(len(earlier) - (turn.said - turn.thread.messages), 0) if has_thread else 0
+        untold = [message for message in earlier[told:] if not isinstance(message, SystemMessage)]
+        *others, last = provider_messages([*untold, user_message(turn.text, turn.attachments)])
+        said = [*others, last.model_copy(update={"id": self._given.name})]
+        return {"messages": [*kept, *[await self._threads.files.inline(message, self._tenant) for message in said]]}
+
+    async def _with_conversation(self, output: RunOutput, saver: RunSaver, earlier: Sequence[AnyMessage]) -> RunOutput:
+        turn, messages, compaction = self._turn, added_messages(self._values, self._given.name), Compaction()
+        thread = ThreadState(checkpoint=saver.head, values=shown_values(self._graph, self._values))
+        if turn.context is not None and output.is_complete:
+            instructions = [message for message in earlier if isinstance(message, SystemMessage)]
+            compaction = compaction_of(self._values, earlier[len(instructions) :])
+            if self._cache is not None:
+                if snapshot := await asyncio.to_thread(saver.snapshot, tenant=self._tenant, version=turn.turn):
+                    await self._cache.put_snapshot(snapshot)
+                    thread = thread.model_copy(update={"digest": snapshot.digest})
+                said = [*compaction.of(earlier[len(instructions) :]), user_message(turn.text, turn.attachments)]
+                conversation = [*instructions, *drop_oldest_turns([*said, *messages])]
+                await ContextReader(self._cache).cache_next(turn.context, self._tenant, conversation, thread.values)
+        return output.model_copy(update={"messages": tuple(messages), "thread": thread, "compaction": compaction})
+
+    async def _stream(
+        self,
+        graph: ChatGraph,
+        first: object,
+        config: RunnableConfig,
+        *modes: str,
+        **options: Any,  # noqa: ANN401 - those of astream
+    ) -> list[Interrupt]:
+        """Run the graph, and return its interrupts."""
+        interrupts: list[Interrupt] = []
+        all_modes: Any = ["values", "updates", *modes]
+        # A model's decision is saved before its calls are made, so that no later run has to ask the model again.
+        async for part in graph.astream(first, config, stream_mode=all_modes, durability="sync", **options):
+            mode, chunk = cast("tuple[str, Any]", part)
+            if mode == "values":
+                self._values.update(chunk)
+            elif mode == "updates":
+                interrupts += chunk.get("__interrupt__", ())
+            elif isinstance(chunk[0], AIMessage) and chunk[0].text and "lc_source" not in chunk[1]:
+                await self._show(chunk[0].text)
+        return interrupts
+
+    async def _show(self, words: str) -> None:
+        if feed := self._threads.feed:
+            turn_id = self._turn.relay.turn if self._turn.relay else self._saga.id
+            await feed.for_tenant(self._tenant).append(
+                self._thread, TEXT, {"saga": turn_id, "text": well_formed(words)}
+            )
+
+    def _is_given_up(self) -> bool:
+        """After a cancel: whether it comes from a timeout or from the worker's exit, and not from the saga."""
+        reason = activity.cancellation_details()
+        self._served.is_lost = not (reason and reason.cancel_requested)
+        return self._served.is_lost
+
+
+@dataclass
+class GraphRunner:
+    """Runs a wrapped graph. Any process that serves the graph can continue any of its turns.
+
+    Attributes:
+        control: Stops the runs after their current superstep, when the process is about to exit.
+    """
+
+    graph: ChatGraph
+    wrapping: Wrapping
+    threads: Threads
+    control: RunControl = field(default_factory=RunControl)
+
+    @cached_property
+    def has_breakpoints(self) -> bool:
+        """LangGraph takes any run that continues a thread for the permission to pass a breakpoint."""
+        graphs = [self.graph, *(graph for _, graph in self.graph.get_subgraphs(recurse=True))]
+        return any(getattr(graph, f"interrupt_{when}_nodes", None) for graph in graphs for when in ("before", "after"))
+
+    async def run(self, given: RunInput) -> RunOutput:
+        """See ``Run.run``."""
+        return await _WrappedRun(self, given).run()
+
+
+class _WrappedRun(Run):
+    def __init__(self, runner: GraphRunner, given: RunInput) -> None:
+        turn, terms = given.turn, runner.wrapping.terms
+        # A check that has let the saga commit must not be repeated.
+        check = None if given.has_committed else terms.check
+        terms = replace(terms, policy=turn.team.policy, check=check, dry_run=turn.dry_run)
+        super().__init__(runner.graph, runner.threads, given, runner.wrapping.begin(terms))
+        self._runner = runner
+        self._wrapping = replace(runner.wrapping, terms=terms, on_rollback="raise", begin=lambda _: self._transaction)
+
+    @override
+    async def _run_graph(
+        self, graph: ChatGraph, first: object, config: RunnableConfig, earlier: Sequence[AnyMessage]
+    ) -> RunOutput:
+        given, transaction = self._given, self._transaction
+        if self._served.continues and self._runner.has_breakpoints and not (given.has_waited or given.has_committed):
+            return RunOutput(waits=waits_of([]))
+        if given.client > 1:
+            transaction.ledger.load(await self._saga.query(GraphTurn.progress))
+            transaction.ledger.paused.clear()
+        streaming = self._stream(
+            graph,
+            first,
+            config | {"callbacks": [self._ahead]},
+            *(["messages"] if self._turn.session else []),
+            context=context_for(graph, self._turn.principal),
+            control=self._runner.control,
+            _wrapping=self._wrapping,
+        )
+        # The graph's code must not take itself for an activity.
+        task = asyncio.create_task(streaming, context=contextvars.Context())
+        while not task.done():
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError:
+                self._is_given_up()
+                task.cancel()
+        error, state = asyncio.CancelledError() if task.cancelled() else task.exception(), transaction.state
+        if self._served.is_lost or not (isinstance(state, Finished) and (state.paused or state.report)):
+            # The saga has not heard of this error, as after an outage, and lets another run try.
+            raise error or CountermandError("the graph stopped without ending its saga")
+        if not state.paused:
+            return RunOutput(is_complete=error is None, seen=transaction.reads.state())
+        await asyncio.to_thread(self._ahead.task_saved)
+        waits = Waits() if isinstance(error, GraphDrained) else waits_of(task.result())
+        return RunOutput(waits=waits, seen=transaction.reads.state())

@@ -1,0 +1,101 @@
+# pyright: reportMissingTypeStubs=false
+"""A graph's input from a conversation, and the conversation's next part from its state."""
+
+import json
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any, TypeAlias, cast, get_type_hints
+
+from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, ToolMessage, convert_to_messages
+from langgraph.graph.state import CompiledStateGraph
+from pydantic_core import to_jsonable_python
+
+from countermand.agents.context.history import Compaction, turn_starts
+from countermand.agents.context.messages import (
+    MAX_RESULT,
+    Notice,
+    as_json,
+    cut_text,
+    from_json,
+    is_notice,
+    refuse_open_calls,
+)
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.ijson import map_texts, violation, well_formed, well_formed_texts
+from countermand.saga.model.masking import masked_json
+from countermand.saga.model.types import JsonObject, Principal
+
+ChatGraph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
+
+_MESSAGES_BYTES, _VALUES_BYTES = 300_000, 100_000
+"""How much of its thread a turn's result shows. A payload holds 2 MB, and a session's also has its conversation."""
+
+_SHORTEST_TEXT = 200
+
+
+def check_converses(graph: ChatGraph) -> None:
+    """Raise ``CountermandError`` unless a graph takes messages."""
+    if "messages" not in {*graph.builder.schemas[graph.builder.input_schema]} & graph.channels.keys():
+        raise CountermandError("to hold a conversation, the graph must have 'messages' as input")
+
+
+def context_for(graph: ChatGraph, principal: Principal) -> dict[str, object] | None:
+    """The fields that the graph's runtime context asks for by name."""
+    if graph.context_schema is None:
+        return None
+    known = {"user_id": principal.user, "tenant": principal.tenant, "principal": principal}
+    return {name: known[name] for name in known.keys() & get_type_hints(graph.context_schema).keys()}
+
+
+def added_messages(values: Mapping[str, Any], message_id: str) -> list[AnyMessage]:
+    """A copy of the messages that follow the user's, in which long texts are cut. The thread has all of them."""
+    messages = convert_to_messages(values.get("messages", ()))
+    # A summary may have replaced the user's message.
+    asked = [place for place, message in enumerate(messages) if message.id == message_id] or [
+        place
+        for place, message in enumerate(messages)
+        if isinstance(message, HumanMessage) and not is_notice(message, Notice.REMINDER)
+    ]
+    added: list[AnyMessage] = [
+        message.model_copy(update={"artifact": None}) if isinstance(message, ToolMessage) else message
+        for message in messages[max(asked, default=-1) + 1 :]
+        if isinstance(message, AIMessage | ToolMessage) or is_notice(message, Notice.REMINDER)
+    ]
+    whole: Any = well_formed_texts([*as_json(refuse_open_calls(added, "the run ended before this call had a result"))])
+    shown, longest = whole, _MESSAGES_BYTES
+    while _size(shown) > _MESSAGES_BYTES and longest > _SHORTEST_TEXT:
+        longest //= 4
+        shown = map_texts(whole, partial(cut_text, longest=longest))
+    return from_json(shown if _size(shown) <= _MESSAGES_BYTES else [_last_answer(shown)])
+
+
+def compaction_of(values: Mapping[str, Any], earlier: Sequence[AnyMessage]) -> Compaction:
+    """Which of the session's earlier turns the thread has replaced with a summary in this turn."""
+    summary, *rest = cast("list[AnyMessage]", convert_to_messages(values.get("messages") or [""]))
+    if not (summary.additional_kwargs.get("lc_source") == "summarization" or is_notice(summary, Notice.SUMMARY)):
+        return Compaction()
+    # The last of the user's messages in the thread is that of this turn.
+    starts, kept = turn_starts(earlier), max(len(turn_starts(rest)) - 1, 0)
+    if kept >= len(starts):
+        return Compaction()
+    text = well_formed(cut_text(summary.text, MAX_RESULT))
+    return Compaction(replaced=starts[-kept] if kept else len(earlier), summary=text)
+
+
+def shown_values(graph: ChatGraph, values: Mapping[str, Any]) -> JsonObject:
+    """The graph's output besides its messages, masked, and as far as it fits. Private state is not part of it."""
+    shown: JsonObject = {}
+    for key in graph.output_channels:
+        if key != "messages" and values.get(key) is not None:
+            value = well_formed_texts(to_jsonable_python(values[key], fallback=str, bytes_mode="base64"))
+            if _size([shown, value]) <= _VALUES_BYTES and not violation(value):
+                shown[key] = masked_json(value)
+    return shown
+
+
+def _last_answer(messages: Sequence[JsonObject]) -> JsonObject:
+    return {"type": "ai", "content": messages[-1]["content"] if messages[-1]["type"] == "ai" else ""}
+
+
+def _size(value: object) -> int:
+    return len(json.dumps(value))

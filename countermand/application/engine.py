@@ -1,0 +1,268 @@
+"""``ApplicationEngine``: an event loop in a background thread, with an application's client and workers."""
+
+import asyncio
+import concurrent.futures.thread  # noqa: F401  # pyright: ignore[reportUnusedImport] - its exit hook must run after ours
+import os
+import sys
+import threading
+import uuid
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
+from typing import Any, TypeVar
+from weakref import WeakSet
+
+from temporalio.client import Client
+from temporalio.exceptions import TemporalError
+from temporalio.runtime import Runtime
+from temporalio.service import RPCError, RPCStatusCode
+from temporalio.worker import Interceptor, Worker
+from typing_extensions import override
+
+from countermand.agents.calls.activities import KeepEvidence, ToolActivities
+from countermand.agents.calls.engine import Engine
+from countermand.runtime.deployment import deployment_of
+from countermand.runtime.queues import Queues
+from countermand.saga.execution.activities import HEARTBEAT_INTERVAL
+from countermand.saga.execution.environment import read_environment
+from countermand.saga.history.closed import closed_sagas_of
+from countermand.saga.history.ledgers import quoted
+from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.serving import ToolsetInterceptor
+from countermand.saga.model.toolset import Toolset
+from countermand.saga.model.workflow_ids import REVOKE
+from countermand.settings import Settings
+from countermand.telemetry.runtimes import ForkedAfterConnect
+
+T = TypeVar("T")
+
+_EXIT_WITHIN = timedelta(seconds=20)
+"""How long an exit waits for rollbacks. The next process of the application finishes the rest."""
+
+_CONCURRENT_CALLS = 10_000
+"""No limit in practice: the activity of a call only waits for its caller."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Role:
+    """How a process serves; ``countermand worker`` changes it. See ``serving`` for the other attributes.
+
+    Attributes:
+        is_worker: Other workers take over after it, so its exit does not wait for the rollbacks of dead processes.
+        shared_tools: With these, it also serves the task queue of the settings, which has the janitor.
+    """
+
+    is_worker: bool = False
+    queues: Queues = "all"
+    build_id: str | None = None
+    runtime: Runtime | None = None
+    patience: float = 0.0
+    shared_tools: Toolset | None = None
+
+
+class ApplicationEngine(Engine):
+    """Has its own loop, so that leases and undos continue while the application blocks, or between its loops.
+
+    Its ``own_queue`` has no version, since Temporal limits the queues of one; a saga of any build reaches it. It has no
+    ``environment`` if the application has a name.
+
+    Attributes:
+        deployment: The version of its workers, if it has a build id.
+        drain_seconds: How much longer its exit may take, because it serves a graph.
+        owners: The ``Countermand`` objects that use it.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        tools: Toolset,
+        activities: ToolActivities,
+        task_queue: str,
+        interceptors: Sequence[Interceptor],
+        *,
+        is_named: bool,
+        role: Role,
+    ) -> None:
+        # A worker needs most of our modules, SQLAlchemy and Redis: an application starts faster without them. They are
+        # loaded in this thread, because Python refuses some imports in others once the process exits.
+        from countermand.runtime.approver import options_of  # noqa: PLC0415
+        from countermand.runtime.serving import serving  # noqa: PLC0415
+
+        if (monkey := sys.modules.get("gevent.monkey")) and monkey.is_module_patched("threading"):
+            raise CountermandError(
+                "gevent's monkey patching is not supported, as Temporal needs real threads: use threads, processes or "
+                "asyncio, as with 'gunicorn -k gthread' or 'celery -P threads'"
+            )
+        super().__init__(asyncio.new_event_loop(), tools, activities, task_queue)
+        self.owners, self.own_queue = WeakSet[object](), f"{task_queue}-calls-{uuid.uuid4().hex[:12]}"
+        self.deployment = deployment_of(task_queue, role.build_id) if role.build_id else None
+        serve = partial(serving, settings, queues=role.queues, runtime=role.runtime, patience=role.patience)
+        self._serve_tools = partial(
+            serve,
+            tools,
+            task_queue,
+            activities=[activities.recorded],
+            interceptors=interceptors,
+            build_id=role.build_id,
+        )
+        self.limits_models, self.drain_seconds = settings.model_rate is not None, 0.0
+        # The queue of the settings is not part of the application's version: other applications serve it too.
+        shared = role.shared_tools
+        self._serve_shared = nullcontext if shared is None else partial(serve, shared, settings.task_queue)
+        self._read_options = partial(options_of, settings)
+        self._interceptors, self._is_named, self._role = interceptors, is_named, role
+        self._pid = os.getpid()
+        self._stop = asyncio.Event()
+        self._serving: asyncio.Task[None] | None = None
+        self._client: asyncio.Future[Client] = self._loop.create_future()
+        self._thread = threading.Thread(target=self._run, name="countermand", daemon=True)
+        self._thread.start()
+        # An ``atexit`` function would run after Python has shut down the thread pools that workers and undos need.
+        vars(threading)["_register_atexit"](self.close)
+        # It connects while the model thinks, and takes up the rollbacks that an earlier process has left.
+        self.submit(self.client())
+
+    @property
+    @override
+    def running(self) -> bool:
+        """False once it is closed, and in a forked process."""
+        return self._pid == os.getpid() and not self._stop.is_set()
+
+    def check_not_forked(self) -> None:
+        """Raise ``ForkedAfterConnect`` in a forked process."""
+        if self._pid != os.getpid():
+            raise ForkedAfterConnect
+
+    @override
+    def submit(self, work: Coroutine[object, object, T]) -> Future[T]:
+        if not self.running:
+            work.close()
+            self.check_not_forked()
+            raise CountermandError("this Countermand was closed while the transaction was open")
+        future = super().submit(work)
+        if threading.current_thread() is self._thread:
+            # The garbage collector can close an abandoned stream in any thread.
+            raise CountermandError("Countermand's own thread can't wait for a transaction")
+        return future
+
+    @override
+    async def client(self) -> Client:
+        """The client, once the workers run. After a failure, the next call connects again."""
+        if self._serving is None or self._serving.done():
+            self._client = self._loop.create_future()
+            self._serving = asyncio.create_task(self._serve())
+        return await asyncio.shield(self._client)
+
+    async def failure(self) -> None:
+        """Wait while the workers run, and raise the error that stops them."""
+        if self._serving is not None:
+            await asyncio.shield(self._serving)
+
+    def close(self) -> None:
+        """Roll back the transactions that are still running, and stop the workers."""
+        if self.running:
+            self.submit(self._finish())
+            self._thread.join(2 * _EXIT_WITHIN.total_seconds() + self.drain_seconds)
+
+    def _run(self) -> None:
+        self._loop.run_until_complete(self._stop.wait())
+        for tasks in ({self._serving} if self._serving else None, None):
+            if pending := tasks or asyncio.all_tasks(self._loop):
+                for task in pending:
+                    task.cancel()
+                self._loop.run_until_complete(asyncio.wait(pending, timeout=_EXIT_WITHIN.total_seconds() / 2))
+        self._loop.close()
+
+    async def _finish(self) -> None:
+        with suppress(TimeoutError, TemporalError):
+            async with asyncio.timeout(_EXIT_WITHIN.total_seconds() + self.drain_seconds):
+                await asyncio.gather(*(finish() for finish in self.before_exit.values()), return_exceptions=True)
+                if not self._role.is_worker and self._client.done() and self._client.exception() is None:
+                    await self._finish_others(self._client.result())
+        self._stop.set()
+
+    async def _finish_others(self, client: Client) -> None:
+        """Wait for the rollbacks of dead processes that are under way: a short script would cut them off each time."""
+        running = f"TaskQueue = {quoted(self.task_queue)} AND ExecutionStatus = 'Running'"
+        kinds = "WorkflowType IN ('ApplicationSaga', 'GraphTurn', 'UndoSaga')"
+        query = f"{running} AND {kinds} AND SagaState = 'compensating'"
+        async for saga in client.list_workflows(query, rpc_timeout=timedelta(seconds=2)):
+            if not saga.id.startswith(REVOKE):
+                await client.get_workflow_handle(saga.id).result()
+
+    async def _serve(self) -> None:
+        try:
+            async with self._serve_tools() as client, self._serve_shared():
+                plugin: Any = client.config()["plugins"][0]
+                self.prices, self.model_rate = plugin.prices, plugin.model_rate
+                self.options = await asyncio.to_thread(self._read_options)
+                self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
+                if not self._role.is_worker:  # A worker may start before 'countermand setup' has run.
+                    await _check_namespace(client)
+                async with self._worker_for_calls(client):
+                    self._client.set_result(client)
+                    await asyncio.Event().wait()
+        except Exception as error:
+            if self._client.done():
+                raise
+            self._client.set_exception(error)
+
+    def _worker_for_calls(self, client: Client) -> Worker:
+        # Without the plugin, whose activities would hide a tool of the same name.
+        plain = Client(
+            client.service_client,
+            namespace=client.namespace,
+            data_converter=client.data_converter,
+            interceptors=[ToolsetInterceptor(self.tools), *filter(None, [closed_sagas_of(client)])],
+        )
+        return Worker(
+            plain,
+            task_queue=self.own_queue,
+            activities=[self.activities.own],
+            interceptors=[KeepEvidence(self.activities), *self._interceptors],
+            max_concurrent_activities=_CONCURRENT_CALLS,
+            max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
+        )
+
+
+class Engines:
+    """The engines of a process. A script that is run again and again, as by Streamlit, keeps using one of them."""
+
+    def __init__(self) -> None:
+        self._running: dict[ApplicationEngine, tuple[object, Sequence[object]]] = {}
+        self._lock = threading.Lock()
+
+    def acquire(
+        self, owner: object, key: object, parts: Sequence[object], start: Callable[[], ApplicationEngine]
+    ) -> ApplicationEngine:
+        """The engine with an equal ``key`` and the very same ``parts``, or else a new one."""
+        key = (key, *map(id, parts))
+        with self._lock:
+            self._running = {engine: made_of for engine, made_of in self._running.items() if engine.running}
+            engine = next((engine for engine, (known, _) in self._running.items() if known == key), None) or start()
+            # The parts are kept, so that no other object gets one of their ids.
+            self._running[engine] = (key, parts)
+            engine.owners.add(owner)
+            for other in [*self._running]:
+                is_idle = not (other.owners or other.transactions or other.activities.used)
+                if other.task_queue == engine.task_queue and is_idle:
+                    # The script has declared its tools again.
+                    del self._running[other]
+                    threading.Thread(target=other.close, name="countermand-close").start()
+            return engine
+
+
+async def _check_namespace(client: Client) -> None:
+    """A workflow that sets an unknown search attribute would hang."""
+    try:
+        await client.count_workflows(" AND ".join(f"{key.name} = 'none'" for key in SEARCH_ATTRIBUTES))
+    except RPCError as error:
+        if error.status is not RPCStatusCode.INVALID_ARGUMENT:
+            raise
+        raise CountermandError(
+            f"the namespace {client.namespace!r} is not prepared for sagas: run 'countermand setup' once"
+        ) from error

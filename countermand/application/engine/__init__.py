@@ -1,1 +1,0 @@
-"""The background thread that talks to Temporal, and runs the application's workers."""

@@ -1,1 +1,0 @@
-"""Runs an application's graph for the turns of conversations and the lines of batches."""
