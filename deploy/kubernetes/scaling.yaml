@@ -22,8 +22,4 @@ spec:
         queueTypes: workflow,activity
         targetQueueSize: "5"
     - type: temporal
-      metadata: {<<: *queue, taskQueue: agent-saga-queue-models}
-    - type: temporal
       metadata: {<<: *queue, taskQueue: agent-saga-queue-swarm}
-    - type: temporal
-      metadata: {<<: *queue, taskQueue: agent-saga-queue-swarm-models}

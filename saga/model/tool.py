@@ -29,7 +29,8 @@ def _running_module() -> str:
     frame = inspect.currentframe()
     while frame is not None and frame.f_code.co_name != "<module>":
         frame = frame.f_back
-    return frame.f_globals.get("__name__", "") if frame else ""
+    # Code that ``exec`` runs, as pytest-xdist does its workers, is no module that another process would import.
+    return frame.f_globals.get("__name__", "") if frame and "__spec__" in frame.f_globals else ""
 
 
 @dataclass(frozen=True, kw_only=True)

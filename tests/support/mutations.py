@@ -34,8 +34,8 @@ EXECUTOR = {
             Change("saga/execution/executor.py", "        self.steps.append(step)\n", ""),
             Change(
                 "saga/execution/step_runner.py",
-                "self._call_until_not_busy(step))\n",
-                "self._call_until_not_busy(step))\n            self._ledger.steps.append(step)\n",
+                "self._call_until_answered(step))\n",
+                "self._call_until_answered(step))\n            self._ledger.steps.append(step)\n",
             ),
         ),
     ),

@@ -108,7 +108,7 @@ async def web(
                 return
             # Browsers don't send what follows "#", so the token is in no request's address.
             link = f"{address}/#token={token}" if token else address
-            sagas = "running turns are rolled back" if agents.graph and settings.embedded else "sagas continue"
+            sagas = "running turns wait for its next start" if agents.graph and settings.embedded else "sagas continue"
             stderr().print(f"Open {link}\nCtrl-C stops the page; {sagas}.", soft_wrap=True)
 
         # Pages stay connected until the server closes their connection.

@@ -100,7 +100,7 @@ async def test_the_log_has_each_decision_verdict_call_and_undo_in_order(sagas: C
     entries, folder = await logged(sagas, raised.value.report), sagas.settings.state_folder
     assert kinds(entries) == "decision verdict step outcome " * 2 + "decision undo close"
     decisions = [entry for entry in entries if entry.kind == "decision"]
-    assert {(entry.actor, entry.model) for entry in decisions} == {("agent:travel_agent", "metered")}
+    assert {(entry.actor, entry.model) for entry in decisions} == {("agent:travel-agent", "metered")}
     assert len({entry.prompt for entry in decisions}) == len({entry.reply for entry in decisions}) == 3
     with read_log(folder / LOG_FILE) as reader:
         assert verify(reader, read_keyring(folder / KEYRING_FILE), []).ok

@@ -5,7 +5,6 @@ from collections.abc import Iterator
 import kubernetes_validate  # pyright: ignore[reportMissingTypeStubs]
 import pytest
 import yaml
-from countermand.agents.turn.think import queue_of_models
 from pydantic import BaseModel, JsonValue, TypeAdapter
 
 from countermand.agents.swarm.client import queue_of_swarms
@@ -67,5 +66,5 @@ def test_workers_scale_on_every_queue_that_they_serve() -> None:
     triggers = TypeAdapter(list[Trigger]).validate_python(scaling["spec"]["triggers"])
 
     chats = Settings.model_fields["task_queue"].default
-    served = {chats, queue_of_models(chats), queue_of_swarms(chats), queue_of_models(queue_of_swarms(chats))}
+    served = {chats, queue_of_swarms(chats)}
     assert {trigger.metadata.taskQueue for trigger in triggers} == served

@@ -1,11 +1,9 @@
 import pytest
-from countermand.agents.turn.compactor import Compactor
-from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolCall, ToolMessage
+from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolCall
 from pydantic import BaseModel
 
 from countermand.agents.context.history import (
     MAX_CONVERSATION_BYTES,
-    Compaction,
     drop_oldest_turns,
     find_instructions,
     instruction_messages,
@@ -20,7 +18,6 @@ from countermand.agents.context.messages import (
     from_json,
     result_message,
 )
-from countermand.agents.models.requests import ModelRequests
 from countermand.agents.team.definition import REMINDER
 from order_desk.teams import FOUR_AGENTS
 
@@ -96,14 +93,3 @@ def test_a_message_is_stored_without_default_values_and_read_back_equal() -> Non
     assert kept[1] == {"type": "human", "content": "hello"}
     assert kept[2] == {"type": "ai", "content": "", "tool_calls": [call]}
     assert from_json(kept) == messages
-
-
-async def test_a_turn_that_alone_exceeds_the_window_loses_its_older_results_first() -> None:
-    current: list[AnyMessage] = [HumanMessage("Read"), *(ToolMessage("x" * 9_000, tool_call_id=id_) for id_ in "ab")]
-    compactor, compaction = Compactor(ModelRequests("stub", "desk", [], {}), None, [], current), Compaction()
-    whole: list[list[bool]] = []
-
-    while compaction := await compactor.shorten(compaction):
-        whole.append([message in current for message in compaction.of_current(current)])
-
-    assert whole == [[True, False, True], [True, False, False]]

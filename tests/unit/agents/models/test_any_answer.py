@@ -112,8 +112,8 @@ def conversations(draw: st.DrawFn) -> list[AnyMessage]:
 
 
 def _thought(answer: AIMessage, prompt: Sequence[AnyMessage]) -> Thought:
-    """The answer as the workflow receives it: read from a payload."""
-    thought = normalize_answer(answer, prompt="", used=call_ids(prompt))
+    """The answer after a round trip through a payload."""
+    thought = normalize_answer(answer, used=call_ids(prompt))
     payloads = pydantic_data_converter.payload_converter.to_payloads([thought])
     (read,) = pydantic_data_converter.payload_converter.from_payloads(payloads, [Thought])
     assert isinstance(read, Thought)
@@ -132,9 +132,9 @@ def test_the_next_request_is_valid_for_every_provider(said: list[AnyMessage]) ->
 
 @given(answers())
 def test_a_changed_call_is_never_run(answer: AIMessage) -> None:
-    thought = normalize_answer(answer, prompt="")
+    thought = normalize_answer(answer)
 
-    refused = {**thought.malformed, **thought.invalid}
+    refused = thought.invalid
     made = [(call["name"], call["args"]) for call in answer.tool_calls]
     for call in thought.message.tool_calls:
         assert call["id"] in refused or (call["name"], call["args"]) in made
@@ -167,12 +167,12 @@ def test_a_changed_call_is_never_run(answer: AIMessage) -> None:
 def test_why_an_answer_ended_is_read_from_what_its_provider_says(metadata: dict[str, Any], finish: Finish) -> None:
     answer = AIMessage("It is reserved.", response_metadata=metadata)
 
-    assert normalize_answer(answer, prompt="", reason_expected=True).finish is finish
+    assert normalize_answer(answer, reason_expected=True).finish is finish
 
 
 @pytest.mark.parametrize("text", ["", " \n"])
 def test_an_answer_without_text_and_calls_is_empty(text: str) -> None:
-    thought = normalize_answer(AIMessage(text), prompt="")
+    thought = normalize_answer(AIMessage(text))
 
     assert (thought.finish, thought.message.text) == (Finish.EMPTY, "The model gave no answer.")
 
