@@ -35,6 +35,8 @@ x-worker: &worker
   # The published heads of the audit log, which prove that nothing was removed from the database.
   volumes: ["countermand:/var/lib/countermand"]
   mem_limit: 1g
+  # COUNTERMAND_DRAIN_SECONDS for running calls, and 20 s to exit.
+  stop_grace_period: 40s
   healthcheck:
     # It does not check Temporal: to restart all workers would not help if Temporal is down.
     test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9464/metrics', timeout=5)"]

@@ -13,6 +13,8 @@ spec:
       annotations: {prometheus.io/scrape: "true", prometheus.io/port: "9464"}
     spec:
       automountServiceAccountToken: false
+      # COUNTERMAND_DRAIN_SECONDS for running calls, and 20 s to exit.
+      terminationGracePeriodSeconds: 40
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000
@@ -53,7 +55,8 @@ spec:
       volumes:
         - name: secrets
           secret: {secretName: countermand, defaultMode: 0440}
-        # The audit log is in PostgreSQL. Its published heads are lost with the pod: set COUNTERMAND_AUDIT_WITNESS.
+        # The audit log and the checkpoints, which all workers must share, are in PostgreSQL.
+        # The log's published heads are lost with the pod: set COUNTERMAND_AUDIT_WITNESS.
         - {name: state, emptyDir: {}}
         - {name: temporary, emptyDir: {}}
 ---

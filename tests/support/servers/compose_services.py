@@ -36,6 +36,7 @@ class Service(BaseModel):
     environment: dict[str, str] = Field(default_factory=dict[str, str])
     healthcheck: HealthCheck | None = None
     restart: str
+    stop_grace_period: str = "10s"
     user: str | None = None
     read_only: bool
     cap_drop: tuple[str, ...]

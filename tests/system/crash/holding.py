@@ -9,7 +9,7 @@ from temporalio.api.enums.v1 import PendingActivityState
 from temporalio.client import WorkflowExecutionDescription, WorkflowExecutionStatus
 from temporalio.service import RPCError, RPCStatusCode
 
-from countermand import Plan, PlannedSaga
+from countermand import Plan, PlannedSaga, Team
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.saga.model.workflow_ids import RECOVER
@@ -71,8 +71,15 @@ async def begin(testbed: CrashTestbed, held: Held) -> None:
         held.fault = await testbed.world.fault("payments.capture", "hang", key=capture_key, effect=effect)
     else:
         held.fault = await _hold(testbed, held, key)
-    hostname = f"{held.saga_id}.example.dev"
-    given = Plan(steps=order_plan(hostname)) if case.plan is Order.PLAN else _turn(hostname)
+    await start_order(testbed, held)
+
+
+async def start_order(testbed: CrashTestbed, held: Held, *, team: Team = ORDER_TEAM, model: str = "stub") -> None:
+    """Start the order of a case."""
+    case, hostname = held.case, f"{held.saga_id}.example.dev"
+    text = f"a medium environment in eu-west for ada@example.com at {hostname}, two load balancers"
+    turn = TurnInput(text=text, model=model, team=team, session=held.saga_id, confirmed=True)
+    given = Plan(steps=order_plan(hostname)) if case.plan is Order.PLAN else turn
     await testbed.client.start_workflow(
         PlannedSaga.__name__ if case.plan is Order.PLAN else GraphTurn.__name__,
         given,
@@ -127,12 +134,6 @@ async def described(testbed: CrashTestbed, workflow_id: str) -> WorkflowExecutio
 def runs(execution: WorkflowExecutionDescription | None) -> bool:
     """Whether a workflow is running."""
     return execution is not None and execution.status is WorkflowExecutionStatus.RUNNING
-
-
-def _turn(hostname: str) -> TurnInput:
-    text = f"a medium environment in eu-west for ada@example.com at {hostname}, two load balancers"
-    session = hostname.partition(".")[0]
-    return TurnInput(text=text, model="stub", team=ORDER_TEAM, session=session, confirmed=True)
 
 
 async def _hold(testbed: CrashTestbed, held: Held, key: str) -> Fault:

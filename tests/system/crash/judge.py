@@ -46,6 +46,11 @@ async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: S
     if end is SagaState.NEEDS_ATTENTION:
         left = {residual.key for residual in detail.residuals}
         found.append(f"I10: it needs attention although all faults are removed: {left}, still in effect: {active}")
+    if (held.case.disruption, held.case.phase) == (
+        Disruption.KILL_WORKER,
+        Phase.FORWARD,
+    ) and end is not SagaState.COMMITTED:
+        found.append(f"I16: {end}, only because its worker was killed")
     found += _repeated(mine)
     # While an undo waits for its provider to return, those that are declared independent go ahead.
     waited = await described(testbed, f"{RESIDUALS}{held.saga_id}") is not None

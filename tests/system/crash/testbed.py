@@ -24,6 +24,7 @@ from countermand.testing.waiting import until
 from order_desk.testing import WorldUnderTest
 from tests.support.servers.tcp_proxy import TcpProxy, tcp_proxy
 from tests.support.toolset import SHARED
+from tests.system.crash import held_model
 
 JANITOR_EVERY = timedelta(seconds=1)
 
@@ -87,7 +88,7 @@ def _signal(server: Server, sign: signal.Signals) -> None:
 @asynccontextmanager
 async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
     """Start the servers, with a janitor that sweeps every second."""
-    settings = Settings(state_folder=folder, namespace="crash", task_queue="crash")
+    settings = Settings(state_folder=folder, namespace="crash", task_queue="crash", tools=f"{held_model.__name__}:PACK")
     (folder / "logs").mkdir(parents=True)
     create_development_key(folder)
     ports = servers.Ports().with_free_ports()
@@ -117,6 +118,7 @@ async def start_testbed(folder: Path) -> AsyncGenerator[CrashTestbed]:
             }
         )
         worker = servers.worker(settings, proxied, folder)
+        worker.environment["PYTHONPATH"] = str(Path(__file__).parents[3])
         stack.push_async_callback(worker.stop)
         testbed = CrashTestbed(
             temporal=temporal,

@@ -5,9 +5,10 @@ import asyncio
 import base64
 import json
 import re
+import sqlite3
 import uuid
 from collections.abc import AsyncGenerator, Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +23,9 @@ from temporalio.client import Client
 
 from countermand import Agent, Countermand, Plan, PlannedStep, SagaRolledBack, Team, ToolRefused, compensable
 from countermand.agents.models.scripted import ScriptCall, ScriptedModel, ScriptStep
+from countermand.cache.encoding import Encoding
 from countermand.payloads.converter import decode_payloads
+from countermand.payloads.encryption import load_cipher
 from countermand.runtime.client import connect
 from countermand.runtime.embedded.programs import find_temporal
 from countermand.servers.access.tokens import token_hash
@@ -152,6 +155,20 @@ async def redis_keys(url: str) -> dict[str, bytes]:
     return found
 
 
+async def checkpoints(folder: Path, redis_url: str) -> dict[str, bytes]:
+    """All checkpoints, decrypted. Raises for one that is not encrypted, which its compression would hide."""
+    encoding = Encoding(cipher=load_cipher(folder))
+    assert encoding.cipher is not None
+    with closing(sqlite3.connect(folder / "checkpoints.db")) as database:
+        rows = database.execute("SELECT body FROM thread_checkpoints UNION ALL SELECT body FROM thread_writes")
+        in_database = [encoding.decode(body) for (body,) in rows]
+    async with Redis.from_url(redis_url) as redis:
+        entries: list[Any] = [await redis.get(key) async for key in redis.scan_iter("*:checkpoint:*")]
+    # An entry has its version, and then a digest of 32 bytes and the snapshot.
+    snapshots = [json.loads(encoding.decode(entry.partition(b"\n")[2])[32:]) for entry in entries]
+    return {"database": b"".join(in_database), "redis": b"".join(base64.b64decode(one["data"]) for one in snapshots)}
+
+
 def files(folder: Path, *patterns: str) -> dict[str, bytes]:
     return {str(path): path.read_bytes() for pattern in patterns for path in folder.glob(pattern)}
 
@@ -184,13 +201,15 @@ async def test_no_history_cache_or_log_contains_a_secret_and_no_log_contains_the
     stored = {
         **await histories(without_key),
         **await redis_keys(endpoints.redis_url),
-        **files(seeded.folder, "temporal.db*"),
+        **files(seeded.folder, "temporal.db*", "checkpoints.db*"),
     }
 
     decrypted = await histories(with_key)
     assert {word for _, word in found_in(decrypted, *ENCRYPTED, CUSTOMER)} == {*ENCRYPTED, CUSTOMER}
     assert found_in(decrypted, *NEVER) == set()
     assert found_in(decrypted, COMPLAINT)
+    threads = await checkpoints(seeded.folder, endpoints.redis_url)
+    assert found_in(threads, *NEVER, CARD_TOKEN) == {("database", CARD_TOKEN), ("redis", CARD_TOKEN)}
     assert {"redis b'cm:{default/" in place for place in stored if place.startswith("redis")} == {True}
     assert found_in(stored, *NEVER, *ENCRYPTED) == set()
     assert b"was refused to [secret left out]" in b"".join(logs.values())
@@ -271,6 +290,7 @@ async def test_no_entry_point_stores_or_shows_a_planted_secret(
     shown = {"answers": str(told).encode(), "log": caplog.text.encode()}
     # Undos need these, so the histories have them, encrypted.
     assert len({place for place, _ in found_in(decrypted, PLANTED["result"])}) >= 12
+    assert found_in(await checkpoints(seeded.folder, servers.endpoints.redis_url), SETTING, PLANTED["error"]) == set()
     assert found_in(stored | shown, *PLANTED.values(), SETTING) == set()
 
 
@@ -282,7 +302,7 @@ async def test_an_order_is_plain_only_for_commands_and_holders_of_the_codec_serv
     ran = await seeded.run("chat", "--yes", "--json", "--session", "coded", "-m", order)
     assert ran.code == 0, ran
     endpoints = servers.endpoints
-    stored = {**files(seeded.folder, "temporal.db*"), **await redis_keys(endpoints.redis_url)}
+    stored = {**files(seeded.folder, "temporal.db*", "checkpoints.db*"), **await redis_keys(endpoints.redis_url)}
     program = find_temporal().path
 
     async def shown(*options: str) -> str:

@@ -10,10 +10,12 @@ from jsonschema import Draft202012Validator
 
 from countermand.cli.main import app
 from countermand.runtime.embedded.servers import LOW_LATENCY
+from countermand.settings import Settings
 from tests.support.servers.compose_services import ROOT, read_composition
 
 COMPOSITION = read_composition()
 SERVICES = COMPOSITION.services
+LONGEST_EXIT = Settings.model_fields["drain_seconds"].default + 20
 
 
 def test_it_follows_the_compose_specification() -> None:
@@ -43,6 +45,11 @@ def test_our_services_run_commands_that_exist() -> None:
     assert len(ours) > 5
     for command in ours:
         app.parse_args(command, exit_on_error=False, print_error=False)
+
+
+@pytest.mark.parametrize("name", ["worker", "swarm-worker"])
+def test_a_worker_has_time_to_drain(name: str) -> None:
+    assert int(SERVICES[name].stop_grace_period.removesuffix("s")) >= LONGEST_EXIT
 
 
 def test_no_build_overwrites_the_users_image() -> None:

@@ -11,6 +11,7 @@ from countermand.agents.swarm.client import queue_of_swarms
 from countermand.cli.main import app
 from countermand.settings import Settings
 from tests.support.servers.compose_services import ROOT
+from tests.unit.deploy.test_compose import LONGEST_EXIT
 
 FOLDER = ROOT / "deploy" / "kubernetes"
 
@@ -59,6 +60,12 @@ def test_the_containers_run_commands_that_exist() -> None:
     assert sorted(arguments[0] for arguments in found) == ["cache", "setup", "web", "worker"]
     for arguments in found:
         app.parse_args(arguments, exit_on_error=False, print_error=False)
+
+
+def test_a_worker_has_time_to_drain() -> None:
+    deployment = next(yaml.safe_load_all((FOLDER / "worker.yaml").read_text("utf-8")))
+
+    assert deployment["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] >= LONGEST_EXIT
 
 
 def test_workers_scale_on_every_queue_that_they_serve() -> None:

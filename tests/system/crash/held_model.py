@@ -1,0 +1,34 @@
+"""The demo's pack, with a stub model that can be held in the middle of an answer."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+from langchain_core.messages import BaseMessage, ToolMessage
+from langchain_core.outputs import ChatGenerationChunk
+from typing_extensions import override
+
+from countermand import Pack
+from order_desk.pack import DEMO
+from order_desk.stub.model import StubModel
+
+
+class HeldStub(StubModel):
+    """Stalls once, and creates the file ``held``. Its name is the number of results after which it stalls."""
+
+    held: Path
+
+    @override
+    async def _astream(
+        self, messages: list[BaseMessage], *args: Any, **kwargs: Any
+    ) -> AsyncIterator[ChatGenerationChunk]:
+        results = sum(isinstance(message, ToolMessage) for message in messages)
+        async for chunk in super()._astream(messages, *args, **kwargs):
+            yield chunk
+            if results == int(self.held.name) and not self.held.exists():
+                self.held.touch()
+                await asyncio.Event().wait()
+
+
+PACK = Pack(DEMO, models={"held": lambda file: HeldStub(held=Path(file))})

@@ -1,0 +1,87 @@
+"""A team's turn outlives its worker (I16): another process continues it within seconds, wherever it was."""
+
+import asyncio
+import sys
+import time
+import uuid
+from pathlib import Path
+from random import Random
+
+from countermand import Policy
+from countermand.agents.turn.result import TurnResult
+from countermand.saga.model.reports import SagaState
+from countermand.saga.policy.approvals import decide_approval
+from countermand.saga.recovery.sagas import read_report
+from countermand.testing.waiting import until
+from order_desk.teams import ORDER_TEAM
+from tests.support.commands import Commands
+from tests.system.crash.cases import CAPTURE, MAIL, Case, Disruption, Moment, Order, Phase
+from tests.system.crash.holding import Held, begin, start_order
+from tests.system.crash.judge import violations
+from tests.system.crash.testbed import CrashTestbed
+
+WITHIN_S = 8.0
+"""Temporal notices the loss after 3 s, and moves the workflow after 1 s more. The rest is for a busy machine."""
+
+ASKING = ORDER_TEAM.model_copy(
+    update={"policy": Policy(all_or_none=ORDER_TEAM.policy.all_or_none, approvals={"capture_payment": "always"})}
+)
+
+
+def order_at(step: int, phase: Phase = Phase.FORWARD, moment: Moment = Moment.BEFORE) -> Held:
+    case = Case(plan=Order.TURN, step=step, phase=phase, moment=moment, disruption=Disruption.KILL_WORKER)
+    return Held(case=case, seed=0, saga_id=f"crash-{uuid.uuid4().hex[:12]}", draw=Random(0))  # noqa: S311 - not a secret
+
+
+async def test_another_worker_ends_every_order_as_the_killed_one_would_have(
+    testbed: CrashTestbed, tmp_path: Path
+) -> None:
+    await testbed.world.reset()
+    in_models = {tmp_path / str(step - 1): order_at(step) for step in (2, CAPTURE, MAIL)}
+    in_approval = order_at(CAPTURE)
+    in_calls = [
+        order_at(4, phase, moment) for phase in (Phase.UNDO, Phase.FORWARD) for moment in (Moment.BEFORE, Moment.AFTER)
+    ]
+    for file, order in in_models.items():
+        await start_order(testbed, order, model=f"held:{file}")
+    await start_order(testbed, in_approval, team=ASKING)
+
+    async def approvals() -> list[str]:
+        report = await read_report(testbed.client, in_approval.saga_id)
+        return [approval.id for approval in report.approvals] if report else []
+
+    async def all_wait() -> bool:
+        return all(file.exists() for file in in_models) and bool(await approvals())
+
+    async def have_fired(orders: list[Held]) -> bool:
+        return all([order.fault and await testbed.world.fired(order.fault) for order in orders])
+
+    await until(all_wait)
+    (approval,) = await approvals()
+    await asyncio.gather(*(begin(testbed, order) for order in in_calls))
+    await until(lambda: have_fired(in_calls))
+    await testbed.kill(testbed.worker)
+    killed = time.time()
+    await testbed.world.clear_faults()
+    orders = [*in_models.values(), in_approval, *in_calls]
+    other = await Commands(tmp_path, testbed.worker.environment).start("worker", "--no-project")
+    try:
+        assert other.stdout is not None
+        assert await other.stdout.readline()
+        ready = time.time()
+        await decide_approval(testbed.client, approval, granted=True, by="grace")
+        handles = [testbed.client.get_workflow_handle(order.saga_id, result_type=TurnResult) for order in orders]
+        turns: list[TurnResult] = [await handle.result() for handle in handles]
+    finally:
+        await testbed.start(testbed.worker)
+        other.terminate()
+        await other.communicate()
+
+    world = await testbed.world.state()
+    for order, turn in zip(orders, turns, strict=True):
+        ends = SagaState.COMMITTED if order.case.phase is Phase.FORWARD else SagaState.COMPENSATED
+        assert (turn.saga.state, await violations(testbed, order, ends, world)) == (ends, []), turn.text
+        assert turn.text.startswith("Placed: ") is (ends is SagaState.COMMITTED), turn.text
+        continued = min(one.at for one in world.ledger if one.at > killed and order.saga_id in (one.key or ""))
+        sys.stdout.write(f"{order.case.name}: {continued - killed:.1f} s, the worker took {ready - killed:.1f} s\n")
+        assert continued - ready < WITHIN_S, order.case.name
