@@ -1,11 +1,16 @@
 """A team's turn outlives its worker (I16): another process continues it within seconds, wherever it was."""
 
 import asyncio
+import os
+import signal
 import sys
 import time
 import uuid
+from collections.abc import AsyncGenerator
 from pathlib import Path
 from random import Random
+
+import pytest
 
 from countermand import Policy
 from countermand.agents.turn.result import TurnResult
@@ -33,8 +38,25 @@ def order_at(step: int, phase: Phase = Phase.FORWARD, moment: Moment = Moment.BE
     return Held(case=case, seed=0, saga_id=f"crash-{uuid.uuid4().hex[:12]}", draw=Random(0))  # noqa: S311 - not a secret
 
 
+@pytest.fixture
+async def other_worker(testbed: CrashTestbed, tmp_path: Path) -> AsyncGenerator[int]:
+    """The process id of a second worker on the same state folder. It is suspended, and gets no task until SIGCONT."""
+    other = await Commands(tmp_path, testbed.worker.environment).start("worker", "--no-project")
+    assert other.stdout is not None
+    assert await other.stdout.readline()
+    os.kill(other.pid, signal.SIGSTOP)
+    # Ends the polls that it has already sent.
+    testbed.to_temporal.cut()
+    testbed.to_temporal.heal()
+    yield other.pid
+    other.kill()
+    await other.communicate()
+    if testbed.worker.process and testbed.worker.process.returncode is not None:
+        await testbed.start(testbed.worker)
+
+
 async def test_another_worker_ends_every_order_as_the_killed_one_would_have(
-    testbed: CrashTestbed, tmp_path: Path
+    testbed: CrashTestbed, other_worker: int, tmp_path: Path
 ) -> None:
     await testbed.world.reset()
     in_models = {tmp_path / str(step - 1): order_at(step) for step in (2, CAPTURE, MAIL)}
@@ -63,19 +85,11 @@ async def test_another_worker_ends_every_order_as_the_killed_one_would_have(
     await testbed.kill(testbed.worker)
     killed = time.time()
     await testbed.world.clear_faults()
+    os.kill(other_worker, signal.SIGCONT)
+    await decide_approval(testbed.client, approval, granted=True, by="grace")
     orders = [*in_models.values(), in_approval, *in_calls]
-    other = await Commands(tmp_path, testbed.worker.environment).start("worker", "--no-project")
-    try:
-        assert other.stdout is not None
-        assert await other.stdout.readline()
-        ready = time.time()
-        await decide_approval(testbed.client, approval, granted=True, by="grace")
-        handles = [testbed.client.get_workflow_handle(order.saga_id, result_type=TurnResult) for order in orders]
-        turns: list[TurnResult] = [await handle.result() for handle in handles]
-    finally:
-        await testbed.start(testbed.worker)
-        other.terminate()
-        await other.communicate()
+    handles = [testbed.client.get_workflow_handle(order.saga_id, result_type=TurnResult) for order in orders]
+    turns: list[TurnResult] = [await handle.result() for handle in handles]
 
     world = await testbed.world.state()
     for order, turn in zip(orders, turns, strict=True):
@@ -83,5 +97,5 @@ async def test_another_worker_ends_every_order_as_the_killed_one_would_have(
         assert (turn.saga.state, await violations(testbed, order, ends, world)) == (ends, []), turn.text
         assert turn.text.startswith("Placed: ") is (ends is SagaState.COMMITTED), turn.text
         continued = min(one.at for one in world.ledger if one.at > killed and order.saga_id in (one.key or ""))
-        sys.stdout.write(f"{order.case.name}: {continued - killed:.1f} s, the worker took {ready - killed:.1f} s\n")
-        assert continued - ready < WITHIN_S, order.case.name
+        sys.stdout.write(f"{order.case.name}: {continued - killed:.1f} s\n")
+        assert continued - killed < WITHIN_S, order.case.name

@@ -250,7 +250,7 @@ async def test_an_order_commits_although_its_worker_is_killed_between_two_steps(
     process = await commands.start("chat", "--yes", "-m", ORDER, "--json")
     await until(lambda: embedded_world.fired(slow))
 
-    os.kill(running.server("worker --queues chats"), signal.SIGKILL)
+    os.kill(running.server("--queues chats"), signal.SIGKILL)
     out, _ = await process.communicate()
 
     turn = turn_of(CommandResult(process.returncode, out.decode(), ""))

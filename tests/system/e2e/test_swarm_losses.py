@@ -97,7 +97,7 @@ async def test_killing_driver_worker_and_server_does_not_change_the_result(
     await first.communicate()
     second = await commands.start(*run)
     await until_ended(0.6)
-    os.kill(running.server("worker --queues swarms"), signal.SIGKILL)
+    os.kill(running.server("--queues swarms"), signal.SIGKILL)
     await until_ended(0.8)
     os.kill(running.server("temporal server"), signal.SIGKILL)
     out, err = await second.communicate()

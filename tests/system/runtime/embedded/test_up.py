@@ -75,7 +75,7 @@ async def test_every_server_listens_only_on_127_0_0_1(running: Running) -> None:
 
 
 async def test_the_swarms_worker_has_a_lower_priority(running: Running) -> None:
-    chats, swarms = (running.server(f"worker --queues {queues}") for queues in ("chats", "swarms"))
+    chats, swarms = (running.server(f"--queues {queues}") for queues in ("chats", "swarms"))
 
     assert os.getpriority(os.PRIO_PROCESS, swarms) > os.getpriority(os.PRIO_PROCESS, chats)
 
