@@ -10,7 +10,7 @@ from order_desk.pack import DEMO
 from order_desk.world.control import State
 from order_desk.world.ledger import LedgerEntry
 from tests.support.sagas.planned_orders import EFFECTS
-from tests.system.crash.cases import Disruption, Phase
+from tests.system.crash.cases import MAIL, Disruption, Order, Phase
 from tests.system.crash.holding import Held, described
 from tests.system.crash.testbed import CrashTestbed
 
@@ -45,7 +45,13 @@ async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: S
         found.append(f"I2: compensated, but still in effect: {active}")
     if end is SagaState.NEEDS_ATTENTION:
         left = {residual.key for residual in detail.residuals}
-        found.append(f"I10: it needs attention although all faults are removed: {left}, still in effect: {active}")
+        remains = {effect.key for effect in world.standing if effect.key.startswith(f"{held.saga_id}:")}
+        # A turn does not continue after a reset, and its mail can't be undone.
+        is_expected = (held.case.plan, held.case.disruption, held.case.step) == (Order.TURN, Disruption.RESET, MAIL)
+        if not is_expected:
+            found.append(f"I10: it needs attention although all faults are removed: {left}, in effect: {active}")
+        elif left != remains:
+            found.append(f"I2: it reports {left}, but these remain: {remains}")
     if (held.case.disruption, held.case.phase) == (
         Disruption.KILL_WORKER,
         Phase.FORWARD,
