@@ -7,7 +7,7 @@ from typing import Any
 from langchain.agents.middleware import AgentMiddleware, SummarizationMiddleware
 from langchain.agents.middleware.types import ExtendedModelResponse, ModelRequest, ModelResponse
 from langchain_core.language_models import BaseChatModel
-from langchain_core.messages import AnyMessage, RemoveMessage
+from langchain_core.messages import AnyMessage, RemoveMessage, ToolMessage
 from langchain_core.runnables import ensure_config
 from langgraph.types import Command
 from typing_extensions import override
@@ -16,15 +16,15 @@ from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller
 from countermand.agents.calls.scope import CallScope
 from countermand.agents.calls.transaction import Transaction
 from countermand.agents.context.ledger_note import describe_transactions, transactions_of
-from countermand.agents.context.messages import Notice, as_notice
+from countermand.agents.context.messages import Notice, as_notice, cut_text
 from countermand.agents.graphs.threads import STAMP, Stamp
 from countermand.agents.models.failures import is_overflow
 from countermand.saga.model.errors import CountermandError
 from countermand.tools.langchain.saga_tool import current_scope
 
-_NOTE_CHARACTERS = 4_000
+_NOTE_CHARACTERS, _RESULT_CHARACTERS = 4_000, 500
 _SHORTENINGS = 3
-"""How often a request that is too long is halved."""
+"""How often a request that is too long is repeated after a summary of its older half, before its results are cut."""
 
 _Request = ModelRequest[Any]
 _Response = ModelResponse[Any] | ExtendedModelResponse[Any]
@@ -35,7 +35,8 @@ class LedgerSummaryMiddleware(AgentMiddleware[Any, Any, Any]):
     """LangChain's ``SummarizationMiddleware``, with the same arguments, for a wrapped agent.
 
     A summary may omit or invent an effect, so each one ends with the ledger's list of the conversation's transactions.
-    It also summarizes when the provider rejects a request as too long, and then repeats the request.
+    It also summarizes when the provider rejects a request as too long, and then repeats the request. If that is not
+    enough, it cuts the long tool results in that request; the state keeps them whole.
 
     Example::
 
@@ -49,26 +50,32 @@ class LedgerSummaryMiddleware(AgentMiddleware[Any, Any, Any]):
     @override
     def wrap_model_call(self, request: _Request, handler: Callable[[_Request], ModelResponse[Any]]) -> _Response:
         sent = _summarized(self._when_due, request) or request
-        for _ in range(_SHORTENINGS):
+        for left in reversed(range(_SHORTENINGS + 1)):
             try:
                 return _keeping_summary(handler(sent), request, sent)
             except Exception as error:
-                if not (is_overflow(error) and (sent := _summarized(self._halving(sent), sent))):
+                if not is_overflow(error):
                     raise
-        return _keeping_summary(handler(sent), request, sent)
+            if not (left and (shorter := _summarized(self._halving(sent), sent))):
+                break
+            sent = shorter
+        return _keeping_summary(handler(_with_cut_results(sent)), request, sent)
 
     @override
     async def awrap_model_call(
         self, request: _Request, handler: Callable[[_Request], Awaitable[ModelResponse[Any]]]
     ) -> _Response:
         sent = await _asummarized(self._when_due, request) or request
-        for _ in range(_SHORTENINGS):
+        for left in reversed(range(_SHORTENINGS + 1)):
             try:
                 return _keeping_summary(await handler(sent), request, sent)
             except Exception as error:
-                if not (is_overflow(error) and (sent := await _asummarized(self._halving(sent), sent))):
+                if not is_overflow(error):
                     raise
-        return _keeping_summary(await handler(sent), request, sent)
+            if not (left and (shorter := await _asummarized(self._halving(sent), sent))):
+                break
+            sent = shorter
+        return _keeping_summary(await handler(_with_cut_results(sent)), request, sent)
 
     def _halving(self, request: _Request) -> _Summarizer:
         keep = ("tokens", self._when_due.token_counter(request.messages) // 2 + 1)
@@ -88,6 +95,17 @@ async def _asummarized(summarizer: _Summarizer, request: _Request) -> _Request |
         return None
     noting = partial(_with_note, transaction := _transaction(), _stamped(), update["messages"][1:])
     return request.override(messages=await AsyncCaller(transaction.engine.submit, noting).wait())
+
+
+def _with_cut_results(request: _Request) -> _Request:
+    return request.override(
+        messages=[
+            message.model_copy(update={"content": cut_text(message.text, _RESULT_CHARACTERS)})
+            if isinstance(message, ToolMessage)
+            else message
+            for message in request.messages
+        ]
+    )
 
 
 def _keeping_summary(response: ModelResponse[Any], request: _Request, sent: _Request) -> _Response:

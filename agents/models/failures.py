@@ -24,8 +24,10 @@ _TEMPORARY = {408, 409, 425, 429}
 """Client errors of RFC 9110 that a retry may avoid; the others mean that the request itself is invalid."""
 
 
-def is_temporary(error: Exception) -> bool:
+def is_temporary(error: BaseException) -> bool:
     """Whether a retry may help. Countermand's own models say so themselves."""
+    if not isinstance(error, Exception):
+        return False
     if isinstance(error, ApplicationError):
         return not error.non_retryable
     refused = 400 <= (status := _status(error)) < 500 and status not in _TEMPORARY  # noqa: PLR2004 - client errors

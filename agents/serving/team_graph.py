@@ -9,9 +9,9 @@ from typing import Annotated, Any, NotRequired, cast
 from langchain.agents import create_agent
 from langchain.agents.middleware import AgentMiddleware, AgentState, ModelRetryMiddleware, hook_config
 from langchain.agents.middleware.types import ExtendedModelResponse, ModelRequest, ModelResponse, PrivateStateAttr
-from langchain_core.messages import AIMessage, AnyMessage, BaseMessage, HumanMessage, SystemMessage
-from langchain_core.messages.utils import count_tokens_approximately
-from langchain_core.runnables import ensure_config
+from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage
+from langchain_core.messages.utils import count_tokens_approximately, get_buffer_string
+from langchain_core.runnables import RunnableLambda, ensure_config
 from langchain_core.runnables.config import merge_configs, var_child_runnable_config
 from langgraph.runtime import Runtime
 from langgraph.types import Command
@@ -27,6 +27,7 @@ from countermand.agents.models.finish_reasons import FINISH_DESCRIPTIONS, Finish
 from countermand.agents.models.normalize import InvalidCall
 from countermand.agents.models.offline import OfflineModel
 from countermand.agents.models.requests import ModelRequests, OnText
+from countermand.agents.models.scripted import ScriptedModel
 from countermand.agents.serving.state import ChatGraph
 from countermand.agents.team.builtin_tools import tool_schemas
 from countermand.agents.team.definition import CONFIRMED, REMINDER, STAYS_OPEN
@@ -44,6 +45,9 @@ large and rare, since each one invalidates the provider's cache."""
 
 _MAX_TOKENS = MAX_CONVERSATION_BYTES // 8
 """From here on a conversation is summarized whatever its model's window, so that its session can keep all of it."""
+
+_SHORT = 2_000
+"""Characters that are not worth a summary."""
 
 _SUMMARY = """\
 <conversation>
@@ -66,6 +70,7 @@ class TeamContext:
         model: Returns the model with a name.
         run_calls: Sends a message's calls to the saga, and interrupts the run if they take long.
         on_text: Receives the words of an answer as they arrive.
+        pause: The seconds for which the provider has asked to wait before the next request.
     """
 
     name: str
@@ -75,6 +80,7 @@ class TeamContext:
     model: Callable[[str], Awaitable[ModelRequests]]
     run_calls: Callable[[Calls], Awaitable[Results]]
     on_text: OnText | None
+    pause: float = 0
     asking: ModelRequests = field(init=False)
 
 
@@ -158,46 +164,59 @@ class _Asking(AgentMiddleware[Any, Any, Any]):
         context: TeamContext = request.runtime.context
         progress, tools = _progress(request.state, context), cast("list[Any]", request.tools)
         prompt = [cast("SystemMessage", request.system_message), *provider_messages(request.messages)]
+        await asyncio.sleep(context.pause)
+        context.pause = 0
         try:
             thought = await context.asking.ask(progress.agent, prompt, tools, context.on_text)
         except Exception as error:
             if is_temporary(error):
                 # A retry would repeat the words that the user has seen.
-                context.on_text = None
-                await asyncio.sleep(retry_after(error))
+                context.on_text, context.pause = None, retry_after(error)
             raise
         answered = {"asked": progress.asked + 1, "invalid": thought.invalid, "finish": thought.finish}
         update = {"progress": progress.model_copy(update=answered).model_dump(mode="json")}
         return ExtendedModelResponse(ModelResponse([thought.message]), Command(update=update))
 
 
-class _Excerpt(OfflineModel):
-    """Summarizes for scripts and recordings, which have no answer to that request."""
-
-    @override
-    def answer(self, messages: list[BaseMessage]) -> AIMessage:
-        return AIMessage(messages[-1].text[:2_000])
-
-
 def team_graph() -> ChatGraph:
     """The graph of every team. Its context is a ``TeamContext``."""
     retries = ModelRetryMiddleware[Any, Any](max_retries=2, retry_on=is_temporary, on_failure="error")
     middleware: list[Any] = [_Team(), retries, _Asking()]
-    return create_agent(_Excerpt(), middleware=middleware, context_schema=TeamContext, name="team")
+    # This model is never called: the active agent's is.
+    return create_agent(ScriptedModel(steps=()), middleware=middleware, context_schema=TeamContext, name="team")
 
 
 def _summaries(model: ModelRequests, instructions: str, tools: list[Any]) -> LedgerSummaryMiddleware:
-    window, chat = model.window or 2 * _MAX_TOKENS, model.candidates[0].chat
+    async def summarize(messages: list[AnyMessage]) -> str:
+        return await _summary_of(get_buffer_string(messages), model)
+
+    window = model.window or 2 * _MAX_TOKENS
     # Where the instructions and tools fill the window, a summary before every request would gain nothing.
     room = max(_FULL * window - count_tokens_approximately([instructions], tools=tools), 2 * _KEPT * window)
     limit = int(min(room, _MAX_TOKENS))
     return LedgerSummaryMiddleware(
-        _Excerpt() if isinstance(chat, OfflineModel) else chat,
+        model.candidates[0].chat,
         trigger=("tokens", limit),
         keep=("tokens", int(_KEPT * limit)),
-        summary_prompt=_SUMMARY,
+        summarizer=RunnableLambda(summarize).with_retry(retry_if_exception_type=is_temporary),
         trim_tokens_to_summarize=None,
     )
+
+
+async def _summary_of(transcript: str, model: ModelRequests) -> str:
+    """It is asked for like an answer, with the model's fallbacks and its limit on silence."""
+    # Scripts and recordings have no answer to this request.
+    if len(transcript) <= _SHORT or isinstance(model.candidates[0].chat, OfflineModel):
+        return transcript[:_SHORT]
+    try:
+        thought = await model.ask("", [HumanMessage(_SUMMARY.format(messages=transcript))], [], None)
+    except Exception as error:
+        if not is_overflow(error):
+            raise
+        halves = transcript[: len(transcript) // 2], transcript[len(transcript) // 2 :]
+        return "\n".join([await _summary_of(half, model) for half in halves])
+    # Without an answer, the transcript's beginning is kept, which has the previous summary.
+    return thought.message.text if thought.finish in {Finish.COMPLETE, Finish.CUT} else transcript[:_SHORT]
 
 
 def _needs_reminder(progress: _Progress) -> bool:
