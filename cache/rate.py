@@ -18,12 +18,7 @@ return wait
 
 
 class SharedRate:
-    """Spaces events evenly, ``per_second`` of them in each lane.
-
-    Example::
-
-        CountermandPlugin(tools, model_rate=SharedRate(connection, "models", per_second=5))
-    """
+    """Spaces events evenly, ``per_second`` of them in each lane."""
 
     def __init__(self, redis: Connection, name: str, per_second: float) -> None:
         self._redis, self._name, self._interval = redis, name, 1 / per_second

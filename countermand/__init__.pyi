@@ -24,7 +24,6 @@ from countermand.cache.connection import Connection as Connection
 from countermand.cache.context import ContextCache as ContextCache
 from countermand.cache.encoding import Cipher as Cipher
 from countermand.cache.feed import Feed as Feed
-from countermand.cache.rate import SharedRate as SharedRate
 from countermand.runtime.callback_urls import callback_url as callback_url
 from countermand.runtime.plugin import CountermandPlugin as CountermandPlugin
 from countermand.saga.audit.log import AuditLog as AuditLog

@@ -488,7 +488,7 @@ class Countermand:
     def close(self) -> None:
         """Roll back the runs that are still going on, and stop the worker, unless another object shares it.
 
-        Interrupted runs stay open.
+        Interrupted runs stay open, and other workers continue the turns of a served graph.
         """
         if (engine := self._engine) is not None:
             engine.owners.discard(self)

@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from langgraph.checkpoint.base import BaseCheckpointSaver  # pyright: ignore[reportMissingTypeStubs]
 from langsmith.utils import tracing_is_enabled  # pyright: ignore[reportUnknownVariableType] - a bare dict
 from temporalio import activity
 from temporalio.plugin import SimplePlugin
@@ -61,8 +62,6 @@ from countermand.tools.builtin.plan_script import check_arguments, continue_scri
 from countermand.tools.builtin.toolset import BUILTIN
 
 if TYPE_CHECKING:
-    from langgraph.checkpoint.base import BaseCheckpointSaver
-
     from countermand.agents.serving.teams import TeamRunner
 
 
@@ -81,7 +80,6 @@ class CountermandPlugin(SimplePlugin):
         cipher: Encrypts everything that Temporal stores; see ``Cipher``.
         checkpointer: Keeps the threads of teams; give all workers the same one. By default they are in memory, and a
             turn that has made calls is rolled back if its worker is lost.
-        model_rate: Limits the model calls of teams.
 
     Example::
 
@@ -99,13 +97,13 @@ class CountermandPlugin(SimplePlugin):
         notify: Sequence[str] = (),
         prices: Prices | None = None,
         cipher: Cipher | None = None,
-        checkpointer: "BaseCheckpointSaver[Any] | None" = None,
-        model_rate: SharedRate | None = None,
+        checkpointer: BaseCheckpointSaver[Any] | None = None,
     ) -> None:
         served = Pack(BUILTIN, tools)
         self._locks = LockService()
         self._tools = served
-        self.prices, self.model_rate = prices or {}, model_rate
+        self.prices = prices or {}
+        self.model_rate: SharedRate | None = None
         self._conversations = checkpointer, cache, feed
         self._teams: TeamRunner | None = None
         audit_writers = [AuditWriter(audit)] if audit else []

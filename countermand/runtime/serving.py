@@ -77,9 +77,9 @@ async def serving(
             notify=settings.notify_urls.get_secret_value().split(),
             prices=prices,
             checkpointer=checkpoints,
-            model_rate=model_rate,
             cipher=cipher,
         )
+        plugin.model_rate = model_rate
         plugin.activities = [*cast("list[Activity]", plugin.activities), *activities]
         plugin.interceptors = [*(plugin.interceptors or ()), *interceptors]
         client = await connect(endpoints, plugin, settings=settings, patience=patience, runtime=runtime)

@@ -10,7 +10,7 @@ from countermand.agents.team.loading import load_tools as load_tools
 from countermand.agents.team.simulator import FaultSwitch as FaultSwitch
 from countermand.agents.team.simulator import Simulator as Simulator
 from countermand.agents.team.simulator import SimulatorState as SimulatorState
-from countermand.agents.turn.result import GraphTurn as GraphTurn
+from countermand.agents.turn.workflow import GraphTurn as GraphTurn
 from countermand.runtime.embedded.connect import simulator_url as simulator_url
 from countermand.testing.contract import Downstream as Downstream
 from countermand.testing.contract import Finding as Finding

@@ -25,7 +25,7 @@ PUBLIC = {
         Pack PartlyDone
         Pending PendingStep Plan PlanLine PlannedSaga PlannedStep Policy PolicyRefused Principal ProbeAnswer Probed
         Queued Residual ResidualStatus Saga SagaFailed SagaOptions SagaReport SagaRolledBack SagaState
-        SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable Tool
+        SagaTool ServedGraph SessionState Settings StepContext StepReport Team TemporalUnreachable ThreadState Tool
         ToolDeclarationError ToolMissing ToolOptions ToolRefused ToolUnavailable Toolset TransactionBlock Trust
         TurnResult Undone Usage Used Verdict callback_url compensable irreversible read_only
         abort_transaction plan_script_tool run_script served_tools transaction undo_to

@@ -14,6 +14,9 @@ from countermand import Countermand, ToolRefused, compensable
 
 sagas = Countermand(lease=timedelta(seconds=10))
 
+_SIGNALS = {"crash": signal.SIGKILL, "stop": signal.SIGINT}
+"""The first process that reads such a word sends itself the signal, and never gets further."""
+
 
 def cancel(what: str) -> None:
     Path(f"{what}.booked").unlink(missing_ok=True)
@@ -29,12 +32,12 @@ def book(what: str) -> None:
 
 def clerk(state: MessagesState) -> MessagesState:
     for word in state["messages"][-1].text.split():
-        if word == "crash":
-            os.kill(os.getpid(), signal.SIGKILL)
-        if word == "stop":
-            os.kill(os.getpid(), signal.SIGINT)
+        if word not in _SIGNALS:
+            book(interrupt("What else?") if word == "more" else word)
+        elif not Path(word).exists():
+            Path(word).touch()
+            os.kill(os.getpid(), _SIGNALS[word])
             threading.Event().wait()
-        book(interrupt("What else?") if word == "more" else word)
     return {"messages": [AIMessage(f"You began with {state['messages'][0].text}.")]}
 
 

@@ -32,7 +32,9 @@ def booked(folder: Path) -> list[str]:
     return sorted(file.stem for file in folder.glob("*.booked"))
 
 
-async def test_another_process_undoes_a_killed_turn_and_continues_the_chat(commands: Commands, tmp_path: Path) -> None:
+async def test_another_process_finishes_a_killed_turn_and_continues_the_chat(
+    commands: Commands, tmp_path: Path
+) -> None:
     chat = ("chat", "--session", uuid.uuid4().hex)
 
     killed = await commands.run(*chat, "--graph", "app:agent", "-m", "flight", "-m", "hotel crash")
@@ -44,7 +46,7 @@ async def test_another_process_undoes_a_killed_turn_and_continues_the_chat(comma
         terminal.type("taxi\n")
         await terminal.shows("You began with flight.")
         assert await terminal.process.wait() == 0
-    assert booked(tmp_path) == ["flight", "taxi"]
+    assert booked(tmp_path) == ["flight", "hotel", "taxi"]
 
 
 async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_path: Path) -> None:
@@ -58,12 +60,17 @@ async def test_a_batch_runs_a_graph_of_langgraph_json(commands: Commands, tmp_pa
     assert (endings, booked(tmp_path), ran.err) == ({"a": "committed", "b": "compensated"}, ["flight"], "")
 
 
-async def test_ctrl_c_undoes_the_running_lines_before_the_command_exits(commands: Commands, tmp_path: Path) -> None:
-    (tmp_path / "stopped.csv").write_text("text\nflight stop\n")
+async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(
+    commands: Commands, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COUNTERMAND_DRAIN_SECONDS", "0")
+    (tmp_path / "stopped.csv").write_text("text\nflight stop hotel\n")
 
-    ran = await commands.run("swarm", "run", "stopped.csv")
+    stopped = await commands.run("swarm", "run", "stopped.csv")
+    assert (stopped.code, booked(tmp_path)) == (128 + signal.SIGINT, ["flight"])
+    assert "run this command again" in stopped.err
 
-    assert (ran.code, booked(tmp_path)) == (128 + signal.SIGINT, [])
+    assert ((await commands.run("swarm", "run", "stopped.csv")).code, booked(tmp_path)) == (0, ["flight", "hotel"])
 
 
 async def test_a_retry_finds_the_graph_of_the_project(commands: Commands, tmp_path: Path) -> None:

@@ -9,12 +9,13 @@ from collections.abc import AsyncGenerator, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
 from temporalio.client import Client
 
-from countermand import Countermand, Team, TurnResult
+from countermand import Countermand, Settings, Team, TurnResult
 from countermand.agents.team.definition import ServedGraph
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
@@ -33,34 +34,43 @@ class Order:
         return sorted(file.name.partition(".")[0] for file in self.folder.glob(f"*.{kind}"))
 
 
+async def start_worker(name: str, settings: Settings) -> asyncio.subprocess.Process:
+    command, root = (sys.executable, "-m", held_app.__name__, name), Path(__file__).parents[3]
+    return await asyncio.create_subprocess_exec(*command, env=os.environ | settings.environment, cwd=root)
+
+
+async def stop(*workers: asyncio.subprocess.Process) -> None:
+    for worker in workers:
+        if worker.returncode is None:
+            worker.kill()
+        await worker.wait()
+
+
+def team_of(sagas: Countermand, kind: str) -> Team:
+    return Team(agents=(), graph=ServedGraph(name=kind, task_queue=sagas.task_queue, lease=timedelta(seconds=30)))
+
+
 @asynccontextmanager
 async def held(
     client: Client, folder: Path, points: Iterable[str]
 ) -> AsyncGenerator[tuple[asyncio.subprocess.Process, Countermand, dict[tuple[str, str], Order]]]:
     """A worker that holds an order at each point, for each kind of agent; and a second one, which has just started."""
     name, settings = uuid.uuid4().hex, settings_for(client, folder)
-    first = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", held_app.__name__, name),
-        env=os.environ | settings.environment,
-        cwd=Path(__file__).parents[3],
-    )
+    first = await start_worker(name, settings)
     try:
         async with Countermand(name=name, settings=settings) as sagas:
             orders: dict[tuple[str, str], Order] = {}
             for kind in held_app.KINDS:
-                graph = ServedGraph(name=kind, task_queue=sagas.task_queue, lease=timedelta(seconds=30))
                 for point in points:
                     (place := folder / f"{kind}-{point}").mkdir()
-                    chat = sagas.chat(Team(agents=(), graph=graph))
+                    chat = sagas.chat(team_of(sagas, kind))
                     turn = asyncio.create_task(chat.asay(f"flight hotel:{place} {point}"))
                     order = orders[kind, point] = Order(place, chat.session, turn)
                     await until(lambda order=order: _is_held(client, order))
             await asyncio.to_thread(held_app.serve_all, sagas)
             yield first, sagas, orders
     finally:
-        if first.returncode is None:
-            first.kill()
-        await first.wait()
+        await stop(first)
 
 
 async def _approvals(client: Client, order: Order) -> list[str]:
@@ -112,3 +122,33 @@ async def test_a_worker_that_exits_hands_its_runs_over(
 
     assert endings == dict.fromkeys(orders, ("committed", ["flight", "hotel"]))
     assert all(order.files("called") == ["flight", "hotel"] for order in orders.values()) or not drain
+
+
+async def test_restarting_all_workers_under_a_swarm_rolls_back_no_line(
+    temporal_local: Client, tmp_path: Path, full: bool
+) -> None:
+    name, settings = uuid.uuid4().hex, settings_for(temporal_local, tmp_path)
+    folders = [tmp_path / f"line-{number}" for number in range(200 if full else 30)]
+    for folder in folders:
+        folder.mkdir()
+
+    async def have_booked(share: float) -> bool:
+        return sum(any(folder.glob("flight.*")) for folder in folders) >= share * len(folders)
+
+    workers = [await start_worker(name, settings) for _ in range(2)]
+    try:
+        async with Countermand(name=name, settings=settings) as sagas:
+            lines = [f"flight hotel:{folder} nowhere" for folder in folders]
+            batch = asyncio.create_task(sagas.arun_batch(lines, team=team_of(sagas, "supervisor"), concurrency=8))
+            for place, share in enumerate((0.1, 0.5)):
+                await until(partial(have_booked, share), within=timedelta(minutes=5))
+                workers[place].send_signal(signal.SIGTERM)
+                workers.append(await start_worker(name, settings))
+                assert await workers[place].wait() == 0
+            endings = [line.ending for line in await batch]
+    finally:
+        await stop(*workers)
+
+    assert endings == ["committed"] * len(folders)
+    calls = {tuple(sorted(file.name.partition(".")[0] for file in folder.glob("*.called"))) for folder in folders}
+    assert calls == {("flight", "hotel")}

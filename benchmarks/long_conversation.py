@@ -1,0 +1,127 @@
+"""One conversation of a served agent, on two workers, with Redis flushed before every seventh message.
+
+The agent has private state, makes one booking in each turn, and is summarized every 40 messages. Turns with a summary
+are left out. The cache's saving is the difference between the turns after a flush and the others.
+"""
+
+import argparse
+import asyncio
+import json
+import multiprocessing
+import os
+import tempfile
+import time
+from contextlib import closing
+from multiprocessing.connection import Connection as Pipe
+from pathlib import Path
+from statistics import median
+from typing import Annotated, Any, NotRequired
+
+from langchain.agents import create_agent
+from langchain.agents.middleware import AgentState, after_agent
+from langchain.agents.middleware.types import PrivateStateAttr
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
+from redis import Redis
+
+from countermand import Countermand, LedgerSummaryMiddleware, Settings, compensable
+from countermand.runtime.embedded import use_servers
+from countermand.testing import OfflineModel
+
+NAME = "long-conversation"
+
+
+class Clerk(OfflineModel):
+    def answer(self, messages: list[BaseMessage]) -> AIMessage:
+        if not self.offered:
+            return AIMessage("The user has booked many flights.")
+        call = {"name": "book", "args": {"what": "flight"}, "id": f"c{time.time_ns()}"}
+        return AIMessage("", tool_calls=[call]) if isinstance(messages[-1], HumanMessage) else AIMessage("Booked.")
+
+
+@compensable(undo=lambda: None)
+def book(what: str) -> str:
+    """Book something."""
+    return what
+
+
+class Counted(AgentState[Any]):
+    count: NotRequired[Annotated[int, PrivateStateAttr]]
+    shown: NotRequired[list[int]]
+
+
+@after_agent(state_schema=Counted)
+def count(state: Counted, _runtime: object) -> dict[str, object]:
+    return {"count": state.get("count", 0) + 1, "shown": [state.get("count", 0) + 1, os.getpid()]}
+
+
+def agent() -> Any:  # noqa: ANN401 - LangGraph's graphs have no common public type
+    summaries = LedgerSummaryMiddleware(Clerk(), trigger=("messages", 40), keep=("messages", 8))
+    middleware: list[Any] = [summaries, count]
+    return create_agent(Clerk(), [book], middleware=middleware)
+
+
+def work(settings: Settings, pipe: "Pipe[object, object]") -> None:
+    with Countermand(name=NAME, settings=settings) as sagas:
+        sagas.serve(agent(), name="clerk")
+        pipe.send("ready")
+        pipe.recv()
+
+
+async def measure(settings: Settings, turns: int) -> dict[str, object]:
+    spawning = multiprocessing.get_context("spawn")
+    pipes = [spawning.Pipe() for _ in range(2)]
+    workers = [spawning.Process(target=work, args=(settings, theirs)) for _, theirs in pipes]
+    for worker, (ours, _) in zip(workers, pipes, strict=True):
+        worker.start()
+        await asyncio.to_thread(ours.recv)
+    times: dict[int, float] = {}
+    processes: list[object] = []
+    try:
+        async with Countermand(name=NAME, settings=settings) as sagas:
+            chat = sagas.chat(sagas.describe(agent(), name="clerk"))
+            with closing(Redis.from_url(settings.redis_url)) as redis:  # pyright: ignore[reportUnknownMemberType]
+                for number in range(1, turns + 1):
+                    if number % 7 == 0:
+                        redis.flushall()  # pyright: ignore[reportUnknownMemberType]
+                    start = time.perf_counter()
+                    turn = await chat.asay("A flight to Oslo")
+                    if not turn.compaction.replaced:
+                        times[number] = 1000 * (time.perf_counter() - start)
+                    shown: Any = turn.thread.values.get("shown")
+                    if turn.ending != "committed" or shown[0] != number:
+                        raise RuntimeError(f"turn {number} has lost its private state: {shown}, {turn.text}")
+                    processes.append(shown[1])
+    finally:
+        for worker, (ours, _) in zip(workers, pipes, strict=True):
+            ours.send("stop")
+            await asyncio.to_thread(worker.join)
+    early, late = ([ms for no, ms in times.items() if first <= no < first + 14] for first in (4, turns - 13))
+    return {
+        "turns": turns,
+        "changes_of_worker": sum(one != other for one, other in zip(processes, processes[1:], strict=False)),
+        "around_turn_10_ms": round(median(early), 1),
+        "last_turns_ms": round(median(late), 1),
+        "growth_ratio": round(median(late) / median(early), 3),
+        "with_cache_ms": round(median(ms for number, ms in times.items() if number % 7), 1),
+        "after_flush_ms": round(median(ms for number, ms in times.items() if not number % 7), 1),
+    }
+
+
+async def on_embedded_servers(folder: Path, turns: int) -> dict[str, object]:
+    async with use_servers(Settings(state_folder=folder)) as servers:
+        settings = Settings(state_folder=folder, temporal_host=servers.temporal_host, redis_url=servers.redis_url)
+        return await measure(settings, turns)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--json", action="store_true", help="print one JSON object")
+    parser.add_argument("--quick", action="store_true", help="take less than a minute")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as folder:
+        results = asyncio.run(on_embedded_servers(Path(folder), 40 if options.quick else 500))
+    print(json.dumps(results) if options.json else "\n".join(f"{name:22} {value}" for name, value in results.items()))
+
+
+if __name__ == "__main__":
+    main()
