@@ -23,10 +23,11 @@ from countermand.agents.turn.team_turn import RUN_CALLS, Calls, Results, TeamTur
 from countermand.saga.driven.described import DescribedTool
 from countermand.saga.driven.messages import RISK, EndRequest, OpenTransaction, WithDecisions
 from countermand.saga.driven.workflow import ApplicationSaga
+from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import initial_state
 from countermand.saga.model.errors import SagaFailed
-from countermand.saga.model.reports import PendingStep, SagaState, undid_nothing
+from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, undid_nothing
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.wording import as_one_line
@@ -141,6 +142,7 @@ class GraphTurn(ApplicationSaga):
         self._committed_thread = self._thread = turn.thread
         self._running: asyncio.Task[None] | None = None
         self._team: TeamTurn | None = None
+        self._requests = 0
 
     @workflow.run
     @override
@@ -171,6 +173,14 @@ class GraphTurn(ApplicationSaga):
     @run_calls.validator
     def _check_calls(self, message: Calls) -> None:
         self._check_client(message.client)
+
+    @override
+    def _record(self, request: WithDecisions) -> None:
+        super()._record(request)
+        self._requests += 1
+        # The checkpoints are not set back, and Temporal repeats the requests that followed the point of the reset.
+        if self._end is None and first_reached_after_reset(f"request {self._requests}"):
+            self._stop(Cause(kind=CauseKind.TERMINATED, message="the workflow was reset, but its graph can't be"))
 
     @override
     def _is_over(self) -> bool:

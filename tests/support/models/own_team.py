@@ -14,9 +14,9 @@ from order_desk.pack import DEMO
 
 
 @asynccontextmanager
-async def chat_with(server: Client, model: ChatModel, *tools: str) -> AsyncGenerator[Talk]:
+async def chat_with(server: Client, model: ChatModel, *tools: str, pack: Pack = DEMO) -> AsyncGenerator[Talk]:
     team = Team(agents=(Agent(name="desk", instructions="Take orders.", tools=tools, model=model),))
-    plugin = CountermandPlugin(Pack(DEMO, teams={"own": team}) if tools else Pack(teams={"own": team}))
+    plugin = CountermandPlugin(Pack(pack, teams={"own": team}) if tools else Pack(teams={"own": team}))
     env = SagaEnv(Client(server.service_client, namespace=server.namespace, plugins=[plugin]), uuid.uuid4().hex)
     async with build_worker(env.client, task_queue=env.task_queue):
         yield env.chat()

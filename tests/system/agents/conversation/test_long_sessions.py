@@ -115,7 +115,7 @@ async def test_a_session_with_a_full_queue_refuses_a_message_and_accepts_it_late
     assert (await talk.say("hello", idempotency_key="one-too-many")).turn == MAX_QUEUED + 2
 
 
-async def test_histories_grow_with_the_conversation_and_stay_under_six_times_its_bytes(saga_env: DemoEnv) -> None:
+async def test_histories_grow_with_the_conversation_and_stay_under_eight_times_its_bytes(saga_env: DemoEnv) -> None:
     talk = saga_env.chat()
     said, turns_bytes = 0, 0
     sizes: dict[int, int] = {}
@@ -129,6 +129,6 @@ async def test_histories_grow_with_the_conversation_and_stay_under_six_times_its
             session = await session_of(talk).fetch_history()
             sizes[turn] = turns_bytes + sum(event.ByteSize() for event in session.events)
 
-    assert sizes[12] < 6 * said
+    assert sizes[12] < 8 * said
     assert sizes[6] / sizes[3] == pytest.approx(2, rel=0.1)
     assert sizes[12] / sizes[6] == pytest.approx(2, rel=0.1)

@@ -10,16 +10,27 @@ from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, BaseMessage, SystemMessage, ToolMessage, get_buffer_string
 from langchain_core.messages.tool import tool_call
 from langchain_core.outputs import ChatGeneration, ChatResult
-from pydantic import Field
+from pydantic import BaseModel, Field
 from temporalio.client import Client
 from typing_extensions import override
 
+from countermand import Pack, SagaState, StepContext, read_only
 from countermand.saga.model.types import JsonObject
 from order_desk.testing import WorldUnderTest
 from tests.support.models.chat_orders import ORDER
 from tests.support.models.own_team import chat_with
 
 TOOLS = ("quote_order", "reserve_stock", "revoke_transaction")
+
+
+class Manual(BaseModel):
+    text: str = ""
+
+
+@read_only
+async def read_manual(_call: StepContext, _args: Manual) -> Manual:
+    """Read the manual."""
+    return Manual(text="x" * 18_000)
 
 
 class Forgetful(BaseChatModel):
@@ -56,6 +67,8 @@ def _calls(last: BaseMessage, prompt: str) -> list[tuple[str, JsonObject]]:
         return [("quote_order", ORDER)]
     if isinstance(last, ToolMessage) and last.name == "quote_order":
         return [("reserve_stock", {"quote_id": re.findall(r'"quote_id":"(.+?)"', last.text)[0]}), ("commit", {})]
+    if last.text == "read":
+        return [("read_manual", {})]
     if last.text == "cancel":
         return [("revoke_transaction", {"saga_id": re.findall(r"- (\S+): committed", prompt)[0]}), ("commit", {})]
     return []
@@ -87,3 +100,13 @@ async def test_a_message_that_exceeds_the_window_fails_only_its_own_turn(tempora
         first, second = await talk.say("x" * 15_000), await talk.say("hello?")
 
     assert ("too long" in first.text, second.text) == (True, "Noted.")
+
+
+async def test_a_result_that_exceeds_the_window_is_cut_for_the_model(temporal_local: Client) -> None:
+    model = Forgetful(window=3_000)
+    async with chat_with(temporal_local, model, "read_manual", pack=Pack(read_manual)) as talk:
+        turn = await talk.say("read")
+
+    assert (turn.text.endswith("Noted."), turn.saga.state) == (True, SagaState.COMMITTED)
+    assert "(cut: it had" in model.prompts[-1]
+    assert any("x" * 18_000 in message.text for message in turn.messages)

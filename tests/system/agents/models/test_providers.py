@@ -65,11 +65,11 @@ async def test_a_providers_model_places_an_order_and_its_tokens_are_counted(
 @pytest.mark.parametrize("kind", PATHS)
 async def test_a_providers_answer_is_streamed_with_its_calls_and_its_usage(provider: Provider, kind: str) -> None:
     answer = await streamed(model_at(kind, provider))
-    thought = normalize_answer(answer, prompt="")
+    thought = normalize_answer(answer)
 
     (call,) = thought.message.tool_calls
     assert (call["name"], call["args"]["hostname"]) == ("quote_order", "ada.example.dev")
-    assert (thought.malformed, usage_of(answer, kind, None)) == (
+    assert (thought.invalid, usage_of(answer, kind, None)) == (
         {},
         Usage(requests=1, input_tokens=50, output_tokens=10),
     )
@@ -84,14 +84,14 @@ async def test_arguments_that_are_cut_off_in_a_stream_are_malformed(
     answers = ScriptStep(raw_calls=(RawCall(tool="quote_order", args=args),))
     async with serve_provider(ScriptedModel(steps=(answers,))) as served:
         use_provider(served, monkeypatch)
-        thought = normalize_answer(await streamed(model_at(kind, served)), prompt="")
+        thought = normalize_answer(await streamed(model_at(kind, served)))
 
     (call,) = thought.message.tool_calls
     assert (call["name"], call["args"]) == ("quote_order", {})
-    assert list(thought.malformed) == [call["id"]]
+    assert list(thought.invalid) == [call["id"]]
 
 
-async def test_temporary_errors_are_retried_only_by_temporal(saga_env: DemoEnv, provider: Provider) -> None:
+async def test_temporary_errors_are_retried_but_not_by_the_client(saga_env: DemoEnv, provider: Provider) -> None:
     provider.failures += [503, 429]
     model = model_at("openai", provider)
     result = await (await saga_env.start_turn("hello", model=model)).result()

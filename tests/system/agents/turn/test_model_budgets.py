@@ -89,7 +89,7 @@ async def test_an_order_that_can_not_be_undone_is_completed_without_asking(
     result = await turn.result()
 
     assert result.saga.state is SagaState.COMMITTED
-    assert (len(provider.requests), result.budget_used.tokens) == (10, 600)
+    assert (len(provider.requests), result.session_state.budget_used.tokens) == (10, 600)
 
 
 async def test_a_request_to_extend_a_budget_expires(skipping_env: DemoEnv, provider: Provider) -> None:
