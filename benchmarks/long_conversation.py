@@ -12,6 +12,7 @@ import os
 import tempfile
 import time
 from contextlib import closing
+from itertools import pairwise
 from multiprocessing.connection import Connection as Pipe
 from pathlib import Path
 from statistics import median
@@ -22,6 +23,7 @@ from langchain.agents.middleware import AgentState, after_agent
 from langchain.agents.middleware.types import PrivateStateAttr
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
 from redis import Redis
+from typing_extensions import override
 
 from countermand import Countermand, LedgerSummaryMiddleware, Settings, compensable
 from countermand.runtime.embedded import use_servers
@@ -31,6 +33,9 @@ NAME = "long-conversation"
 
 
 class Clerk(OfflineModel):
+    """Books once for each message."""
+
+    @override
     def answer(self, messages: list[BaseMessage]) -> AIMessage:
         if not self.offered:
             return AIMessage("The user has booked many flights.")
@@ -45,6 +50,8 @@ def book(what: str) -> str:
 
 
 class Counted(AgentState[Any]):
+    """A private count of the turns, and what the client sees: that count, and the worker's process id."""
+
     count: NotRequired[Annotated[int, PrivateStateAttr]]
     shown: NotRequired[list[int]]
 
@@ -98,7 +105,7 @@ async def measure(settings: Settings, turns: int) -> dict[str, object]:
     early, late = ([ms for no, ms in times.items() if first <= no < first + 14] for first in (4, turns - 13))
     return {
         "turns": turns,
-        "changes_of_worker": sum(one != other for one, other in zip(processes, processes[1:], strict=False)),
+        "changes_of_worker": sum(one != other for one, other in pairwise(processes)),
         "around_turn_10_ms": round(median(early), 1),
         "last_turns_ms": round(median(late), 1),
         "growth_ratio": round(median(late) / median(early), 3),

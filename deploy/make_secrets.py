@@ -12,7 +12,7 @@ _ED25519 = bytes.fromhex("302e020100300506032b657004220420")
 """What precedes the 32 bytes of an Ed25519 key in PKCS #8 (RFC 8410, section 7)."""
 
 _CACHE_PERMISSIONS = (
-    "resetkeys ~cm:* -@all +evalsha +script|load +ping +strlen +get +getrange +set +pexpire +unlink +xadd +xread"
+    "resetkeys ~cm:* -@all +evalsha +script|load +ping +strlen +get +getrange +set +pexpire +unlink +xadd +xread +time"
 )
 """As in docs/concepts/context-cache.md."""
 

@@ -27,7 +27,7 @@ from tests.support.servers.redis_servers import (
 
 ACL = (
     "on >pass:w@rd resetkeys ~cm:* -@all +evalsha +script|load +ping +strlen +get +getrange +set +pexpire +unlink "
-    "+xadd +xread"
+    "+xadd +xread +time"
 )
 """The permissions that docs/concepts/context-cache.md requires."""
 
