@@ -12,7 +12,6 @@ from temporalio.langgraph import graph
 from countermand.saga.model.serving import served_tools
 
 with workflow.unsafe.imports_passed_through():
-    from countermand.agents.team.builtin_tools import tool_schemas
     from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage, ToolMessage
     from langchain_core.messages import ToolCall as ModelCall
     from langgraph.graph import START, StateGraph  # pyright: ignore[reportMissingTypeStubs] - typed, without py.typed
@@ -20,6 +19,7 @@ with workflow.unsafe.imports_passed_through():
 
     from countermand.agents.context.messages import Message
     from countermand.agents.models.resolve import resolve_model
+    from countermand.agents.team.builtin_tools import tool_schemas
     from countermand.agents.team.definition import CONFIRMED
     from countermand.saga.execution.activities import heartbeats
     from countermand.saga.model.retries import FORWARD_POLICY, HEARTBEAT_TIMEOUT
@@ -49,7 +49,7 @@ async def ask(conversation: Conversation) -> AIMessage:
     """Call the model."""
     agent = ORDER_TEAM.entry
     async with heartbeats():
-        model = resolve_model("stub", DEMO.models).bind_tools(tool_schemas(agent, {}, served_tools()))
+        model = resolve_model("stub", DEMO.models).bind_tools(tool_schemas(agent, ORDER_TEAM, served_tools()))
         return await model.ainvoke([SystemMessage(f"{agent.instructions}\n{CONFIRMED}\n"), *conversation.messages])
 
 

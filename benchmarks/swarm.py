@@ -20,9 +20,10 @@ from pathlib import Path
 from statistics import median, quantiles
 from time import perf_counter
 
-from countermand.agents.turn.think import THINK
+from langchain_core.callbacks import AsyncCallbackHandler
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import var_child_runnable_config
 from plain_agent import PLAIN_GRAPH, PlainAgent, ask, call_tool, plain_graph
-from temporalio import activity
 from temporalio.client import Client
 from temporalio.langgraph import LangGraphPlugin
 from temporalio.plugin import SimplePlugin
@@ -37,6 +38,7 @@ from countermand.agents.swarm import client as swarms
 from countermand.agents.swarm.batch_store import split_into_pages
 from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.state import SwarmState
+from countermand.runtime.audit_log import open_checkpoints
 from countermand.runtime.embedded import servers
 from countermand.runtime.embedded.process import Server, run_servers
 from countermand.runtime.embedded.servers import READY_PREFIX, Ports
@@ -45,6 +47,7 @@ from countermand.runtime.queues import Queues
 from countermand.runtime.worker import run_workers
 from countermand.saga.audit.keys import create_development_key
 from countermand.saga.audit.log import AuditLog
+from countermand.saga.model.scope import bound
 from countermand.settings import Settings
 from order_desk.client import providers_at
 from order_desk.pack import DEMO
@@ -70,23 +73,30 @@ class SlowModel(Interceptor):
     def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
         seconds = self.milliseconds / 1000
 
+        class Delay(AsyncCallbackHandler):
+            ignore_chain = ignore_llm = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+
+            @override
+            async def on_chat_model_start(self, *args: object, **kwargs: object) -> None:
+                await asyncio.sleep(seconds)
+
         class Delayed(ActivityInboundInterceptor):
             @override
             async def execute_activity(self, input: ExecuteActivityInput) -> object:
-                if activity.info().activity_type in {THINK, ask.__name__}:
-                    await asyncio.sleep(seconds)
-                return await super().execute_activity(input)
+                with bound(var_child_runnable_config, RunnableConfig(callbacks=[Delay()])):
+                    return await super().execute_activity(input)
 
-        return Delayed(next)
+        return Delayed(next) if seconds else next
 
 
 async def serve(address: str, world_url: str, folder: Path, model_ms: int, queues: Queues) -> None:
     """Run a worker until it is killed."""
-    audit = AuditLog.in_folder(folder)
+    threads = open_checkpoints(Settings(state_folder=folder))
+    plugin = CountermandPlugin(DEMO, audit=AuditLog.in_folder(folder), checkpointer=threads)
     client = await Client.connect(
         address,
         namespace=Settings().namespace,
-        plugins=[CountermandPlugin(DEMO, audit=audit), SimplePlugin("slow", interceptors=[SlowModel(model_ms)])],
+        plugins=[plugin, SimplePlugin("slow", interceptors=[SlowModel(model_ms)])],
     )
     plain = Worker(
         client,

@@ -76,8 +76,7 @@ class _ModelWatcher(BaseCallbackHandler):
         if transaction.terms.budgets:
             transaction.check_open()
             transaction.apply_terms()
-        model = ":".join(str(metadata[part]) for part in ("ls_provider", "ls_model_name") if metadata.get(part))
-        name = well_formed(metadata.get(MODEL_NAME) or model) or "model"
+        model, name = model_in(metadata)
         call = self._calls[run_id] = _Call(agent_in(metadata), model, name, _digest_of(messages[0]))
         if _is_gated(transaction) and not _is_on_loop():
             SyncCaller(transaction.engine.submit, lambda _: _admit(transaction, call.agent)).wait()
@@ -153,6 +152,12 @@ class _AsyncGate(AsyncCallbackHandler):
     async def on_chat_model_start(self, *args: Any, metadata: dict[str, Any] | None = None, **kwargs: Any) -> None:
         transaction = self._transaction
         await AsyncCaller(transaction.engine.submit, lambda _: _admit(transaction, agent_in(metadata or {}))).wait()
+
+
+def model_in(metadata: dict[str, Any]) -> tuple[str, str]:
+    """A call's ``provider:model``, and the name to show for it."""
+    model = ":".join(str(metadata[part]) for part in ("ls_provider", "ls_model_name") if metadata.get(part))
+    return model, well_formed(metadata.get(MODEL_NAME) or model) or "model"
 
 
 def answer_in(response: LLMResult) -> AIMessage | None:

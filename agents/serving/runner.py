@@ -10,8 +10,9 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, cast
 
+from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import AIMessage, AnyMessage, SystemMessage
-from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.errors import GraphDrained
@@ -67,6 +68,8 @@ class Run(ABC):
         transaction.served = self._served = Served(f"t{given.turn.turn}")
         self._transaction, self._ahead = transaction, WriteAhead(transaction, self._served)
         self._values: dict[str, Any] = {}
+        # The worker's interceptors may watch the run, as for traces.
+        self._callbacks = cast("list[BaseCallbackHandler]", ensure_config().get("callbacks") or [])
 
     async def run(self) -> RunOutput:
         """Run the graph until it ends its turn, or has to wait. Call it in an activity."""
@@ -209,7 +212,7 @@ class _WrappedRun(Run):
         streaming = self._stream(
             graph,
             first,
-            config | {"callbacks": [self._ahead]},
+            config | {"callbacks": [self._ahead, *self._callbacks]},
             *(["messages"] if self._turn.session else []),
             context=context_for(graph, self._turn.principal),
             control=self._runner.control,

@@ -67,9 +67,7 @@ class _Turn(WorkflowInboundInterceptor):
             if not workflow.unsafe.is_replaying():
                 run.post()
         self._activities.headers = {_PARENT: workflow.payload_converter().to_payload(run.dotted_order)}
-        # LangGraph's own tracer would report the graph again in every replay.
-        with tracing_context(enabled=False):
-            result = await super().execute_workflow(input)
+        result = await super().execute_workflow(input)
         if not workflow.unsafe.is_replaying():
             with workflow.unsafe.sandbox_unrestricted(), workflow.unsafe.imports_passed_through():
                 run.end(outputs={"text": result.text, "ending": result.ending}, end_time=workflow.now())

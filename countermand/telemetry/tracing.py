@@ -3,11 +3,18 @@
 https://opentelemetry.io/docs/specs/semconv/gen-ai/ - it has no attributes for undos; ``countermand.*`` is our proposal.
 """
 
+from contextlib import closing
 from typing import Any
+from uuid import UUID
 
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import AIMessageChunk
+from langchain_core.outputs import LLMResult
+from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables.config import var_child_runnable_config
 from opentelemetry import context, trace
 from opentelemetry.context import Context
-from opentelemetry.trace import SpanKind, Status, StatusCode
+from opentelemetry.trace import Span, SpanKind, Status, StatusCode
 from opentelemetry.util.types import AttributeValue
 from temporalio import activity, workflow
 from temporalio.contrib.opentelemetry import OpenTelemetryInterceptor
@@ -26,11 +33,17 @@ from temporalio.worker import (
 )
 from typing_extensions import override
 
+from countermand.agents.calls.details import agent_in
 from countermand.agents.conversation.state import TurnTicket
+from countermand.agents.graphs.model_calls import answer_in, model_in
+from countermand.agents.models.finish_reasons import finish_of
+from countermand.agents.models.names import reports_finish_reason
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.result import TurnResult
+from countermand.agents.turn.workflow import RunInput
 from countermand.saga.model.activity_inputs import StepInput, UndoInput
 from countermand.saga.model.reports import SagaReport, SagaState
+from countermand.saga.model.scope import bound
 from countermand.saga.model.types import StepContext
 from countermand.saga.model.workflow_ids import saga_id_of
 
@@ -74,6 +87,9 @@ class _Calls(ActivityInboundInterceptor):
     @override
     async def execute_activity(self, input: ExecuteActivityInput) -> Any:
         request = input.args[0] if input.args else None
+        if isinstance(request, RunInput):
+            with closing(_ModelCalls()) as spans, bound(var_child_runnable_config, RunnableConfig(callbacks=[spans])):
+                return await super().execute_activity(input)
         described = _describe(request)
         if described is None:
             return await super().execute_activity(input)
@@ -83,13 +99,61 @@ class _Calls(ActivityInboundInterceptor):
             name, kind=SpanKind.CLIENT, attributes=attributes, record_exception=False, set_status_on_exception=False
         ) as span:
             try:
-                result = await super().execute_activity(input)
+                return await super().execute_activity(input)
             except Exception as error:
-                kind = (error.type if isinstance(error, ApplicationError) else None) or type(error).__name__
-                span.set_attribute("error.type", kind)
-                span.set_status(Status(StatusCode.ERROR))
+                _mark_failed(span, error)
                 raise
-            return result
+
+
+class _ModelCalls(BaseCallbackHandler):
+    """The spans of one run's model calls."""
+
+    run_inline = True
+    ignore_chain = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
+
+    def __init__(self) -> None:
+        # A served graph runs without the context of its activity.
+        self._turn = context.get_current()
+        self._open: dict[UUID, tuple[Span, str]] = {}
+
+    @override
+    def on_chat_model_start(
+        self, *args: Any, run_id: UUID, metadata: dict[str, Any] | None = None, **kwargs: Any
+    ) -> None:
+        model, name = model_in(metadata or {})
+        attributes = {"gen_ai.operation.name": "chat", "gen_ai.request.model": name}
+        if agent := agent_in(metadata or {}):
+            attributes["gen_ai.agent.name"] = agent
+        span = trace.get_tracer(_TRACER).start_span(f"chat {name}", self._turn, SpanKind.CLIENT, attributes)
+        self._open[run_id] = span, model
+
+    @override
+    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
+        span, model = self._open.pop(run_id, (trace.INVALID_SPAN, ""))
+        if answer := answer_in(response):
+            expected = reports_finish_reason(model, streamed=isinstance(answer, AIMessageChunk))
+            span.set_attribute("gen_ai.response.finish_reasons", [finish_of(answer, reason_expected=expected).value])
+            if usage := answer.usage_metadata:
+                span.set_attribute("gen_ai.usage.input_tokens", usage["input_tokens"])
+                span.set_attribute("gen_ai.usage.output_tokens", usage["output_tokens"])
+        span.end()
+
+    @override
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        span, _ = self._open.pop(run_id, (trace.INVALID_SPAN, ""))
+        _mark_failed(span, error)
+        span.end()
+
+    def close(self) -> None:
+        """End the spans of calls that were cancelled, which LangChain does not always report."""
+        for span, _ in [*self._open.values()]:
+            span.end()
+
+
+def _mark_failed(span: Span, error: BaseException) -> None:
+    kind = (error.type if isinstance(error, ApplicationError) else None) or type(error).__name__
+    span.set_attribute("error.type", kind)
+    span.set_status(Status(StatusCode.ERROR))
 
 
 def _describe(request: object) -> tuple[str, dict[str, AttributeValue]] | None:

@@ -1,7 +1,8 @@
 """A bundle: the histories of one saga in one file.
 
-The histories contain everything a replay needs: the start input, each model exchange (the input and the result of
-``think``), the providers' responses (the results and failures of the tools' activities), and every id.
+The histories contain everything a replay needs: the start input, the calls of a team's model with their results (the
+``countermand.run_calls`` updates), its answer (the result of ``run_graph``), the providers' responses (the results and
+failures of the tools' activities), and every id.
 """
 
 from pathlib import Path

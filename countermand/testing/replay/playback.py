@@ -2,10 +2,11 @@
 
 import asyncio
 import json
+import re
 from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import timedelta
-from typing import Any as ThinkRequest
+from typing import Any
 
 from pydantic import JsonValue
 from temporalio import activity
@@ -17,18 +18,20 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
 from typing_extensions import override
 
-from countermand.agents.models.normalize import Thought
-
-THINK = "think"
+from countermand.agents.turn.team_turn import RUN_CALLS, Calls, Results
+from countermand.agents.turn.workflow import RUN_GRAPH, RunInput, RunOutput
+from countermand.saga.driven.messages import EndRequest
 from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.steps import decode, failure_message, recorded_steps, scheduled_event_id
 from countermand.saga.model.activity_inputs import REFUSED, StepInput, UndoInput
 from countermand.saga.model.idempotency_keys import without_execution
-from countermand.saga.model.reports import Compensation
+from countermand.saga.model.ijson import map_texts
+from countermand.saga.model.reports import CauseKind, Compensation
 from countermand.saga.model.types import Frozen
 from countermand.testing.replay.differences import differences
 
 _LANDED = b'"answer":"landed"'
+_RESULTS: Any = Results | None
 
 
 class ActivityEnd(Frozen):
@@ -43,14 +46,18 @@ class Recording:
     """What a history records about the outside world.
 
     Attributes:
-        thoughts: The model's requests and responses, by ``_request_key``.
+        asked: The calls of each message of a team's model, by the message's number.
+        results: What the model was told about them; None if the saga was rolled back instead.
+        output: How the team ended its turn.
         calls: How each tool activity ended, by activity type and idempotency key.
         landed: Idempotency keys of calls that took effect.
         cancel_in: The tool activity during which the workflow was cancelled.
         reason: The reason given for that cancel.
     """
 
-    thoughts: dict[str, tuple[ThinkRequest, Thought]] = field(default_factory=dict)
+    asked: dict[int, Calls] = field(default_factory=dict)
+    results: dict[int, Results | None] = field(default_factory=dict)
+    output: RunOutput | None = None
     calls: defaultdict[tuple[str, str], list[ActivityEnd]] = field(default_factory=lambda: defaultdict(list))
     landed: set[str] = field(default_factory=set)
     cancel_in: tuple[str, str] | None = None
@@ -60,7 +67,7 @@ class Recording:
 async def read_recording(history: WorkflowHistory) -> Recording:
     """Read the recording from a history."""
     scheduled: dict[int, HistoryEvent] = {}
-    recording = Recording()
+    recording = await _read_team(history)
     for step in await recorded_steps(history.events, pydantic_data_converter):
         if step.compensation is Compensation.DONE:
             recording.landed.add(without_execution(step.call.step_key))
@@ -77,15 +84,33 @@ async def read_recording(history: WorkflowHistory) -> Recording:
     return recording
 
 
+async def _read_team(history: WorkflowHistory) -> Recording:
+    """What a team did in the saga's first turn. Later messages of its user are not sent again."""
+    recording, runs, updates = Recording(), set[int](), dict[int, int]()
+    for event in history.events:
+        sent = event.workflow_execution_update_accepted_event_attributes.accepted_request.input
+        answered = event.workflow_execution_update_completed_event_attributes
+        ran = event.activity_task_completed_event_attributes
+        if event.activity_task_scheduled_event_attributes.activity_type.name == RUN_GRAPH:
+            runs.add(event.event_id)
+        elif sent.name == RUN_CALLS:
+            calls = await decode(pydantic_data_converter, sent.args, Calls)
+            recording.asked.setdefault(calls.no, calls)
+            updates[event.event_id] = calls.no
+        elif answered.accepted_event_id in updates:
+            for results in await pydantic_data_converter.decode(answered.outcome.success.payloads, [_RESULTS]):
+                recording.results.setdefault(updates[answered.accepted_event_id], results)
+        elif ran.scheduled_event_id in runs:
+            output = await decode(pydantic_data_converter, ran.result, RunOutput)
+            if output.waits is None:
+                recording.output = output
+                break
+    return recording
+
+
 async def _add(recording: Recording, start: HistoryEvent, end: HistoryEvent) -> None:
-    task = start.activity_task_scheduled_event_attributes
     done = end.activity_task_completed_event_attributes.result.payloads
-    call = await _tool_call(start)
-    if call is None and task.activity_type.name == THINK and done:
-        request = await decode(pydantic_data_converter, task.input, ThinkRequest)
-        thought = await decode(pydantic_data_converter, end.activity_task_completed_event_attributes.result, Thought)
-        recording.thoughts[_request_key(request)] = (request, thought)
-    elif call is not None:
+    if (call := await _tool_call(start)) is not None:
         if done and _LANDED in done[0].data:
             recording.landed.add(call[1])
         recording.calls[call].append(await _end_of(end))
@@ -124,8 +149,9 @@ class _PlaybackInbound(ActivityInboundInterceptor):
     @override
     async def execute_activity(self, input: ExecuteActivityInput) -> object:
         given: object = input.args[0] if input.args else None
-        if isinstance(given, ThinkRequest):
-            return _thought(self._recording, given)
+        if isinstance(given, RunInput):
+            async with heartbeats():
+                return await _play_team(self._recording, given)
         if not isinstance(given, StepInput | UndoInput):
             return await super().execute_activity(input)
         call = (activity.info().activity_type, without_execution(given.call.key))
@@ -153,35 +179,39 @@ def _failure(kind: str, message: str) -> ApplicationError:
     return ApplicationError(message, type=kind, non_retryable=True, category=ApplicationErrorCategory.BENIGN)
 
 
-def _thought(recording: Recording, request: ThinkRequest) -> Thought:
-    """The recorded response to the same request, with the ids and times of this run."""
-    recorded = recording.thoughts.get(_request_key(request))
-    if recorded is None:
-        last = request.delta[-1].text[:200] if request.delta else ""
-        raise _failure(
-            "NotRecorded",
-            f"no recorded response for this request of agent {request.agent}; its last message: {last!r}",
-        )
-    then, thought = recorded
-    renamed = {
-        was: now
-        for old, new in zip(then.delta, request.delta, strict=True)
-        for _, was, now in differences(_json(old.text), _json(new.text))
-        if isinstance(was, str) and isinstance(now, str)
-    }
-    text = thought.model_dump_json()
-    for was, now in renamed.items():
-        text = text.replace(json.dumps(was)[1:-1], json.dumps(now)[1:-1])
-    return Thought.model_validate_json(text)
+async def _play_team(recording: Recording, run: RunInput) -> RunOutput:
+    """In place of a team's run, send its recorded calls, with the ids and times that the tools return now."""
+    saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
+    agent, last, renamed = run.turn.team.entry.name, run.turn.text, dict[str, str]()
+    for no, asked in recording.asked.items():
+        calls = tuple(call | {"args": _renamed(call["args"], renamed)} for call in asked.calls)
+        sent = asked.model_copy(update={"calls": calls, "client": run.client})
+        now: Results | None = await saga.execute_update(RUN_CALLS, sent, result_type=_RESULTS)
+        if now is None:
+            return RunOutput()
+        agent, last, then = now.agent, now.messages[-1].text, recording.results.get(no)
+        if then is None or _outcomes(then) != _outcomes(now):
+            break
+        for old, new in zip(then.messages, now.messages, strict=True):
+            for _, was, is_now in differences(_json(old.text), _json(new.text)):
+                if was and isinstance(was, str) and isinstance(is_now, str):
+                    renamed[was] = is_now
+    else:
+        if recording.output is not None:
+            return recording.output
+    why = f"no recorded response for this request of agent {agent}; its last message: {last[:200]!r}"
+    return RunOutput(end=EndRequest(commit=False, reason=why, kind=CauseKind.MODEL))
 
 
-def _request_key(request: ThinkRequest) -> str:
-    """Identify a request by its agent and messages: the user's text counts, generated ids don't."""
-    read = [
-        (message.type, message.name, getattr(message, "status", None), message.text if message.type == "human" else "")
-        for message in request.delta
-    ]
-    return json.dumps([request.agent, read])
+def _outcomes(results: Results) -> object:
+    """What identifies the model's next request; generated ids don't."""
+    return results.agent, [(message.name, getattr(message, "status", None)) for message in results.messages]
+
+
+def _renamed(args: JsonValue, renamed: dict[str, str]) -> JsonValue:
+    # In one pass, since a new id may equal another recorded one.
+    recorded = re.compile("|".join(map(re.escape, sorted(renamed, key=len, reverse=True))))
+    return map_texts(args, lambda text: recorded.sub(lambda found: renamed[found[0]], text)) if renamed else args
 
 
 def _json(text: str) -> JsonValue:
