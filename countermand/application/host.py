@@ -33,6 +33,7 @@ from countermand.runtime.embedded import use_servers
 from countermand.runtime.worker import ACTIVITIES
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, heartbeats
 from countermand.settings import Settings
+from countermand.telemetry.configured import tracing_plugins
 
 
 class GraphHost:
@@ -57,6 +58,7 @@ class GraphHost:
             Client(client.service_client, namespace=client.namespace, data_converter=client.data_converter),
             task_queue=self._task_queue,
             activities=[self._run_graph],
+            plugins=tracing_plugins(),
             deployment_config=engine.deployment,
             max_concurrent_activities=ACTIVITIES,
             max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,

@@ -14,7 +14,6 @@ from temporalio.worker import (
     ExecuteWorkflowInput,
     Interceptor,
     StartActivityInput,
-    StartLocalActivityInput,
     WorkflowInboundInterceptor,
     WorkflowInterceptorClassInput,
     WorkflowOutboundInterceptor,
@@ -82,11 +81,6 @@ class _WithHeaders(WorkflowOutboundInterceptor):
     def start_activity(self, input: StartActivityInput) -> workflow.ActivityHandle[Any]:
         input.headers = {**input.headers, **self.headers}
         return super().start_activity(input)
-
-    @override
-    def start_local_activity(self, input: StartLocalActivityInput) -> workflow.ActivityHandle[Any]:
-        input.headers = {**input.headers, **self.headers}
-        return super().start_local_activity(input)
 
 
 class _Calls(ActivityInboundInterceptor):

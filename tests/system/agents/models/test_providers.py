@@ -5,7 +5,6 @@ from decimal import Decimal
 from pathlib import Path
 
 import pytest
-from countermand.agents.team.builtin_tools import tool_schemas
 from langchain_core.messages import AIMessageChunk, HumanMessage
 
 from countermand import CauseKind, SagaState
@@ -16,6 +15,7 @@ from countermand.agents.models.normalize import normalize_answer
 from countermand.agents.models.prices import PricesInvalid, load_prices, usage_of
 from countermand.agents.models.resolve import resolve_model
 from countermand.agents.models.scripted import RawCall, ScriptedModel, ScriptStep
+from countermand.agents.team.builtin_tools import tool_schemas
 from countermand.saga.model.usage import ModelCost, Usage
 from order_desk.pack import DEMO
 from order_desk.teams import ORDER_TEAM

@@ -17,7 +17,7 @@ from order_desk.pack import DEMO
 from order_desk.rerun import WorldRerun, run_in_world
 from order_desk.testing import DemoEnv
 from order_desk.world.faults import FaultRequest
-from tests.integration.testing.replay.make_bundles import FOLDER
+from tests.integration.testing.replay.make_bundles import FOLDER, ORDER
 from tests.support.commands import Commands
 from tests.support.sagas.planned_orders import ORDER_PLAN
 from tests.support.toolset import SHARED
@@ -68,6 +68,18 @@ async def test_an_undo_that_failed_fails_again(saga_env: DemoEnv, tmp_path: Path
     result = await run_in_world(saved(await record(saga_env.client, recorded.id), tmp_path), SHARED)
 
     assert recorded.state is result.saga.state is SagaState.NEEDS_ATTENTION
+    assert not result.differences
+
+
+async def test_a_later_turn_runs_again_without_its_conversation(saga_env: DemoEnv, tmp_path: Path) -> None:
+    talk = saga_env.chat()
+    await talk.say(ORDER)
+    recorded = (await talk.say("yes")).saga
+
+    result = await run_in_world(saved(await record(saga_env.client, recorded.id), tmp_path), SHARED)
+
+    assert recorded.state is result.saga.state is SagaState.COMMITTED
+    assert "payments.capture" in [line.operation for line in result.ledger]
     assert not result.differences
 
 
