@@ -3,11 +3,11 @@
 import uuid
 from collections.abc import AsyncGenerator, Iterable
 from pathlib import Path
-from typing import Any
 
 import pytest
 from langchain_core.language_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage
+from langgraph.graph import MessagesState  # pyright: ignore[reportMissingTypeStubs]
 from opentelemetry import trace
 from opentelemetry.sdk.trace import ReadableSpan
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -106,7 +106,7 @@ async def test_the_model_calls_of_a_served_graph_have_spans_without_texts(
     usage = {"input_tokens": 7, "output_tokens": 3, "total_tokens": 10}
     answer = AIMessage("a secret", usage_metadata=usage, response_metadata={"finish_reason": "length"})
 
-    def ask(state: Any) -> None:
+    def ask(state: MessagesState) -> None:
         GenericFakeChatModel(messages=iter([answer]), disable_streaming=True).invoke(state["messages"])
         Scripted(script=["!"]).invoke(state["messages"])
 

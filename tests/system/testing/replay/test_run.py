@@ -73,8 +73,8 @@ async def test_an_undo_that_failed_fails_again(saga_env: DemoEnv, tmp_path: Path
 
 async def test_a_later_turn_runs_again_without_its_conversation(saga_env: DemoEnv, tmp_path: Path) -> None:
     talk = saga_env.chat()
-    await talk.say(ORDER)
-    recorded = (await talk.say("yes")).saga
+    await talk.say("hello")
+    recorded = (await talk.say(ORDER, confirmed=True)).saga
 
     result = await run_in_world(saved(await record(saga_env.client, recorded.id), tmp_path), SHARED)
 
