@@ -3,14 +3,14 @@
 import logging
 import os
 
-from temporalio.client import Plugin
+from temporalio.plugin import SimplePlugin
 
 from countermand._extras import ExtraMissing, needs_extra
 
 _ENDPOINTS = ("OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT")
 
 
-def tracing_plugins() -> list[Plugin]:
+def tracing_plugins() -> list[SimplePlugin]:
     """The plugin that exports traces, if OpenTelemetry's standard variables name a collector.
 
     Without the extra ``telemetry``, this only warns: the variables may be meant for the application's own traces.

@@ -47,7 +47,7 @@ class Recording:
 
     Attributes:
         asked: The calls of each message of a team's model, by the message's number.
-        results: What the model was told about them; None if the saga was rolled back instead.
+        results: Their results; None if the saga was rolled back instead.
         output: How the team ended its turn.
         calls: How each tool activity ended, by activity type and idempotency key.
         landed: Idempotency keys of calls that took effect.
