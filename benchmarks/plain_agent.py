@@ -49,7 +49,7 @@ async def ask(conversation: Conversation) -> AIMessage:
     """Call the model."""
     agent = ORDER_TEAM.entry
     async with heartbeats():
-        model = resolve_model("stub", DEMO.models).bind_tools(tool_schemas(agent, {}, served_tools()))
+        model = resolve_model("stub", DEMO.models).bind_tools(tool_schemas(agent, ORDER_TEAM, served_tools()))
         return await model.ainvoke([SystemMessage(f"{agent.instructions}\n{CONFIRMED}\n"), *conversation.messages])
 
 
