@@ -21,7 +21,7 @@ from countermand.agents.context.messages import (
     refuse_open_calls,
 )
 from countermand.saga.model.errors import CountermandError
-from countermand.saga.model.ijson import map_texts, violation, well_formed, well_formed_texts
+from countermand.saga.model.ijson import MAX_DEPTH, map_texts, violation, well_formed, well_formed_texts
 from countermand.saga.model.masking import masked_json
 from countermand.saga.model.types import JsonObject, Principal
 
@@ -61,7 +61,12 @@ def added_messages(values: Mapping[str, Any], message_id: str) -> list[AnyMessag
         for message in messages[max(asked, default=-1) + 1 :]
         if isinstance(message, AIMessage | ToolMessage) or is_notice(message, Notice.REMINDER)
     ]
-    whole: Any = well_formed_texts([*as_json(refuse_open_calls(added, "the run ended before this call had a result"))])
+    added = refuse_open_calls(added, "the run ended before this call had a result")
+    try:
+        # A message adds some levels to the deepest arguments that a call may have.
+        whole: Any = well_formed_texts([*as_json(added)], MAX_DEPTH + 8)
+    except ValueError:
+        return [AIMessage(well_formed(added[-1].text[:MAX_RESULT]) if isinstance(added[-1], AIMessage) else "")]
     shown, longest = whole, _MESSAGES_BYTES
     while _size(shown) > _MESSAGES_BYTES and longest > _SHORTEST_TEXT:
         longest //= 4

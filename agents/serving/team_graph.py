@@ -33,6 +33,7 @@ from countermand.agents.team.builtin_tools import tool_schemas
 from countermand.agents.team.definition import CONFIRMED, REMINDER, STAYS_OPEN
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.team_turn import Calls, Results
+from countermand.agents.turn.workflow import COMMITTED_BEFORE
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, TemporalUnreachable
 from countermand.saga.model.reports import Cause, CauseKind
 from countermand.saga.model.scope import bound
@@ -91,6 +92,7 @@ class _Progress(BaseModel):
     agent: str
     is_uncommitted: bool
     may_wait: bool
+    is_committed: bool = False
     asked: int = 0
     sent: int = 0
     reminded: bool = False
@@ -173,9 +175,12 @@ class _Asking(AgentMiddleware[Any, Any, Any]):
                 # A retry would repeat the words that the user has seen.
                 context.on_text, context.pause = None, retry_after(error)
             raise
+        message = thought.message
+        if progress.is_committed and thought.finish is not Finish.COMPLETE and not message.tool_calls:
+            message = AIMessage(f"{message.text} {COMMITTED_BEFORE}")
         answered = {"asked": progress.asked + 1, "invalid": thought.invalid, "finish": thought.finish}
         update = {"progress": progress.model_copy(update=answered).model_dump(mode="json")}
-        return ExtendedModelResponse(ModelResponse([thought.message]), Command(update=update))
+        return ExtendedModelResponse(ModelResponse([message]), Command(update=update))
 
 
 def team_graph() -> ChatGraph:

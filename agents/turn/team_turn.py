@@ -58,6 +58,7 @@ class Results(Frozen):
     agent: str
     is_uncommitted: bool
     may_wait: bool
+    is_committed: bool = False
 
 
 class TeamTurn:
@@ -114,9 +115,14 @@ class TeamTurn:
         self._refusals += any(message.status == "error" for message in messages)
         if self._refusals >= MAX_REFUSALS:
             raise _limit(f"the turn was stopped after {self._refusals} messages with refused calls")
-        self._results.append(
-            Results(messages=(*messages,), agent=name, is_uncommitted=self.is_uncommitted, may_wait=bool(self.open_for))
+        results = Results(
+            messages=(*messages,),
+            agent=name,
+            is_uncommitted=self.is_uncommitted,
+            may_wait=bool(self.open_for),
+            is_committed=self._guard.saga.state is SagaState.COMMITTED,
         )
+        self._results.append(results)
 
     def _keep_open(self, agent: Agent) -> None:
         if self._turn.relay is None:

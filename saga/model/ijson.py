@@ -77,9 +77,9 @@ def well_formed(text: str) -> str:
     return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 
-def well_formed_texts(value: JsonValue) -> JsonValue:
-    """The JSON value with ``well_formed`` strings. Raises ``ValueError`` if it is nested deeper than ``MAX_DEPTH``."""
-    return _well_formed(value, MAX_DEPTH)
+def well_formed_texts(value: JsonValue, levels: int = MAX_DEPTH) -> JsonValue:
+    """The JSON value with ``well_formed`` strings. Raises ``ValueError`` if it is nested deeper than ``levels``."""
+    return _well_formed(value, levels)
 
 
 def map_texts(value: JsonValue, change: Callable[[str], JsonValue]) -> JsonValue:
