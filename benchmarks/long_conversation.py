@@ -18,7 +18,7 @@ from pathlib import Path
 from statistics import median
 from typing import Annotated, Any, NotRequired
 
-from langchain.agents import create_agent
+from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 from langchain.agents.middleware import AgentState, after_agent
 from langchain.agents.middleware.types import PrivateStateAttr
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage

@@ -32,16 +32,14 @@ class ContextReader:
             await self._put(context)
         return from_json(context.messages)
 
-    async def cache_next(
-        self, ref: ContextRef, tenant: str, messages: Sequence[AnyMessage], state: JsonObject | None = None
-    ) -> None:
+    async def cache_next(self, ref: ContextRef, tenant: str, messages: Sequence[AnyMessage], state: JsonObject) -> None:
         """Cache the conversation as it will be if the turn ends with these messages.
 
         If the turn ends otherwise, the next turn's reference has another digest, so this entry is never read.
         """
         if self._cache is not None:
-            content = {"messages": as_json(messages), "state": state or {}}
-            await self._put(Context(tenant=tenant, session=ref.session, version=ref.version + 1, **content))
+            version, said = ref.version + 1, as_json(messages)
+            await self._put(Context(tenant=tenant, session=ref.session, version=version, messages=said, state=state))
 
     async def _put(self, context: Context) -> None:
         if self._cache is not None:

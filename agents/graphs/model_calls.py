@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 from uuid import UUID
 
 from langchain_core.callbacks import AsyncCallbackHandler, BaseCallbackHandler
@@ -24,7 +24,7 @@ from countermand.agents.models.names import reports_finish_reason
 from countermand.saga.driven.messages import ModelDecision, ModelRequest
 from countermand.saga.model.ijson import well_formed
 from countermand.saga.model.scripts import RUN_PLAN_SCRIPT
-from countermand.saga.model.types import Effect
+from countermand.saga.model.types import Effect, JsonObject
 from countermand.tools.langchain import catalog
 from countermand.tools.langchain.saga_tool import current_scope
 
@@ -98,7 +98,7 @@ class _ModelWatcher(BaseCallbackHandler):
         decision = ModelDecision(
             id=run_id.hex, agent=call.agent, model=call.name, prompt=call.prompt, reply=reply, cut_off=cut_off
         )
-        decisions.add(decision, AIMessage("", usage_metadata=answer.usage_metadata), call.model)
+        decisions.add(decision, cast("JsonObject | None", answer.usage_metadata), call.model)
         if not self._transaction.remote.started and any(has_effect(made["name"]) for made in answer.tool_calls):
             # An interrupt before the call would start the saga. Only within a task can its principal be read.
             with suppress(Exception):  # The call itself reports it.

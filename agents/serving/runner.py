@@ -23,7 +23,7 @@ from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
 from countermand.agents.calls.remote import RemoteSaga
-from countermand.agents.calls.transaction import Finished, Served, Transaction
+from countermand.agents.calls.transaction import Finished, Served, Terms, Transaction
 from countermand.agents.context.attachments import AttachmentReader, user_message
 from countermand.agents.context.history import Compaction, drop_oldest_turns
 from countermand.agents.context.messages import provider_messages
@@ -77,11 +77,13 @@ class Run(ABC):
         if head is None:
             head = await asyncio.to_thread(last_checkpoint, self._threads.store, self._thread, given.name)
         self._served.continues = bool(head)
-        is_cached = self._cache is not None and start.digest and not head
-        cached = await self._cache.snapshot(self._thread, start.digest) if self._cache and is_cached else None
+        starts_turn = start.digest and not head
+        cached = await self._cache.snapshot(self._thread, start.digest) if self._cache and starts_turn else None
         graph = copy(self._graph)
-        graph.checkpointer = RunSaver(self._threads.store, self._thread, head or start.checkpoint, cached, self._ahead)
-        saver, context = graph.checkpointer, self._turn.context
+        saver = RunSaver(
+            self._threads.store, self._thread, given.name, self._ahead, head=head or start.checkpoint, cached=cached
+        )
+        graph.checkpointer, context = saver, self._turn.context
         earlier = await ContextReader(self._cache).read(context, self._tenant) if context else []
         config: RunnableConfig = {"configurable": {"thread_id": self._thread}, "metadata": {TURN: given.name}}
         if saver.head and cached is None and await saver.aget_tuple(config) is None:
@@ -181,7 +183,8 @@ class GraphRunner:
     @cached_property
     def has_breakpoints(self) -> bool:
         """LangGraph takes any run that continues a thread for the permission to pass a breakpoint."""
-        graphs = [self.graph, *(graph for _, graph in self.graph.get_subgraphs(recurse=True))]
+        root: Any = self.graph
+        graphs: list[Any] = [root, *dict(root.get_subgraphs(recurse=True)).values()]
         return any(getattr(graph, f"interrupt_{when}_nodes", None) for graph in graphs for when in ("before", "after"))
 
     async def run(self, given: RunInput) -> RunOutput:
@@ -197,7 +200,10 @@ class _WrappedRun(Run):
         terms = replace(terms, policy=turn.team.policy, check=check, dry_run=turn.dry_run)
         super().__init__(runner.graph, runner.threads, given, runner.wrapping.begin(terms))
         self._runner = runner
-        self._wrapping = replace(runner.wrapping, terms=terms, on_rollback="raise", begin=lambda _: self._transaction)
+        self._wrapping = replace(runner.wrapping, terms=terms, on_rollback="raise", begin=self._begin)
+
+    def _begin(self, _terms: Terms) -> Transaction:
+        return self._transaction
 
     @override
     async def _run_graph(

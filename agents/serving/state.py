@@ -56,16 +56,17 @@ def added_messages(values: Mapping[str, Any], message_id: str) -> list[AnyMessag
         for place, message in enumerate(messages)
         if isinstance(message, HumanMessage) and not is_notice(message, Notice.REMINDER)
     ]
-    added: list[AnyMessage] = [
+    added: list[Any] = [
         message.model_copy(update={"artifact": None}) if isinstance(message, ToolMessage) else message
         for message in messages[max(asked, default=-1) + 1 :]
         if isinstance(message, AIMessage | ToolMessage) or is_notice(message, Notice.REMINDER)
     ]
     whole: Any = well_formed_texts([*as_json(refuse_open_calls(added, "the run ended before this call had a result"))])
-    shown, longest = whole, _MESSAGES_BYTES
+    shown: Any = whole
+    longest = _MESSAGES_BYTES
     while _size(shown) > _MESSAGES_BYTES and longest > _SHORTEST_TEXT:
         longest //= 4
-        shown = map_texts(whole, partial(cut_text, longest=longest))
+        shown = cast("Any", map_texts(whole, partial(cut_text, longest=longest)))
     return from_json(shown if _size(shown) <= _MESSAGES_BYTES else [_last_answer(shown)])
 
 

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, NotRequired, cast
 
-from langchain.agents import create_agent
+from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 from langchain.agents.middleware import AgentMiddleware, AgentState, ModelRetryMiddleware, hook_config
 from langchain.agents.middleware.types import ExtendedModelResponse, ModelRequest, ModelResponse, PrivateStateAttr
-from langchain_core.messages import AIMessage, AnyMessage, BaseMessage, HumanMessage, SystemMessage
+from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, SystemMessage
 from langchain_core.messages.utils import count_tokens_approximately
 from langchain_core.runnables import ensure_config
 from langchain_core.runnables.config import merge_configs, var_child_runnable_config
@@ -142,12 +142,12 @@ class _Team(AgentMiddleware[Any, Any, Any]):
             calls = Calls(no=progress.sent, agent=progress.agent, calls=(*answer.tool_calls,), invalid=progress.invalid)
             results = await context.run_calls(calls)
             changed = results.model_dump(exclude={"messages"}) | {"sent": progress.sent + 1}
-            added: list[AnyMessage] = [*results.messages]
+            added = results.messages
         elif _needs_reminder(progress):
-            changed, added = {"reminded": True}, [as_notice(HumanMessage(REMINDER), Notice.REMINDER)]
+            changed, added = {"reminded": True}, (as_notice(HumanMessage(REMINDER), Notice.REMINDER),)
         else:
             return None
-        return {"messages": added, "progress": progress.model_dump(mode="json") | changed, "jump_to": "model"}
+        return {"messages": [*added], "progress": progress.model_dump(mode="json") | changed, "jump_to": "model"}
 
 
 class _Asking(AgentMiddleware[Any, Any, Any]):

@@ -32,6 +32,9 @@ from countermand.tools.langchain.saga_tool import DECLARED, current_scope
 TURN = "countermand_turn"
 """The entry of a checkpoint's metadata that names the turn which has written it."""
 
+_DECISIONS = "countermand_decisions"
+"""The entry that has the model decisions which the saga did not have yet, for the run that continues a lost one."""
+
 
 class WriteAhead(BaseCallbackHandler):
     """Tells the saga, before it is too late, what a run that continues this one could not learn from the checkpoints.
@@ -43,7 +46,7 @@ class WriteAhead(BaseCallbackHandler):
     ignore_chain = ignore_llm = ignore_chat_model = ignore_retriever = ignore_custom_event = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(self, transaction: Transaction, served: Served) -> None:
-        self._transaction, self._served = transaction, served
+        self._transaction, self._served, self.decisions = transaction, served, transaction.decisions
         self._undeclared: dict[str, str] = {}
         self._lock = threading.RLock()
         self._saved = self._news()
@@ -106,10 +109,18 @@ class RunSaver(BlockingSaver):
     """
 
     def __init__(
-        self, store: "BaseCheckpointSaver[Any]", thread: str, head: str, cached: Snapshot | None, ahead: WriteAhead
+        self,
+        store: "BaseCheckpointSaver[Any]",
+        thread: str,
+        turn: str,
+        ahead: WriteAhead,
+        *,
+        head: str,
+        cached: Snapshot | None,
     ) -> None:
         super().__init__(serde=store.serde)
         self.head, self._store, self._thread, self._cached, self._ahead = head, store, thread, cached, ahead
+        self._turn = turn
         self._last: tuple[Checkpoint, CheckpointMetadata, str | None] | None = None
 
     def snapshot(self, *, tenant: str, version: int) -> Snapshot | None:
@@ -123,9 +134,9 @@ class RunSaver(BlockingSaver):
     @override
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         if get_checkpoint_id(config) or config["configurable"].get("checkpoint_ns"):
-            return self._store.get_tuple(config)
+            return self._read(config)
         if self._cached is None or self._last is not None:
-            return self._store.get_tuple(self._at(self.head)) if self.head else None
+            return self._read(self._at(self.head)) if self.head else None
         checkpoint, metadata, parent = self.serde.loads_typed((self._cached.kind, base64.b64decode(self._cached.data)))
         return CheckpointTuple(self._at(self.head), checkpoint, metadata, parent and self._at(parent), [])
 
@@ -141,7 +152,8 @@ class RunSaver(BlockingSaver):
         if self._ahead.is_stopped:
             return {"configurable": config["configurable"] | {"checkpoint_id": checkpoint["id"]}}
         with self._ahead.lost_in_outage():
-            saved = self._store.put(config, checkpoint, metadata, new_versions)
+            noted: Any = {**metadata, _DECISIONS: self._ahead.decisions.dump()}
+            saved = self._store.put(config, checkpoint, noted, new_versions)
         if not config["configurable"].get("checkpoint_ns"):
             self.head = checkpoint["id"]
             self._last = checkpoint, get_checkpoint_metadata(config, metadata), get_checkpoint_id(config)
@@ -166,6 +178,13 @@ class RunSaver(BlockingSaver):
     @override
     def get_next_version(self, current: Any, channel: None) -> Any:
         return self._store.get_next_version(current, channel)
+
+    def _read(self, config: RunnableConfig) -> CheckpointTuple | None:
+        with self._ahead.lost_in_outage():
+            saved = self._store.get_tuple(config)
+        if saved is not None and saved.metadata.get(TURN) == self._turn:
+            self._ahead.decisions.restore(saved.metadata.get(_DECISIONS, "[]"))
+        return saved
 
     def _at(self, checkpoint_id: str) -> RunnableConfig:
         return {"configurable": {"thread_id": self._thread, "checkpoint_ns": "", "checkpoint_id": checkpoint_id}}

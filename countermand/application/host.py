@@ -113,7 +113,7 @@ class GraphHost:
     @asynccontextmanager
     async def _store(self) -> "AsyncGenerator[BaseCheckpointSaver[Any]]":
         """The graph's own checkpointer if other processes can read it, or else Countermand's."""
-        own = self._graph.checkpointer
+        own = cast("Any", self._graph).checkpointer
         if isinstance(own, BaseCheckpointSaver) and not isinstance(own, InMemorySaver):
             yield own
             return

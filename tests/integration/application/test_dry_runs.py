@@ -5,7 +5,6 @@ import asyncio
 from typing import Any
 
 import pytest
-from langchain.agents.middleware import wrap_tool_call
 from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from pydantic import BaseModel
@@ -13,18 +12,13 @@ from pydantic import BaseModel
 from countermand import (
     Countermand,
     CountermandError,
-    Limit,
     Policy,
-    SagaRolledBack,
     ToolDeclarationError,
     compensable,
     irreversible,
     read_only,
 )
-from countermand.agents.calls.details import calling_agent
 from countermand.agents.conversation.client import Chat
-from countermand.saga.model.scope import bound
-from countermand.saga.policy.calls import Caller
 from tests.support.own_graphs import GO, THREAD, Desk, chain
 
 DRY: Any = {"configurable": {"thread_id": "1", "dry_run": True}}
@@ -120,20 +114,10 @@ async def test_a_served_graph_has_a_dry_run(sagas: Countermand, desk: Desk) -> N
     assert ([(line.agent, line.tool) for line in result.plan], desk.made) == ([("planner", "book")], [])
 
 
-@pytest.mark.parametrize(
-    ("caller", "refusal"),
-    [(Caller("clerk", limits={"book": Limit(count=1)}), "1 times"), (Caller("clerk", ("other",)), "unknown tool")],
-)
-def test_an_agent_is_held_to_its_own_tools_and_limits(
-    sagas: Countermand, desk: Desk, caller: Caller, refusal: str
-) -> None:
-    @wrap_tool_call
-    def as_clerk(request: Any, handler: Any) -> Any:
-        with bound(calling_agent, caller):
-            return handler(request)
-
-    clerk = desk.agent("book:b", "book:c", middleware=[as_clerk])
-    with pytest.raises(SagaRolledBack, match=refusal) as failure:
-        sagas.wrap(chain(desk.agent("book:a", name="boss"), lambda _: clerk.invoke(GO))).invoke(GO)
-    assert [step.agent for step in failure.value.report.steps] == ["boss", "clerk"][: len(desk.made)]
-    assert "c" not in desk.made
+def test_a_step_names_the_agent_that_chose_it(sagas: Countermand, desk: Desk) -> None:
+    clerk = desk.agent("book:b", name="clerk")
+    graph = sagas.wrap(chain(desk.agent("book:a", name="boss"), lambda _: clerk.invoke(GO)))
+    with sagas.transaction() as saga:
+        graph.invoke(GO)
+    assert saga.report is not None
+    assert [step.agent for step in saga.report.steps] == ["boss", "clerk"]

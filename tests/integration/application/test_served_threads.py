@@ -28,7 +28,7 @@ from countermand.saga.audit.salts import Salts
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
-from tests.support.own_graphs import Desk, chain
+from tests.support.own_graphs import Desk, Scripted, chain
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
 
@@ -231,9 +231,21 @@ async def test_the_next_run_knows_that_untrusted_text_was_read(sagas: Counterman
     await saying
 
 
+async def test_a_loss_loses_no_decision_of_a_model(sagas: Countermand, desk: Desk) -> None:
+    gate = Gate()
+
+    def ask(_state: MessagesState) -> None:
+        Scripted(script=()).invoke("What next?")
+
+    _, saying = await turn_with_a_loss(sagas, chain(ask, gate.node, calling(desk.book, "flight")), gate)
+
+    assert [usage.requests for usage in (await saying).usage.values()] == [1]
+
+
 async def test_a_loss_does_not_pass_a_breakpoint(sagas: Countermand, desk: Desk) -> None:
     gate = Gate()
-    builder = StateGraph(MessagesState).add_sequence([("think", gate.node), ("book", calling(desk.book, "flight"))])
+    nodes: Any = [("think", gate.node), ("book", calling(desk.book, "flight"))]
+    builder = StateGraph(MessagesState).add_sequence(nodes)
     graph = builder.add_edge(START, "think").compile(interrupt_before=["book"])
     saga_id, saying = await turn_with_a_loss(sagas, graph, gate)
 

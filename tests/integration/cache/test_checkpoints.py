@@ -31,6 +31,10 @@ async def assert_conforms(database: str | Path) -> None:
     assert report.passed_all_base()
 
 
+def _idle(_state: object) -> None:
+    pass
+
+
 def thread(name: str) -> RunnableConfig:
     return {"configurable": {"thread_id": name}, "metadata": {"user": "lovelace"}}
 
@@ -41,7 +45,7 @@ async def test_it_passes_langgraphs_conformance_suite(tmp_path: Path) -> None:
 
 def test_neither_state_nor_metadata_can_be_read_or_moved(tmp_path: Path) -> None:
     with closing(SqlSaver(tmp_path / "threads.db", CIPHER)) as saver:
-        graph = chain(lambda _: None, checkpointer=saver)
+        graph = chain(_idle, checkpointer=saver)
         graph.invoke({"messages": ["a flight to Oslo"]}, thread("ada"))
         stored = b"".join(file.read_bytes() for file in tmp_path.glob("threads.db*"))
         assert (b"ada" in stored, b"Oslo" in stored, b"lovelace" in stored) == (True, False, False)
@@ -55,7 +59,7 @@ def test_neither_state_nor_metadata_can_be_read_or_moved(tmp_path: Path) -> None
 
 def test_only_idle_threads_expire_and_leave_nothing_on_the_disk(tmp_path: Path) -> None:
     with closing(SqlSaver(tmp_path / "threads.db", None)) as saver:
-        graph = chain(lambda _: None, checkpointer=saver)
+        graph = chain(_idle, checkpointer=saver)
         for name, text in ("ada", "Oslo"), ("bob", "Rome"):
             graph.invoke({"messages": [text]}, thread(name))
         horizon = datetime.now(UTC)

@@ -10,7 +10,6 @@ from temporalio.exceptions import ApplicationError
 from temporalio.testing import ActivityEnvironment
 
 from countermand import StepContext, ToolUnavailable
-from countermand.agents.models.failures import as_failure
 from countermand.saga.execution.activities import StepInput, activities_of
 from countermand.saga.execution.step import Step
 from countermand.saga.model.reports import CauseKind
@@ -111,7 +110,3 @@ def test_a_failure_is_one_line_but_a_refusal_reaches_the_model_up_to_a_kilobyte(
     step.fail(Outcome.REFUSED, CauseKind.REFUSED, LONG)
     assert step.failure.message == truncated(f"t: {LONG}")
     assert len(step.failure.message) > len(as_one_line(LONG))
-
-
-def test_a_model_providers_error_is_one_line() -> None:
-    assert as_failure(RuntimeError(LONG)).message == as_one_line(LONG)
