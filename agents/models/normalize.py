@@ -85,7 +85,7 @@ def normalize_answer(answer: AIMessage, *, used: Collection[str] = (), reason_ex
         args = {} if error or wrong else call.args
         calls.append(ModelCall(name=name, args=args, id=call_id, type="tool_call"))
         if (name, call_id, call.args) != (call.name, call.id, args) or error:
-            changed.add(call.id or "")
+            changed.add(well_formed(call.id or ""))
     message = AIMessage(content=_answer_text(answer, finish, calls=bool(calls)), tool_calls=calls)
     return Thought(message=message, invalid=invalid, changed=frozenset(changed), finish=finish)
 
