@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Annotated, Any, NotRequired, cast
 
-from langchain.agents import create_agent
+from langchain.agents import create_agent  # pyright: ignore[reportUnknownVariableType]
 from langchain.agents.middleware import AgentMiddleware, AgentState, ModelRetryMiddleware, hook_config
 from langchain.agents.middleware.types import ExtendedModelResponse, ModelRequest, ModelResponse, PrivateStateAttr
 from langchain_core.messages import AIMessage, AnyMessage, HumanMessage, SystemMessage
@@ -69,6 +69,7 @@ class TeamContext:
         name: Identifies the turn in its thread.
         instructions: By agent.
         model: Returns the model with a name.
+        admit: Waits until the budgets cover an agent's next answer, and interrupts the run if that takes long.
         run_calls: Sends a message's calls to the saga, and interrupts the run if they take long.
         on_text: Receives the words of an answer as they arrive.
         pause: The seconds for which the provider has asked to wait before the next request.
@@ -79,6 +80,7 @@ class TeamContext:
     tools: Toolset
     instructions: Mapping[str, str]
     model: Callable[[str], Awaitable[ModelRequests]]
+    admit: Callable[[str], Awaitable[None]]
     run_calls: Callable[[Calls], Awaitable[Results]]
     on_text: OnText | None
     pause: float = 0
@@ -123,6 +125,7 @@ class _Team(AgentMiddleware[Any, Any, Any]):
         if progress.asked == (limit := turn.team.max_model_calls):
             raise _failure(CauseKind.LIMIT, f"the turn was stopped after {limit} model calls (max_model_calls)")
         agent = turn.team.agent(progress.agent)
+        await context.admit(agent.name)
         instructions = context.instructions[agent.name] + (f"\n{CONFIRMED}\n" if turn.confirmed else "")
         instructions += f"\n{STAYS_OPEN}\n" if turn.relay and turn.team.keep_open else ""
         tools: list[Any] = tool_schemas(agent, turn.team, context.tools)
@@ -150,12 +153,12 @@ class _Team(AgentMiddleware[Any, Any, Any]):
             calls = Calls(no=progress.sent, agent=progress.agent, calls=(*answer.tool_calls,), invalid=progress.invalid)
             results = await context.run_calls(calls)
             changed = results.model_dump(exclude={"messages"}) | {"sent": progress.sent + 1}
-            added: list[AnyMessage] = [*results.messages]
+            added = results.messages
         elif _needs_reminder(progress):
-            changed, added = {"reminded": True}, [as_notice(HumanMessage(REMINDER), Notice.REMINDER)]
+            changed, added = {"reminded": True}, (as_notice(HumanMessage(REMINDER), Notice.REMINDER),)
         else:
             return None
-        return {"messages": added, "progress": progress.model_dump(mode="json") | changed, "jump_to": "model"}
+        return {"messages": [*added], "progress": progress.model_dump(mode="json") | changed, "jump_to": "model"}
 
 
 class _Asking(AgentMiddleware[Any, Any, Any]):

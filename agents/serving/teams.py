@@ -37,7 +37,7 @@ from countermand.agents.turn.workflow import RunInput, RunOutput, Waits
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.cache.rate import SharedRate
-from countermand.saga.driven.messages import EndRequest
+from countermand.saga.driven.messages import EndRequest, ModelRequest, Reply
 from countermand.saga.model.errors import SagaFailed, SagaRolledBack, TemporalUnreachable, ToolMissing
 from countermand.saga.model.masking import masked
 from countermand.saga.model.reports import Cause, CauseKind
@@ -46,7 +46,7 @@ from countermand.saga.policy.model_budgets import ModelBudgets
 from countermand.tools.langchain.saga_tool import SCOPE
 
 _LONGEST_WAIT = 5.0
-"""Seconds after which a run no longer waits for its calls, and frees a slot of its worker that they may need."""
+"""Seconds after which a run no longer waits for its saga, and frees a slot of its worker that calls may need."""
 
 
 class TeamRunner:
@@ -106,9 +106,7 @@ class _TeamRun(Run):
     rebuilds_thread = True
 
     def __init__(self, runner: TeamRunner, given: RunInput) -> None:
-        budgets = given.turn.team.model_budgets
-        terms = Terms(budgets=None if budgets == ModelBudgets() else budgets, dry_run=given.turn.dry_run)
-        unused = HEARTBEAT_TIMEOUT
+        terms, unused = Terms(dry_run=given.turn.dry_run), HEARTBEAT_TIMEOUT
         transaction = Transaction(_ActivityEngine(runner), terms, lease=unused, resume_within=unused)
         super().__init__(runner.graph, runner.threads, given, transaction)
         self._runner = runner
@@ -121,7 +119,7 @@ class _TeamRun(Run):
         instructions = {agent.name: find_instructions(agent, earlier) for agent in turn.team.agents}
         on_text = self._show if turn.session else None
         context = TeamContext(
-            self._given.name, turn, runner.served, instructions, runner.model, self._run_calls, on_text
+            self._given.name, turn, runner.served, instructions, runner.model, self._admit, self._run_calls, on_text
         )
         config["callbacks"] = [*model_handlers(scope, refuses_cut_off=False), *self._callbacks]
         config["configurable"] = config.get("configurable", {}) | {SCOPE: scope}
@@ -142,22 +140,30 @@ class _TeamRun(Run):
         async with self._transaction.decisions.sending() as decisions:
             return RunOutput(is_complete=bool(end and end.commit), waits=waits, end=end, decisions=decisions)
 
+    async def _admit(self, agent: str) -> None:
+        if (budgets := self._turn.team.model_budgets) != ModelBudgets():
+            reply: Reply = await self._ask("countermand.admit_model", ModelRequest(budgets=budgets, agent=agent), Reply)
+            if reply.ended is not None:
+                raise _Stopped
+
     async def _run_calls(self, calls: Calls) -> Results:
-        returned: Any = Results | None
+        results: Results | None = await self._ask(RUN_CALLS, calls, Results | None)
+        if results is None:
+            raise _Stopped
+        return results
+
+    async def _ask(self, update: str, request: Calls | ModelRequest, returned: Any) -> Any:  # noqa: ANN401 - a type
         try:
             async with self._transaction.decisions.sending() as decisions, asyncio.timeout(_LONGEST_WAIT):
-                calls = calls.model_copy(update={"client": self._given.client, "decisions": decisions})
+                request = request.model_copy(update={"client": self._given.client, "decisions": decisions})
                 # Temporal's client would turn the cancel of its own task into an error.
-                sending = asyncio.ensure_future(self._saga.execute_update(RUN_CALLS, calls, result_type=returned))
+                sending = asyncio.ensure_future(self._saga.execute_update(update, request, result_type=returned))
                 try:
-                    results: Results | None = await asyncio.shield(sending)
+                    return await asyncio.shield(sending)
                 finally:
                     sending.cancel()
                     sending.add_done_callback(lambda done: done.cancelled() or done.exception())
         except TimeoutError:
-            raise GraphInterrupt((Interrupt.from_ns("its calls are still running", self._given.name),)) from None
+            raise GraphInterrupt((Interrupt.from_ns("it waits for its saga", self._given.name),)) from None
         except TemporalError as error:
             raise TemporalUnreachable(f"saga {self._saga.id} does not answer ({error})") from error
-        if results is None:
-            raise _Stopped
-        return results

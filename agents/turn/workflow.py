@@ -63,7 +63,7 @@ class Waits(Frozen):
     Attributes:
         approvals: The ids of its calls' requests for approval.
         pending: Its calls whose results come later.
-        calls: Whether it waits for the calls of a team's message.
+        calls: Whether it waits for the calls of a team's message, or for the team's budgets.
         questions: The graph's own interrupts. One that asks for a review has a question for each call.
     """
 
@@ -285,7 +285,7 @@ class GraphTurn(ApplicationSaga):
             return {key: await self._answer_to(waits.questions[key], decisions) for key, decisions in asked.items()}
 
         def has_changed() -> bool:
-            if waits.calls and not (self._team and self._team.has_calls):
+            if waits.calls and not (self._models.is_asking or (self._team and self._team.has_calls)):
                 return True
             still_open = [*(approval.id for approval in self._guard.approvals.pending), *self._saga.pending]
             return self._is_over() or any(awaited not in still_open for awaited in (*waits.approvals, *waits.pending))
