@@ -1,8 +1,7 @@
 # pyright: reportMissingTypeStubs=false, reportTypedDictNotRequiredAccess=false
 """A LangGraph checkpointer on Countermand's SQL database, for the threads of served graphs.
 
-LangGraph's own savers each need another driver, and they store metadata unencrypted; that for PostgreSQL also stores
-the texts and numbers of a state so.
+LangGraph's savers for these databases would each add dependencies, and they leave metadata unencrypted.
 """
 
 import asyncio
@@ -27,7 +26,7 @@ from langgraph.checkpoint.base import (
     get_checkpoint_id,
     get_checkpoint_metadata,
 )
-from sqlalchemy import Connection, Double, Index, LargeBinary, Text, delete, func, select
+from sqlalchemy import Connection, Double, Index, LargeBinary, Text, delete, func, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from typing_extensions import override
@@ -37,6 +36,8 @@ from countermand.saga.audit.database import open_database, truncate_journal, wri
 
 _MAX_BYTES = 2**29
 """Of one checkpoint or write. Both databases hold values of up to 1 GB."""
+
+_DELETED_AT_ONCE = 100
 
 # Checkpoints are ordered by their ids, byte by byte.
 _Key = Text().with_variant(Text(collation="C"), "postgresql")
@@ -181,12 +182,17 @@ class SqlSaver(BlockingSaver):
 
     def delete_threads(self, threads: Sequence[str]) -> None:
         """Erase threads, also from SQLite's write-ahead log."""
-        for thread in threads:
+        for first in range(0, len(threads), _DELETED_AT_ONCE):
             with self._writing() as connection:
                 for row in (_WriteRow, _CheckpointRow):
-                    connection.execute(delete(row).where(row.thread == thread))
+                    connection.execute(delete(row).where(row.thread.in_(threads[first : first + _DELETED_AT_ONCE])))
         if threads:
             truncate_journal(self._engine)
+
+    def retire(self, thread: str) -> None:
+        """Let the next ``delete_idle`` erase a thread that no turn will continue."""
+        with self._writing() as connection:
+            connection.execute(update(_CheckpointRow).filter_by(thread=thread).values(written=0))
 
     def delete_idle(self, since: datetime) -> None:
         """Erase the threads that have got no checkpoint since a time. A checkpoint may need all its ancestors."""

@@ -35,6 +35,7 @@ from countermand.agents.serving.state import ChatGraph, added_messages, compacti
 from countermand.agents.serving.thread import TURN, RunSaver, WriteAhead, last_checkpoint
 from countermand.agents.turn.request import ThreadState
 from countermand.agents.turn.workflow import GraphTurn, RunInput, RunOutput, Waits, transaction_of
+from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.saga.model.errors import CountermandError
@@ -95,7 +96,10 @@ class Run(ABC):
             first = resumption(given.answers, (await graph.aget_state(config)).interrupts if given.answers else ())
         else:
             first = await self._first_input(graph, config, earlier, has_thread=bool(saver.head))
-        return await self._with_conversation(await self._run_graph(graph, first, config, earlier), saver, earlier)
+        output = await self._run_graph(graph, first, config, earlier)
+        if self._turn.session is None and output.waits is None and isinstance(store := self._threads.store, SqlSaver):
+            await asyncio.to_thread(store.retire, self._thread)
+        return await self._with_conversation(output, saver, earlier)
 
     @abstractmethod
     async def _run_graph(
@@ -210,6 +214,8 @@ class _WrappedRun(Run):
         self, graph: ChatGraph, first: object, config: RunnableConfig, earlier: Sequence[AnyMessage]
     ) -> RunOutput:
         given, transaction = self._given, self._transaction
+        if given.has_committed and not self._served.continues:
+            return RunOutput()
         if self._served.continues and self._runner.has_breakpoints and not (given.has_waited or given.has_committed):
             return RunOutput(waits=waits_of([]))
         if given.client > 1:

@@ -7,6 +7,7 @@ import threading
 import uuid
 from collections.abc import Generator
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated, Any, NotRequired, TypedDict
 
@@ -94,6 +95,17 @@ def test_a_conversation_whose_state_is_gone_is_refused(sagas: Countermand, desk:
         store.delete_thread(chat.session)
 
     assert ("start a new conversation" in chat.say("again").text, desk.made) == (True, ["flight"])
+
+
+def test_the_thread_of_a_line_expires_with_its_turn(sagas: Countermand, desk: Desk) -> None:
+    team = sagas.serve(desk.agent("book:flight"), name="travel")
+    (line,), chat = sagas.run_batch(["go"], team=team), sagas.chat(team)
+    chat.say("go")
+
+    with closing(open_checkpoints(sagas.settings)) as store:
+        assert store.get_tuple(_thread(line.saga.id)) is not None
+        store.delete_idle(datetime.now(UTC) - timedelta(days=1))
+        assert [store.get_tuple(_thread(name)) is None for name in (line.saga.id, chat.session)] == [True, False]
 
 
 def test_a_graph_keeps_its_own_checkpointer(sagas: Countermand, desk: Desk, tmp_path: Path) -> None:
