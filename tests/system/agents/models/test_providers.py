@@ -38,7 +38,7 @@ async def provider(monkeypatch: pytest.MonkeyPatch) -> AsyncGenerator[Provider]:
 
 async def streamed(name: str) -> AIMessageChunk:
     """A model's streamed answer to an order, merged."""
-    model = resolve_model(name, DEMO.models).bind_tools(tool_schemas(ORDER_TEAM.entry, {}, SHARED))
+    model = resolve_model(name, DEMO.models).bind_tools(tool_schemas(ORDER_TEAM.entry, ORDER_TEAM, SHARED))
     whole: AIMessageChunk | None = None
     async for chunk in model.astream([HumanMessage(TEXT)]):
         assert isinstance(chunk, AIMessageChunk)

@@ -16,6 +16,7 @@ from countermand.saga.model.money import Money
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.policy.model_budgets import Budget, ModelBudgets, Used
 from countermand.testing.env import Talk
+from countermand.testing.waiting import until
 from order_desk.teams import ORDER_TEAM
 from order_desk.testing import DemoEnv
 from tests.support.model_server import Provider, serve_provider
@@ -52,6 +53,10 @@ async def test_an_order_continues_once_its_budget_is_extended(saga_env: DemoEnv,
     (request,) = await wait_for_approvals(turn)
     called = len(provider.requests)
 
+    async def holds_no_worker() -> bool:
+        return not (await turn.describe()).raw_description.pending_activities
+
+    await until(holds_no_worker)
     await decide_approval(saga_env.client, request.id, granted=True, by="grace", digest=request.digest)
     result = await turn.result()
 
