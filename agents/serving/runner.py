@@ -10,8 +10,9 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, cast
 
+from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import AIMessage, AnyMessage, SystemMessage
-from langchain_core.runnables import RunnableConfig
+from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.channels import LastValue
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.errors import GraphDrained
@@ -22,7 +23,7 @@ from temporalio.exceptions import ApplicationError
 from typing_extensions import override
 
 from countermand.agents.calls.remote import RemoteSaga
-from countermand.agents.calls.transaction import Finished, Served, Transaction
+from countermand.agents.calls.transaction import Finished, Served, Terms, Transaction
 from countermand.agents.context.attachments import AttachmentReader, user_message
 from countermand.agents.context.history import Compaction, drop_oldest_turns
 from countermand.agents.context.messages import provider_messages
@@ -34,6 +35,7 @@ from countermand.agents.serving.state import ChatGraph, added_messages, compacti
 from countermand.agents.serving.thread import TURN, RunSaver, WriteAhead, last_checkpoint
 from countermand.agents.turn.request import ThreadState
 from countermand.agents.turn.workflow import GraphTurn, RunInput, RunOutput, Waits, transaction_of
+from countermand.cache.checkpoints import SqlSaver
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import Feed
 from countermand.saga.model.errors import CountermandError
@@ -67,6 +69,8 @@ class Run(ABC):
         transaction.served = self._served = Served(f"t{given.turn.turn}")
         self._transaction, self._ahead = transaction, WriteAhead(transaction, self._served)
         self._values: dict[str, Any] = {}
+        # The worker's interceptors may watch the run, as for traces.
+        self._callbacks = cast("list[BaseCallbackHandler]", ensure_config().get("callbacks") or [])
 
     async def run(self) -> RunOutput:
         """Run the graph until it ends its turn, or has to wait. Call it in an activity."""
@@ -74,11 +78,13 @@ class Run(ABC):
         if head is None:
             head = await asyncio.to_thread(last_checkpoint, self._threads.store, self._thread, given.name)
         self._served.continues = bool(head)
-        is_cached = self._cache is not None and start.digest and not head
-        cached = await self._cache.snapshot(self._thread, start.digest) if self._cache and is_cached else None
+        starts_turn = start.digest and not head
+        cached = await self._cache.snapshot(self._thread, start.digest) if self._cache and starts_turn else None
         graph = copy(self._graph)
-        graph.checkpointer = RunSaver(self._threads.store, self._thread, head or start.checkpoint, cached, self._ahead)
-        saver, context = graph.checkpointer, self._turn.context
+        saver = RunSaver(
+            self._threads.store, self._thread, given.name, self._ahead, head=head or start.checkpoint, cached=cached
+        )
+        graph.checkpointer, context = saver, self._turn.context
         earlier = await ContextReader(self._cache).read(context, self._tenant) if context else []
         config: RunnableConfig = {"configurable": {"thread_id": self._thread}, "metadata": {TURN: given.name}}
         if saver.head and cached is None and await saver.aget_tuple(config) is None:
@@ -90,7 +96,10 @@ class Run(ABC):
             first = resumption(given.answers, (await graph.aget_state(config)).interrupts if given.answers else ())
         else:
             first = await self._first_input(graph, config, earlier, has_thread=bool(saver.head))
-        return await self._with_conversation(await self._run_graph(graph, first, config, earlier), saver, earlier)
+        output = await self._run_graph(graph, first, config, earlier)
+        if self._turn.session is None and output.waits is None and isinstance(store := self._threads.store, SqlSaver):
+            await asyncio.to_thread(store.retire, self._thread)
+        return await self._with_conversation(output, saver, earlier)
 
     @abstractmethod
     async def _run_graph(
@@ -178,7 +187,8 @@ class GraphRunner:
     @cached_property
     def has_breakpoints(self) -> bool:
         """LangGraph takes any run that continues a thread for the permission to pass a breakpoint."""
-        graphs = [self.graph, *(graph for _, graph in self.graph.get_subgraphs(recurse=True))]
+        root: Any = self.graph
+        graphs: list[Any] = [root, *dict(root.get_subgraphs(recurse=True)).values()]
         return any(getattr(graph, f"interrupt_{when}_nodes", None) for graph in graphs for when in ("before", "after"))
 
     async def run(self, given: RunInput) -> RunOutput:
@@ -194,13 +204,18 @@ class _WrappedRun(Run):
         terms = replace(terms, policy=turn.team.policy, check=check, dry_run=turn.dry_run)
         super().__init__(runner.graph, runner.threads, given, runner.wrapping.begin(terms))
         self._runner = runner
-        self._wrapping = replace(runner.wrapping, terms=terms, on_rollback="raise", begin=lambda _: self._transaction)
+        self._wrapping = replace(runner.wrapping, terms=terms, on_rollback="raise", begin=self._begin)
+
+    def _begin(self, _terms: Terms) -> Transaction:
+        return self._transaction
 
     @override
     async def _run_graph(
         self, graph: ChatGraph, first: object, config: RunnableConfig, earlier: Sequence[AnyMessage]
     ) -> RunOutput:
         given, transaction = self._given, self._transaction
+        if given.has_committed and not self._served.continues:
+            return RunOutput()
         if self._served.continues and self._runner.has_breakpoints and not (given.has_waited or given.has_committed):
             return RunOutput(waits=waits_of([]))
         if given.client > 1:
@@ -209,7 +224,7 @@ class _WrappedRun(Run):
         streaming = self._stream(
             graph,
             first,
-            config | {"callbacks": [self._ahead]},
+            config | {"callbacks": [self._ahead, *self._callbacks]},
             *(["messages"] if self._turn.session else []),
             context=context_for(graph, self._turn.principal),
             control=self._runner.control,

@@ -23,10 +23,11 @@ from countermand.agents.turn.team_turn import RUN_CALLS, Calls, Results, TeamTur
 from countermand.saga.driven.described import DescribedTool
 from countermand.saga.driven.messages import RISK, EndRequest, OpenTransaction, WithDecisions
 from countermand.saga.driven.workflow import ApplicationSaga
+from countermand.saga.execution.resets import first_reached_after_reset
 from countermand.saga.execution.uninterrupted import uninterrupted
 from countermand.saga.history.search_attributes import initial_state
 from countermand.saga.model.errors import SagaFailed
-from countermand.saga.model.reports import PendingStep, SagaState, undid_nothing
+from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState, undid_nothing
 from countermand.saga.model.retries import HEARTBEAT_TIMEOUT
 from countermand.saga.model.types import Frozen, JsonObject
 from countermand.saga.model.wording import as_one_line
@@ -62,7 +63,7 @@ class Waits(Frozen):
     Attributes:
         approvals: The ids of its calls' requests for approval.
         pending: Its calls whose results come later.
-        calls: Whether it waits for the calls of a team's message.
+        calls: Whether it waits for the calls of a team's message, or for the team's budgets.
         questions: The graph's own interrupts. One that asks for a review has a question for each call.
     """
 
@@ -141,6 +142,7 @@ class GraphTurn(ApplicationSaga):
         self._committed_thread = self._thread = turn.thread
         self._running: asyncio.Task[None] | None = None
         self._team: TeamTurn | None = None
+        self._requests = 0
 
     @workflow.run
     @override
@@ -171,6 +173,14 @@ class GraphTurn(ApplicationSaga):
     @run_calls.validator
     def _check_calls(self, message: Calls) -> None:
         self._check_client(message.client)
+
+    @override
+    def _record(self, request: WithDecisions) -> None:
+        super()._record(request)
+        self._requests += 1
+        # The checkpoints are not set back, and Temporal repeats the requests that followed the point of the reset.
+        if self._end is None and first_reached_after_reset(f"request {self._requests}"):
+            self._stop(Cause(kind=CauseKind.TERMINATED, message="the workflow was reset, but its graph can't be"))
 
     @override
     def _is_over(self) -> bool:
@@ -275,7 +285,7 @@ class GraphTurn(ApplicationSaga):
             return {key: await self._answer_to(waits.questions[key], decisions) for key, decisions in asked.items()}
 
         def has_changed() -> bool:
-            if waits.calls and not (self._team and self._team.has_calls):
+            if waits.calls and not (self._models.is_asking or (self._team and self._team.has_calls)):
                 return True
             still_open = [*(approval.id for approval in self._guard.approvals.pending), *self._saga.pending]
             return self._is_over() or any(awaited not in still_open for awaited in (*waits.approvals, *waits.pending))

@@ -33,6 +33,7 @@ from countermand.runtime.embedded import use_servers
 from countermand.runtime.worker import ACTIVITIES
 from countermand.saga.execution.activities import HEARTBEAT_INTERVAL, heartbeats
 from countermand.settings import Settings
+from countermand.telemetry.configured import tracing_plugins
 
 
 class GraphHost:
@@ -57,6 +58,7 @@ class GraphHost:
             Client(client.service_client, namespace=client.namespace, data_converter=client.data_converter),
             task_queue=self._task_queue,
             activities=[self._run_graph],
+            plugins=tracing_plugins(),
             deployment_config=engine.deployment,
             max_concurrent_activities=ACTIVITIES,
             max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
@@ -111,7 +113,7 @@ class GraphHost:
     @asynccontextmanager
     async def _store(self) -> "AsyncGenerator[BaseCheckpointSaver[Any]]":
         """The graph's own checkpointer if other processes can read it, or else Countermand's."""
-        own = self._graph.checkpointer
+        own = cast("Any", self._graph).checkpointer
         if isinstance(own, BaseCheckpointSaver) and not isinstance(own, InMemorySaver):
             yield own
             return

@@ -14,7 +14,6 @@ from temporalio.worker import (
     ExecuteWorkflowInput,
     Interceptor,
     StartActivityInput,
-    StartLocalActivityInput,
     WorkflowInboundInterceptor,
     WorkflowInterceptorClassInput,
     WorkflowOutboundInterceptor,
@@ -67,9 +66,7 @@ class _Turn(WorkflowInboundInterceptor):
             if not workflow.unsafe.is_replaying():
                 run.post()
         self._activities.headers = {_PARENT: workflow.payload_converter().to_payload(run.dotted_order)}
-        # LangGraph's own tracer would report the graph again in every replay.
-        with tracing_context(enabled=False):
-            result = await super().execute_workflow(input)
+        result = await super().execute_workflow(input)
         if not workflow.unsafe.is_replaying():
             with workflow.unsafe.sandbox_unrestricted(), workflow.unsafe.imports_passed_through():
                 run.end(outputs={"text": result.text, "ending": result.ending}, end_time=workflow.now())
@@ -84,11 +81,6 @@ class _WithHeaders(WorkflowOutboundInterceptor):
     def start_activity(self, input: StartActivityInput) -> workflow.ActivityHandle[Any]:
         input.headers = {**input.headers, **self.headers}
         return super().start_activity(input)
-
-    @override
-    def start_local_activity(self, input: StartLocalActivityInput) -> workflow.ActivityHandle[Any]:
-        input.headers = {**input.headers, **self.headers}
-        return super().start_local_activity(input)
 
 
 class _Calls(ActivityInboundInterceptor):

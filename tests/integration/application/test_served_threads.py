@@ -7,6 +7,7 @@ import threading
 import uuid
 from collections.abc import Generator
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Annotated, Any, NotRequired, TypedDict
 
@@ -28,7 +29,7 @@ from countermand.saga.audit.salts import Salts
 from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
-from tests.support.own_graphs import Desk, chain
+from tests.support.own_graphs import Desk, Scripted, chain
 from tests.support.servers.redis_servers import PATIENT, RedisServer, valkey_program
 
 
@@ -94,6 +95,17 @@ def test_a_conversation_whose_state_is_gone_is_refused(sagas: Countermand, desk:
         store.delete_thread(chat.session)
 
     assert ("start a new conversation" in chat.say("again").text, desk.made) == (True, ["flight"])
+
+
+def test_the_thread_of_a_line_expires_with_its_turn(sagas: Countermand, desk: Desk) -> None:
+    team = sagas.serve(desk.agent("book:flight"), name="travel")
+    (line,), chat = sagas.run_batch(["go"], team=team), sagas.chat(team)
+    chat.say("go")
+
+    with closing(open_checkpoints(sagas.settings)) as store:
+        assert store.get_tuple(_thread(line.saga.id)) is not None
+        store.delete_idle(datetime.now(UTC) - timedelta(days=1))
+        assert [store.get_tuple(_thread(name)) is None for name in (line.saga.id, chat.session)] == [True, False]
 
 
 def test_a_graph_keeps_its_own_checkpointer(sagas: Countermand, desk: Desk, tmp_path: Path) -> None:
@@ -231,9 +243,21 @@ async def test_the_next_run_knows_that_untrusted_text_was_read(sagas: Counterman
     await saying
 
 
+async def test_a_loss_loses_no_decision_of_a_model(sagas: Countermand, desk: Desk) -> None:
+    gate = Gate()
+
+    def ask(_state: MessagesState) -> None:
+        Scripted(script=()).invoke("What next?")
+
+    _, saying = await turn_with_a_loss(sagas, chain(ask, gate.node, calling(desk.book, "flight")), gate)
+
+    assert [usage.requests for usage in (await saying).usage.values()] == [1]
+
+
 async def test_a_loss_does_not_pass_a_breakpoint(sagas: Countermand, desk: Desk) -> None:
     gate = Gate()
-    builder = StateGraph(MessagesState).add_sequence([("think", gate.node), ("book", calling(desk.book, "flight"))])
+    nodes: Any = [("think", gate.node), ("book", calling(desk.book, "flight"))]
+    builder = StateGraph(MessagesState).add_sequence(nodes)
     graph = builder.add_edge(START, "think").compile(interrupt_before=["book"])
     saga_id, saying = await turn_with_a_loss(sagas, graph, gate)
 

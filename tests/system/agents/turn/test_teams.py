@@ -138,14 +138,15 @@ async def test_a_customers_mail_is_read(saga_env: DemoEnv) -> None:
     assert await saga_env.world.ledger() == []
 
 
-async def test_a_turn_with_too_many_bytes_of_messages_is_stopped(saga_env: DemoEnv, script: Callable[..., str]) -> None:
+async def test_a_turn_that_reads_without_end_is_stopped(saga_env: DemoEnv, script: Callable[..., str]) -> None:
     await saga_env.world.seed(letters=[{"sender": "ada@example.com", "subject": "Hello", "body": "x" * 19_000}])
     read: tuple[str, JsonObject] = ("read_mail", {"sender": "ada@example.com"})
     reads = calls(*[read] * 16)
     result = await saga_env.chat(team=CLERK, model=script(*[reads] * 39, BYE)).say("read it again and again")
 
     assert result.saga.cause is not None
-    assert "messages have over 500,000 bytes" in result.saga.cause.message
+    assert "the saga is full" in result.saga.cause.message
+    assert len(result.model_dump_json(include={"messages"})) < 500_000
     assert await saga_env.world.ledger() == []
 
 
