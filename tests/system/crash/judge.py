@@ -45,7 +45,7 @@ async def violations(testbed: CrashTestbed, held: Held, end: SagaState, world: S
         found.append(f"I2: compensated, but still in effect: {active}")
     if end is SagaState.NEEDS_ATTENTION:
         left = {residual.key for residual in detail.residuals}
-        remains = {effect.key for effect in world.standing if effect.key.startswith(f"{held.saga_id}:")}
+        remains = {_step_key(one) for one in mine} - {_step_key(one) for one in mine if one.direction == "undo"}
         # A turn does not continue after a reset, and its mail can't be undone.
         is_expected = (held.case.plan, held.case.disruption, held.case.step) == (Order.TURN, Disruption.RESET, MAIL)
         if not is_expected:

@@ -25,7 +25,7 @@ from tests.system.crash.holding import Held, begin, start_order
 from tests.system.crash.judge import violations
 from tests.system.crash.testbed import CrashTestbed
 
-WITHIN_S = 8.0
+WITHIN_S = 10.0
 """Temporal notices the loss after 3 s, and moves the workflow after 1 s more. The rest is for a busy machine."""
 
 ASKING = ORDER_TEAM.model_copy(

@@ -163,7 +163,8 @@ async def checkpoints(folder: Path, redis_url: str) -> dict[str, bytes]:
         rows = database.execute("SELECT body FROM thread_checkpoints UNION ALL SELECT body FROM thread_writes")
         in_database = [encoding.decode(body) for (body,) in rows]
     async with Redis.from_url(redis_url) as redis:
-        entries: list[Any] = [await redis.get(key) async for key in redis.scan_iter("*:checkpoint:*")]
+        keys: list[bytes] = [key async for key in redis.scan_iter("*:checkpoint:*")]
+        entries: list[Any] = [await redis.get(key) for key in keys]
     # An entry has its version, and then a digest of 32 bytes and the snapshot.
     snapshots = [json.loads(encoding.decode(entry.partition(b"\n")[2])[32:]) for entry in entries]
     return {"database": b"".join(in_database), "redis": b"".join(base64.b64decode(one["data"]) for one in snapshots)}
