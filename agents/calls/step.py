@@ -175,7 +175,8 @@ class StepCall:
                 await self._await_pending(reply.pending, caller)
             elif reply.approval is None:
                 return
-            elif questions is None:
+            elif questions is None or (transaction.served and transaction.served.undeclared):
+                # A served run that stopped here would run those tools again.
                 await self._await_approval(reply.approval, caller)
             elif transaction.served:
                 # The decision comes from the inbox, and the turn then starts another run.
@@ -340,7 +341,7 @@ class StepCall:
         """Wait until a pending step changes; or interrupt the run, if its user has to act or the wait may be long."""
         transaction, shown = self._transaction, {"pending": pending.model_dump(mode="json")}
         is_long = transaction.served or pending.url or pending.deadline - datetime.now(UTC) > _LONGEST_BLOCK
-        if self._task.questions is not None and is_long:
+        if self._task.questions is not None and is_long and not (transaction.served and transaction.served.undeclared):
             raise await self._suspension(shown, self._task.questions)
         caller.send({"countermand": "pending", "saga": transaction.remote.id, **shown})
         if not transaction.served:  # The chat or batch of a served graph shows it itself.

@@ -5,7 +5,7 @@ import logging
 import uuid
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, Protocol, TypeVar, cast
 
@@ -138,12 +138,14 @@ class Served:
         name: The name of the turn's runs in the positions of their calls.
         continues: Whether it starts from a checkpoint of an earlier run of its turn.
         is_lost: Whether the saga has given it up, or will. It must then leave the saga to the next run.
+        undeclared: By the path of their task, the undeclared tools that a later run would call again.
         cut_short: Returns why one of its agents has stopped before it was done, if so.
     """
 
     name: str
     continues: bool = False
     is_lost: bool = False
+    undeclared: dict[str, str] = field(default_factory=dict[str, str])
     cut_short: Callable[[], str] = str
 
 

@@ -32,7 +32,8 @@ from countermand.agents.context.step_feed import TEXT
 from countermand.agents.graphs.wrap import Wrapping
 from countermand.agents.serving.interrupts import resumption, waits_of
 from countermand.agents.serving.state import ChatGraph, added_messages, compaction_of, context_for, shown_values
-from countermand.agents.serving.thread import TURN, RunSaver, WriteAhead, last_checkpoint
+from countermand.agents.serving.thread import TURN, RunSaver, last_checkpoint
+from countermand.agents.serving.write_ahead import WriteAhead
 from countermand.agents.turn.request import ThreadState
 from countermand.agents.turn.workflow import GraphTurn, RunInput, RunOutput, Waits, transaction_of
 from countermand.cache.checkpoints import SqlSaver
@@ -67,7 +68,8 @@ class Run(ABC):
         transaction.remote, transaction.earlier = RemoteSaga(transaction.engine, self._saga.id, start), start.earlier
         transaction.remote.started = True
         transaction.served = self._served = Served(f"t{given.turn.turn}")
-        self._transaction, self._ahead = transaction, WriteAhead(transaction, self._served)
+        self._transaction, self._ahead = transaction, WriteAhead(transaction, self._served, self._is_current)
+        self._activity_id = activity.info().activity_id
         self._values: dict[str, Any] = {}
         # The worker's interceptors may watch the run, as for traces.
         self._callbacks = cast("list[BaseCallbackHandler]", ensure_config().get("callbacks") or [])
@@ -146,8 +148,7 @@ class Run(ABC):
         """Run the graph, and return its interrupts."""
         interrupts: list[Interrupt] = []
         all_modes: Any = ["values", "updates", *modes]
-        # A model's decision is saved before its calls are made, so that no later run has to ask the model again.
-        async for part in graph.astream(first, config, stream_mode=all_modes, durability="sync", **options):
+        async for part in graph.astream(first, config, stream_mode=all_modes, **options):
             mode, chunk = cast("tuple[str, Any]", part)
             if mode == "values":
                 self._values.update(chunk)
@@ -164,10 +165,14 @@ class Run(ABC):
                 self._thread, TEXT, {"saga": turn_id, "text": well_formed(words)}
             )
 
+    async def _is_current(self) -> bool:
+        pending = (await self._saga.describe()).raw_description.pending_activities
+        return any(each.activity_id == self._activity_id for each in pending)
+
     def _is_given_up(self) -> bool:
         """After a cancel: whether it comes from a timeout or from the worker's exit, and not from the saga."""
         reason = activity.cancellation_details()
-        self._served.is_lost = not (reason and reason.cancel_requested)
+        self._served.is_lost |= not (reason and reason.cancel_requested)
         return self._served.is_lost
 
 
@@ -176,13 +181,13 @@ class GraphRunner:
     """Runs a wrapped graph. Any process that serves the graph can continue any of its turns.
 
     Attributes:
-        control: Stops the runs after their current superstep, when the process is about to exit.
+        is_draining: Set when the process is about to exit.
     """
 
     graph: ChatGraph
     wrapping: Wrapping
     threads: Threads
-    control: RunControl = field(default_factory=RunControl)
+    is_draining: bool = False
 
     @cached_property
     def has_breakpoints(self) -> bool:
@@ -194,6 +199,19 @@ class GraphRunner:
     async def run(self, given: RunInput) -> RunOutput:
         """See ``Run.run``."""
         return await _WrappedRun(self, given).run()
+
+
+class _Drain(RunControl):
+    """Stops a run after its current superstep, unless the next run would then repeat an undeclared tool."""
+
+    def __init__(self, runner: GraphRunner, served: Served) -> None:
+        super().__init__()
+        self._runner, self._served = runner, served
+
+    @property
+    @override
+    def drain_requested(self) -> bool:
+        return self._runner.is_draining and not self._served.undeclared
 
 
 class _WrappedRun(Run):
@@ -227,7 +245,7 @@ class _WrappedRun(Run):
             config | {"callbacks": [self._ahead, *self._callbacks]},
             *(["messages"] if self._turn.session else []),
             context=context_for(graph, self._turn.principal),
-            control=self._runner.control,
+            control=_Drain(self._runner, self._served),
             _wrapping=self._wrapping,
         )
         # The graph's code must not take itself for an activity.
@@ -244,6 +262,7 @@ class _WrappedRun(Run):
             raise error or CountermandError("the graph stopped without ending its saga")
         if not state.paused:
             return RunOutput(is_complete=error is None, seen=transaction.reads.state())
-        await asyncio.to_thread(self._ahead.task_saved)
         waits = Waits() if isinstance(error, GraphDrained) else waits_of(task.result())
+        # A graph that interrupts itself has chosen to repeat that node.
+        await asyncio.to_thread(self._ahead.task_saved if waits.questions else self._ahead.may_write)
         return RunOutput(waits=waits, seen=transaction.reads.state())

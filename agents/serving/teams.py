@@ -128,7 +128,8 @@ class _TeamRun(Run):
             # Only before the turn's first effect: a turn that has started continues without the tool.
             if not self._served.continues and (missing := turn.team.tools.difference(runner.served)):
                 raise SagaFailed(Cause(kind=CauseKind.INVALID, message=str(ToolMissing(*missing))))  # noqa: TRY301
-            is_interrupted = await self._stream(graph, first, config, context=context)
+            # A decision is stored before its calls are sent, so that no later run has to ask the model again.
+            is_interrupted = await self._stream(graph, first, config, context=context, durability="sync")
             end, waits = (None, Waits(calls=True)) if is_interrupted else (EndRequest(commit=True), None)
         except SagaFailed as error:
             end = EndRequest(commit=False, reason=masked(error.cause.message), kind=error.cause.kind)

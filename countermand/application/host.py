@@ -67,7 +67,7 @@ class GraphHost:
         working = asyncio.create_task(worker.run())
 
         async def stop() -> None:
-            runner.control.request_drain()
+            runner.is_draining = True
             await asyncio.gather(worker.shutdown(), working)
             self._stopping.set_result(None)
             await asyncio.shield(asyncio.wrap_future(self._stopped))

@@ -245,7 +245,7 @@ class ApplicationSaga:
         if question := self._questions.get(str(request.details["identity"])):
             await asyncio.sleep(0)  # lets a new question's task register it
             pending = (approval for approval in self._guard.approvals.pending if approval.id == question[0])
-            return reply.model_copy(update={"approval": next(pending, None)})
+            reply = reply.model_copy(update={"approval": next(pending, None)})
         if request.details.get("script_tools"):
             return reply.model_copy(update={"pivoted": self._saga.pivoted})
         step = self._identities.get(str(request.details["identity"]))
@@ -502,7 +502,9 @@ class ApplicationSaga:
             if details.identity not in self._questions:
                 self._ask(details.identity, call, rule)
             raise ToolRefused("it waits for an approval")
-        self._questions.pop(details.identity, None)
+        if not self._client:
+            # A served run may stop for a sibling's approval, and send this call again. Its decision must last.
+            self._questions.pop(details.identity, None)
         admitted = self._guard.admit(call, ask=rule, consent=consent)
         self._steps[request.id] = self._identities[details.identity] = admitted.step
         return admitted

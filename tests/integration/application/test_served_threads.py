@@ -15,8 +15,11 @@ import pytest
 from langchain.agents.middleware import AgentState, after_model
 from langchain.agents.middleware.types import PrivateStateAttr
 from langchain_core.messages import AIMessage, AnyMessage
+from langchain_core.tools import tool
 from langgraph.checkpoint.sqlite import SqliteSaver
 from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.prebuilt import ToolNode
+from langgraph.types import interrupt
 from temporalio.client import Client
 
 from countermand import Countermand, Policy, Principal, Trust, read_only
@@ -53,6 +56,11 @@ async def running(client: Client, saga_id: str) -> list[str]:
     """The ids of a saga's runs that hold a worker."""
     pending = (await client.get_workflow_handle(saga_id).describe()).raw_description.pending_activities
     return [activity.activity_id for activity in pending if activity.activity_type.name == RUN_GRAPH]
+
+
+async def asked(sagas: Countermand, saga_id: str) -> list[str]:
+    report = await read_report(await sagas.client(), saga_id)
+    return [approval.id for approval in report.approvals] if report else []
 
 
 async def give_up(client: Client, saga_id: str) -> None:
@@ -175,9 +183,9 @@ class Gate:
         self.is_first()
 
 
-def calling(tool: Any, *args: str) -> Any:
+def calling(declared: Any, *args: str) -> Any:
     def node(_state: MessagesState) -> None:
-        tool(*args)
+        declared(*args)
 
     return node
 
@@ -254,6 +262,70 @@ async def test_a_loss_loses_no_decision_of_a_model(sagas: Countermand, desk: Des
     assert [usage.requests for usage in (await saying).usage.values()] == [1]
 
 
+async def test_a_run_that_was_given_up_writes_no_result(sagas: Countermand, desk: Desk) -> None:
+    gate, waits = Gate(), threading.Event()
+
+    def decide(_state: MessagesState) -> dict[str, object]:
+        if gate.is_first():
+            waits.wait()
+            return {"messages": [AIMessage("Nothing was booked.")]}
+        desk.book("flight")
+        return {"messages": [AIMessage(f"Booked {interrupt('Which seat?')}.")]}
+
+    saga_id, saying = await turn_with_a_loss(sagas, chain(chain(decide)), gate)
+    await until(lambda: asked(sagas, saga_id))
+    waits.set()
+    await decide_approval(await sagas.client(), f"{saga_id}:a1", granted=True, by="grace", reason="7A")
+
+    assert ((await saying).text, desk.booked) == ("Booked 7A.", ["flight"])
+
+
+def calling_together(*calls: str, tools: list[Any]) -> Any:
+    """An agent whose one task makes all calls of a message, as a hand-written graph's ``ToolNode`` does."""
+
+    def ask(state: MessagesState) -> dict[str, object]:
+        return {"messages": [Scripted(script=[" ".join(calls)]).invoke(state["messages"])]}
+
+    return chain(ask, ToolNode(tools), ask)
+
+
+async def test_a_wait_does_not_repeat_an_undeclared_tool(sagas: Countermand) -> None:
+    desk, sent = Desk(approval="always"), list[str]()
+
+    @tool
+    def notify(what: str) -> None:
+        """Send a note."""
+        sent.append(what)
+
+    chat = sagas.chat(sagas.serve(calling_together("notify:ada", "book:a", tools=[notify, desk.book]), name="travel"))
+    saying = asyncio.create_task(chat.asay("go"))
+    await until(lambda: asked(sagas, f"{chat.session}/t1"))
+    await decide_approval(await sagas.client(), f"{chat.session}/t1:a1", granted=True, by="grace")
+
+    assert ((await saying).ending, sent, desk.made) == ("committed", ["ada"], ["a"])
+
+
+async def test_a_decision_lasts_while_a_sibling_waits_for_its_own(sagas: Countermand) -> None:
+    desk = Desk(approval="always")
+    chat = sagas.chat(sagas.serve(calling_together("book:a", "book:b", tools=[desk.book]), name="travel"))
+    saying, saga_id, client = asyncio.create_task(chat.asay("go")), f"{chat.session}/t1", await sagas.client()
+
+    async def waits_alone() -> bool:
+        return bool(await asked(sagas, saga_id)) and not await running(client, saga_id)
+
+    for _ in range(2):
+        await until(waits_alone)
+        await decide_approval(client, (await asked(sagas, saga_id))[0], granted=False, by="grace")
+
+    assert ((await saying).ending, desk.made) == ("compensated", [])
+
+
+def test_a_subgraph_may_do_without_checkpoints(sagas: Countermand, desk: Desk) -> None:
+    graph = chain(desk.agent("book:flight", checkpointer=False))
+
+    assert (sagas.chat(sagas.serve(graph, name="travel")).say("go").ending, desk.booked) == ("committed", ["flight"])
+
+
 async def test_a_loss_does_not_pass_a_breakpoint(sagas: Countermand, desk: Desk) -> None:
     gate = Gate()
     nodes: Any = [("think", gate.node), ("book", calling(desk.book, "flight"))]
@@ -262,11 +334,7 @@ async def test_a_loss_does_not_pass_a_breakpoint(sagas: Countermand, desk: Desk)
     saga_id, saying = await turn_with_a_loss(sagas, graph, gate)
 
     for number, granted in enumerate([True, False], start=1):
-
-        async def is_asked() -> bool:
-            return bool((report := await read_report(await sagas.client(), saga_id)) and report.approvals)
-
-        await until(is_asked)
+        await until(lambda: asked(sagas, saga_id))
         await decide_approval(await sagas.client(), f"{saga_id}:a{number}", granted=granted, by="grace")
 
     assert ((await saying).ending, desk.made) == ("compensated", [])
