@@ -206,7 +206,7 @@ def _summaries(model: ModelRequests, instructions: str, tools: list[Any]) -> Led
         model.candidates[0].chat,
         trigger=("tokens", limit),
         keep=("tokens", int(_KEPT * limit)),
-        summarizer=RunnableLambda(summarize).with_retry(retry_if_exception_type=is_temporary),
+        summarizer=RunnableLambda(summarize).with_retry(),
         # An older LangChain has no ``summarizer``, and asks the model itself.
         summary_prompt=_SUMMARY,
         trim_tokens_to_summarize=None,

@@ -19,7 +19,7 @@ from countermand import (
     read_only,
 )
 from countermand.agents.conversation.client import Chat
-from tests.support.own_graphs import GO, THREAD, Desk, chain
+from tests.support.own_graphs import GO, NAMES_SUBAGENTS, THREAD, Desk, chain
 
 DRY: Any = {"configurable": {"thread_id": "1", "dry_run": True}}
 
@@ -114,6 +114,7 @@ async def test_a_served_graph_has_a_dry_run(sagas: Countermand, desk: Desk) -> N
     assert ([(line.agent, line.tool) for line in result.plan], desk.made) == ([("planner", "book")], [])
 
 
+@NAMES_SUBAGENTS
 def test_a_step_names_the_agent_that_chose_it(sagas: Countermand, desk: Desk) -> None:
     clerk = desk.agent("book:b", name="clerk")
     graph = sagas.wrap(chain(desk.agent("book:a", name="boss"), lambda _: clerk.invoke(GO)))

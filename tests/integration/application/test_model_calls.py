@@ -41,7 +41,7 @@ from countermand.saga.policy.approvals import decide_approval
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
 from tests.support.audit.audited_sagas import in_the_log
-from tests.support.own_graphs import GO, THREAD, Desk, Obedient, Scripted, chain
+from tests.support.own_graphs import GO, NAMES_SUBAGENTS, THREAD, Desk, Obedient, Scripted, chain
 
 
 class Metered(Scripted):
@@ -91,6 +91,7 @@ async def decide(sagas: Countermand, *, granted: bool, after: str = "") -> Appro
     return asked[0]
 
 
+@NAMES_SUBAGENTS
 async def test_the_log_has_each_decision_verdict_call_and_undo_in_order(sagas: Countermand, desk: Desk) -> None:
     agent: Any = create_agent(Metered(script=["book:flight", "book:car"]), [desk.book], name="travel agent")
 
