@@ -6,7 +6,6 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Self
 
-import pytest
 from langchain.agents import create_agent
 from langchain_core.language_models import BaseChatModel
 from langchain_core.messages import AIMessage, BaseMessage, HumanMessage
@@ -22,10 +21,8 @@ from countermand.settings import Settings
 
 GO: Any = {"messages": [("user", "go")]}
 THREAD: Any = {"configurable": {"thread_id": "1"}}
-NAMES_SUBAGENTS = pytest.mark.skipif(
-    version("langgraph") in {"1.2.0", "1.2.1", "1.2.2", "1.2.3"},
-    reason="this LangGraph drops a subgraph's metadata, which has its agent's name",
-)
+NAMES_SUBAGENTS = version("langgraph") not in {"1.2.0", "1.2.1", "1.2.2", "1.2.3"}
+"""Older releases drop a subgraph's metadata, which has its agent's name."""
 
 
 def settings_for(client: Client, folder: Path) -> Settings:

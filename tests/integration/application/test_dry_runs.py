@@ -114,7 +114,7 @@ async def test_a_served_graph_has_a_dry_run(sagas: Countermand, desk: Desk) -> N
     assert ([(line.agent, line.tool) for line in result.plan], desk.made) == ([("planner", "book")], [])
 
 
-@NAMES_SUBAGENTS
+@pytest.mark.skipif(not NAMES_SUBAGENTS, reason="this LangGraph does not name a subgraph's agent")
 def test_a_step_names_the_agent_that_chose_it(sagas: Countermand, desk: Desk) -> None:
     clerk = desk.agent("book:b", name="clerk")
     graph = sagas.wrap(chain(desk.agent("book:a", name="boss"), lambda _: clerk.invoke(GO)))
