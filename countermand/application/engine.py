@@ -72,7 +72,7 @@ class ApplicationEngine(Engine):
 
     Attributes:
         deployment: The version of its workers, if it has a build id.
-        drain_seconds: How much longer its exit may take, because it serves a graph.
+        drain_seconds: How much longer its exit may take, because it is a worker or serves a graph.
         owners: The ``Countermand`` objects that use it.
     """
 
@@ -100,7 +100,9 @@ class ApplicationEngine(Engine):
         super().__init__(asyncio.new_event_loop(), tools, activities, task_queue)
         self.owners, self.own_queue = WeakSet[object](), f"{task_queue}-calls-{uuid.uuid4().hex[:12]}"
         self.deployment = deployment_of(task_queue, role.build_id) if role.build_id else None
-        serve = partial(serving, settings, queues=role.queues, runtime=role.runtime, patience=role.patience)
+        serve = partial(
+            serving, settings, queues=role.queues, runtime=role.runtime, patience=role.patience, drains=role.is_worker
+        )
         self._serve_tools = partial(
             serve,
             tools,
@@ -109,7 +111,8 @@ class ApplicationEngine(Engine):
             interceptors=interceptors,
             build_id=role.build_id,
         )
-        self.limits_models, self.drain_seconds = settings.model_rate is not None, 0.0
+        self.limits_models = settings.model_rate is not None
+        self.drain_seconds = settings.drain_seconds if role.is_worker else 0.0
         # The queue of the settings is not part of the application's version: other applications serve it too.
         shared = role.shared_tools
         self._serve_shared = nullcontext if shared is None else partial(serve, shared, settings.task_queue)
@@ -166,15 +169,15 @@ class ApplicationEngine(Engine):
         """Roll back the transactions that are still running, and stop the workers."""
         if self.running:
             self.submit(self._finish())
-            self._thread.join(2 * _EXIT_WITHIN.total_seconds() + self.drain_seconds)
+            self._thread.join(2 * (_EXIT_WITHIN.total_seconds() + self.drain_seconds))
 
     def _run(self) -> None:
         self._loop.run_until_complete(self._stop.wait())
-        for tasks in ({self._serving} if self._serving else None, None):
+        for tasks, drain in (({self._serving} if self._serving else None, self.drain_seconds), (None, 0)):
             if pending := tasks or asyncio.all_tasks(self._loop):
                 for task in pending:
                     task.cancel()
-                self._loop.run_until_complete(asyncio.wait(pending, timeout=_EXIT_WITHIN.total_seconds() / 2))
+                self._loop.run_until_complete(asyncio.wait(pending, timeout=_EXIT_WITHIN.total_seconds() / 2 + drain))
         self._loop.close()
 
     async def _finish(self) -> None:

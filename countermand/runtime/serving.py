@@ -25,7 +25,7 @@ from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.queues import Queues
-from countermand.runtime.worker import run_workers
+from countermand.runtime.worker import SHORT_DRAIN, run_workers
 from countermand.saga.execution.activities import Activity
 from countermand.saga.model.toolset import Toolset
 from countermand.settings import Settings, rates_in
@@ -48,8 +48,12 @@ async def serving(
     build_id: str | None = None,
     runtime: Runtime | None = None,
     patience: float = 0.0,
+    drains: bool = False,
 ) -> AsyncGenerator[Client]:
-    """Serve tools, and further ``activities``, while the body runs. See ``connect`` and ``run_workers``."""
+    """Serve tools, and further ``activities``, while the body runs. See ``connect`` and ``run_workers``.
+
+    With ``drains``, running calls have ``settings.drain_seconds`` to finish afterwards.
+    """
     async with AsyncExitStack() as stack:
         endpoints = await stack.enter_async_context(use_servers(settings))
         # Files are used in threads: ``langgraph dev`` refuses blocking calls on every loop of its process.
@@ -89,6 +93,7 @@ async def serving(
             queues=queues,
             provider_rates=rates_in(settings.provider_rates),
             build_id=build_id,
+            drain=timedelta(seconds=settings.drain_seconds) if drains else SHORT_DRAIN,
         )
         async with workers:
             yield client

@@ -1,5 +1,6 @@
 """Workers for a task queue and the queues derived from it: swarms, and providers."""
 
+import asyncio
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import timedelta
@@ -25,6 +26,9 @@ SWARM_WORKFLOW_TASKS = 4
 SWARM_TAKEOVER = timedelta(seconds=5)
 """A swarm keeps its worker busy: after a second, a fifth of the workflow tasks would still wait, and be replayed."""
 
+SHORT_DRAIN = timedelta(seconds=3)
+"""For workers that a person or a test waits for."""
+
 
 @asynccontextmanager
 async def run_workers(
@@ -34,6 +38,7 @@ async def run_workers(
     queues: Queues = "all",
     provider_rates: Mapping[str, float] = MappingProxyType({}),
     build_id: str | None = None,
+    drain: timedelta = SHORT_DRAIN,
 ) -> AsyncGenerator[None]:
     """Run the workers for chats, for swarms, and for the providers of the loaded tools.
 
@@ -46,11 +51,12 @@ async def run_workers(
         provider_rates: Maximum calls per second to each provider that tools name, over all workers, and for chats and
             swarms together. The others are unlimited.
         build_id: Names this version of the code and its packs; see ``deployment``. None: all workers are equal.
+        drain: How long running model and tool calls may take on exit. Other workers then take them over.
     """
     deployment = deployment_of(task_queue, build_id) if build_id else None
     swarms = queue_of_swarms(task_queue)
     tools = tools_of(client).values()
-    worker_for = partial(build_worker, client, deployment=deployment)
+    worker_for = partial(build_worker, client, deployment=deployment, drain=drain)
     workers = [
         worker_for(task_queue=queue_of_provider(task_queue, provider), rate=provider_rates.get(provider))
         for provider in providers_of(tools)
@@ -70,6 +76,8 @@ async def run_workers(
     async with tools_of(client).connected(), AsyncExitStack() as stack:
         for worker in workers:
             await stack.enter_async_context(worker)
+        # Together, or one would still take new work while another drains.
+        stack.push_async_callback(lambda: asyncio.gather(*(worker.shutdown() for worker in workers)))
         yield
 
 
@@ -81,6 +89,7 @@ def build_worker(
     workflow_tasks: int | None = None,
     rate: float | None = None,
     takeover_after: timedelta = timedelta(seconds=1),
+    drain: timedelta = SHORT_DRAIN,
     deployment: WorkerDeploymentConfig | None = None,
     interceptors: Sequence[Interceptor] = (),
 ) -> Worker:
@@ -94,6 +103,7 @@ def build_worker(
         rate: Maximum activities per second on this queue, over all its workers; None: unlimited.
         takeover_after: How long a workflow task waits for the worker that has its workflow in memory, before any other
             one may run it, which replays the history.
+        drain: How long running activities may take on exit.
         deployment: The worker's version; None: all workers are equal.
         interceptors: The worker's interceptors.
     """
@@ -109,5 +119,5 @@ def build_worker(
         max_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
         default_heartbeat_throttle_interval=HEARTBEAT_INTERVAL,
         sticky_queue_schedule_to_start_timeout=takeover_after,
-        graceful_shutdown_timeout=timedelta(seconds=3),
+        graceful_shutdown_timeout=drain,
     )

@@ -18,7 +18,7 @@ from countermand.cache.encoding import Cipher
 from countermand.payloads.converter import data_converter
 from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.errors import EmbeddedError
-from countermand.runtime.embedded.process import Server
+from countermand.runtime.embedded.process import STOP_DEADLINE, Server
 from countermand.runtime.embedded.programs import find_temporal, find_valkey, record_use
 from countermand.runtime.embedded.state_folder import write_private
 from countermand.runtime.queues import Queues
@@ -207,6 +207,8 @@ def worker(settings: Settings, endpoints: Endpoints, folder: Path, queues: Queue
     priority = LOW_PRIORITY if queues == "swarms" else ()
     # These servers outlive the command that has started them, and would keep an old version of its graph.
     command = [*priority, *_COUNTERMAND, "worker", "--no-project", "--queues", queues]
-    passed_on = settings.model_copy(update=endpoints.model_dump(exclude={"temporal_ui", "embedded"}))
+    # It must have exited before it is killed.
+    drain = {"drain_seconds": min(settings.drain_seconds, STOP_DEADLINE - 2)}
+    passed_on = settings.model_copy(update=endpoints.model_dump(exclude={"temporal_ui", "embedded"}) | drain)
     server = Server(name, command, healthy, folder / "logs" / f"{name}.log", passed_on.environment)
     return server

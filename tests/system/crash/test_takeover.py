@@ -41,7 +41,9 @@ def order_at(step: int, phase: Phase = Phase.FORWARD, moment: Moment = Moment.BE
 @pytest.fixture
 async def other_worker(testbed: CrashTestbed, tmp_path: Path) -> AsyncGenerator[int]:
     """The process id of a second worker on the same state folder. It is suspended, and gets no task until SIGCONT."""
-    other = await Commands(tmp_path, testbed.worker.environment).start("worker", "--no-project")
+    other = await Commands(tmp_path, testbed.worker.environment | {"COUNTERMAND_DRAIN_SECONDS": "20"}).start(
+        "worker", "--no-project"
+    )
     assert other.stdout is not None
     assert await other.stdout.readline()
     os.kill(other.pid, signal.SIGSTOP)
@@ -99,3 +101,20 @@ async def test_another_worker_ends_every_order_as_the_killed_one_would_have(
         continued = min(one.at for one in world.ledger if one.at > killed and order.saga_id in (one.key or ""))
         sys.stdout.write(f"{order.case.name}: {continued - killed:.1f} s\n")
         assert continued - killed < WITHIN_S, order.case.name
+
+
+async def test_a_stopped_worker_finishes_its_call_and_another_continues(
+    testbed: CrashTestbed, other_worker: int
+) -> None:
+    await testbed.world.reset()
+    slow, order = await testbed.world.fault("dns.register", "slow", delay_s=5), order_at(CAPTURE)
+    await testbed.kill(testbed.worker)
+    os.kill(other_worker, signal.SIGCONT)
+    await start_order(testbed, order)
+    await until(lambda: testbed.world.fired(slow))
+
+    os.kill(other_worker, signal.SIGTERM)
+    await testbed.start(testbed.worker)
+
+    turn = await testbed.client.get_workflow_handle(order.saga_id, result_type=TurnResult).result()
+    assert (turn.saga.state, await testbed.world.fired(slow)) == (SagaState.COMMITTED, 1)
