@@ -45,7 +45,7 @@ class WriteAhead(BaseCallbackHandler):
     ignore_chain = ignore_llm = ignore_chat_model = ignore_retriever = ignore_custom_event = True  # pyright: ignore[reportAssignmentType, reportIncompatibleMethodOverride]
 
     def __init__(
-        self, transaction: Transaction, served: Served, is_current: Callable[[], Coroutine[None, None, bool]]
+        self, transaction: Transaction, served: Served, is_current: Callable[[], Coroutine[object, object, bool]]
     ) -> None:
         self._transaction, self._served, self._is_current = transaction, served, is_current
         self.decisions = transaction.decisions
