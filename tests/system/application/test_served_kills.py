@@ -58,7 +58,8 @@ async def held(
     name, settings = uuid.uuid4().hex, settings_for(client, folder)
     first = await start_worker(name, settings)
     try:
-        async with Countermand(name=name, settings=settings) as sagas:
+        # Other test modules declare a ``book`` too, and this process must undo the first worker's.
+        async with Countermand(held_app.book, name=name, settings=settings) as sagas:
             orders: dict[tuple[str, str], Order] = {}
             for kind in held_app.KINDS:
                 for point in points:
