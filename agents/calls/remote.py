@@ -30,6 +30,7 @@ from countermand.saga.driven.workflow import ApplicationSaga
 from countermand.saga.execution.late_attempts import LateResult, report_late
 from countermand.saga.execution.residuals import FINISHED
 from countermand.saga.history.requests import if_found
+from countermand.saga.history.restored import STOPPED, was_held
 from countermand.saga.model.errors import TemporalUnreachable
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, ResidualStatus, SagaReport, SagaState
 from countermand.saga.model.types import JsonObject
@@ -82,7 +83,7 @@ class RemoteSaga:
                     lambda driven: driven.call(request.model_copy(update={"decisions": decisions}))
                 )
         except WorkflowFailureError:
-            reply = Reply(ended=self._terminated())
+            reply = Reply(ended=await self._terminated())
         except TemporalUnreachable:
             await self._hand_in(handoff.only_evidence)
             raise
@@ -108,7 +109,7 @@ class RemoteSaga:
                 request = request.model_copy(update={"decisions": decisions})
                 reply = await self._request(lambda driven: driven.ask(update, request))
         except WorkflowFailureError:
-            reply = Reply(ended=self._terminated())
+            reply = Reply(ended=await self._terminated())
         if reply.ended is not None:
             self._release(reply.ended)
         return reply
@@ -137,7 +138,7 @@ class RemoteSaga:
                         return None
             return result.result()
         except WorkflowFailureError:
-            return self._terminated()
+            return await self._terminated()
         finally:
             result.cancel()
 
@@ -188,7 +189,7 @@ class RemoteSaga:
         try:
             return await self._request(take_over)
         except WorkflowFailureError:
-            return Progress(ended=self._terminated())
+            return Progress(ended=await self._terminated())
 
     async def end(
         self, cause: Cause | None, answer: JsonObject | None = None, decisions: tuple[ModelDecision, ...] = ()
@@ -206,7 +207,7 @@ class RemoteSaga:
             request = request.model_copy(update={"decisions": decisions})
             ended = await self._request(lambda driven: if_found(driven.end(request)))
         except WorkflowFailureError:
-            ended = self._terminated()
+            ended = await self._terminated()
         finally:
             self._release(ended)
         return ended
@@ -298,6 +299,11 @@ class RemoteSaga:
                 with suppress(RPCError):
                     await self._driven.renew()
 
-    def _terminated(self) -> Ended:
+    async def _terminated(self) -> Ended:
+        if await was_held(await self._engine.client(), self.id):
+            held = Cause(kind=CauseKind.RESTORED, message=STOPPED)
+            return Ended(
+                report=SagaReport(id=self.id, state=SagaState.NEEDS_ATTENTION, cause=held), session=SessionState()
+            )
         cause = Cause(kind=CauseKind.TERMINATED, message="its workflow was terminated, and is left to recovery")
         return Ended(report=SagaReport(id=self.id, state=SagaState.COMPENSATING, cause=cause), session=SessionState())

@@ -35,6 +35,7 @@ from countermand.cache.values import FeedEvent
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.requests import if_found
+from countermand.saga.history.restored import STOPPED
 from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError, IdempotencyError
@@ -264,9 +265,9 @@ class Chat:
                     raise TurnLost(f"session {self.session!r} ended before turn {ticket.turn} was started") from error
                 await asyncio.sleep(POLL_INTERVAL.total_seconds())
             except WorkflowFailureError as error:
-                raise TurnLost(
-                    f"{ticket.saga_id} was terminated ({as_one_line(str(error.cause))}); recovery undoes it"
-                ) from error
+                why = as_one_line(str(error.cause))
+                outcome = "a person settles it" if why == STOPPED else "recovery undoes it"
+                raise TurnLost(f"{ticket.saga_id} was terminated ({why}); {outcome}") from error
 
     async def cancel(self, ticket: TurnTicket, reason: str) -> None:
         """Cancel the turn's saga as soon as it has started; does nothing if it has ended."""

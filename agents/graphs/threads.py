@@ -337,8 +337,8 @@ async def resume(transaction: Transaction, origin: Origin) -> Stamp:
 
 async def _resume_ended(transaction: Transaction, origin: Origin, progress: Progress, ended: Ended) -> Stamp:
     stamp, report = origin.stamp, ended.report
-    if report.state is SagaState.NEEDS_ATTENTION:
-        # An operator may have decided since.
+    if report.state is SagaState.NEEDS_ATTENTION and not (report.cause and report.cause.kind is CauseKind.RESTORED):
+        # An operator may have decided since. After a restore, the run would repeat calls that they have accepted.
         report = (await read_saga(await transaction.engine.client(), stamp.saga)).as_report()
     if report.state is SagaState.COMMITTED:
         transaction.earlier = transaction.earlier.merged(ended.session)

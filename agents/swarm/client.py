@@ -33,7 +33,9 @@ from countermand.agents.swarm.status import (
 )
 from countermand.agents.swarm.workflow import ENDED_PER_QUERY, Swarm
 from countermand.saga.audit.entries import digest
+from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.requests import if_found
+from countermand.saga.history.restored import was_stopped
 from countermand.saga.history.search_attributes import owned_by
 from countermand.saga.model.errors import CountermandError, IdempotencyError
 from countermand.saga.model.types import Principal
@@ -101,6 +103,11 @@ async def start(client: Client, batch_id: str, lines: Sequence[Line], settings: 
         SwarmConflict: The batch is running with other lines, or would have too many.
         AlreadyPlaced: Corrected lines already had their effects.
     """
+    if await was_stopped(client, await describe_workflow(client, f"{SWARM}{batch_id}")):
+        raise SwarmConflict(
+            f"batch {batch_id!r} was running in a backup that was restored, so any of its lines may have run: find "
+            "them with 'countermand reconcile', and run the others as another --batch"
+        )
     while True:
         run = await newest_run(client, batch_id)
         known = await read_swarm_with_retries(client, batch_id) or await read_start_state(client, batch_id)

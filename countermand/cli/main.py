@@ -53,7 +53,7 @@ _GROUPS = {
         ("Run agents", "chat swarm web"),
         ("Inspect and decide", "saga approvals audit recover reconcile forget"),
         ("Develop and test", "replay tool agents"),
-        ("Run servers", "up down worker setup doctor upgrade token cache codec"),
+        ("Run servers", "up down worker setup doctor restore upgrade token cache codec"),
     )
     for group in [Group.create_ordered(title)]
     for name in names.split()
@@ -197,6 +197,15 @@ for _place, _help in (
         Exit codes: 0 no errors; 1 errors.
 
         Example: countermand doctor
+        """,
+    ),
+    (
+        "restore:restore",
+        """After you have restored a backup, and before any worker starts: hold the sagas that were under way in it.
+
+        It also stops running turns and swarms, and signs the gap in the audit log. It can be repeated.
+
+        Example: countermand restore --by grace
         """,
     ),
     (

@@ -185,6 +185,12 @@ class RevokeEntry(EntryBase):
     reason: Salted | None = None
 
 
+class RestoreEntry(EntryBase):
+    """An operator declared that the log before this entry is a restored backup. It belongs to no saga."""
+
+    kind: Literal["restore"] = "restore"
+
+
 class CloseEntry(EntryBase):
     """The saga closed, or closed again after a recovery, a revocation or the end of its residuals."""
 
@@ -213,6 +219,7 @@ Entry = Annotated[
     | RecoveryEntry
     | ResidualEntry
     | RevokeEntry
+    | RestoreEntry
     | CloseEntry,
     Field(discriminator="kind"),
 ]

@@ -13,6 +13,7 @@ from countermand.saga.audit.entries import (
     Entry,
     OutcomeEntry,
     ResidualEntry,
+    RestoreEntry,
     StepEntry,
     UndoEntry,
     VerdictEntry,
@@ -101,8 +102,8 @@ def _failed(entry: Entry) -> bool:
 
 
 def _severity(entry: Entry) -> int:
-    """High where an effect remains that should not, medium for other failures."""
-    remains = isinstance(entry, ResidualEntry) or (
+    """High where an effect remains that should not, or receipts are lost; medium for other failures."""
+    remains = isinstance(entry, ResidualEntry | RestoreEntry) or (
         isinstance(entry, CloseEntry) and entry.state is SagaState.NEEDS_ATTENTION
     )
     return _HIGH if remains else _MEDIUM if _failed(entry) else _INFORMATIONAL

@@ -5,13 +5,14 @@ from collections.abc import Iterable, Mapping
 from pydantic import ValidationError
 
 from countermand.saga.audit.chain import Receipt, TreeHead, sha256
-from countermand.saga.audit.entries import CloseEntry
+from countermand.saga.audit.entries import CloseEntry, RestoreEntry
 from countermand.saga.audit.findings import Finding, FindingKind, Verification
 from countermand.saga.audit.keys import Keyring
 from countermand.saga.audit.leaf_checks import check_leaf, signature_fault
 from countermand.saga.audit.merkle import EMPTY_ROOT, Tree, leaf_hash
 from countermand.saga.audit.reader import Leaf, LogReader
 from countermand.saga.audit.record_checks import check_records
+from countermand.saga.audit.restores import sort_heads
 from countermand.saga.model.reports import SagaState
 
 
@@ -19,7 +20,7 @@ def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = 
     """Verify a whole log, and the records of closed sagas in its database.
 
     A log that was truncated together with its own heads, or restored from a backup, is a valid shorter log. Only
-    published heads reveal it.
+    published heads reveal it. The gap of a declared restore is a warning.
     """
     known = tuple(published)
     check = _Check(reader, keyring)
@@ -27,7 +28,8 @@ def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = 
         check.leaf(leaf)
     check.heads()
     check.nodes()
-    check.published(known)
+    binding, gaps = sort_heads(known, check.roots, check.restores)
+    check.published(binding)
     check.findings += check_records(reader.connection, keyring)
     return Verification(
         receipts=check.receipts,
@@ -36,7 +38,7 @@ def verify(reader: LogReader, keyring: Keyring, published: Iterable[TreeHead] = 
         development_keys=tuple(sorted(key for key in check.keys if key.startswith("development-"))),
         findings=tuple(check.findings),
         closed={saga: frozenset(states) for saga, states in check.closed.items()},
-        warnings=() if known else (_without_heads(check.tree.size),),
+        warnings=(*gaps, *(() if known else [_without_heads(check.tree.size)])),
     )
 
 
@@ -71,7 +73,8 @@ class _Check:
         self._keyring = keyring
         self._max_leaves = reader.max_leaves()
         self._latest: dict[str, tuple[int, str]] = {}
-        self._roots: dict[int, str] = {}
+        self.roots: dict[int, str] = {}
+        self.restores: dict[int, RestoreEntry] = {}
         self.tree = Tree()
         self.receipts = 0
         self.keys: set[str] = set()
@@ -100,6 +103,8 @@ class _Check:
         receipt = checked.receipt
         self.keys.add(receipt.key)
         self._in_sequence(receipt, leaf.number, sha256(leaf.receipt.body.encode()))
+        if checked.entries and isinstance(restore := checked.entries[0], RestoreEntry):
+            self.restores[leaf.number] = restore
         states = self.closed.setdefault(receipt.saga, set())
         states |= {entry.state.value for entry in checked.entries if isinstance(entry, CloseEntry)}
 
@@ -117,12 +122,12 @@ class _Check:
             if fault:
                 self._report(*fault, size=size)
                 continue
-            self._roots[size] = head.root
+            self.roots[size] = head.root
             if consistent and size <= held and self.tree.root(size).hex() != head.root:
                 consistent = False
                 message = "the head does not match the receipts before it: one of them was changed"
                 self._report(FindingKind.HEAD_MISMATCH, message, size=size)
-        signed = max(self._roots, default=0)
+        signed = max(self.roots, default=0)
         if signed > held:
             message = f"the log has {held} receipts but signed {signed}: the last {signed - held} were deleted"
             self._report(FindingKind.CUT_OFF, message, leaf=held)
@@ -154,7 +159,7 @@ class _Check:
         newest: TreeHead | None = None
         forks: list[TreeHead] = []
         for head in heads:
-            own = self._roots.get(head.size)
+            own = self.roots.get(head.size)
             fault = None if head.root == own else signature_fault(head, head.size - 1, self._keyring)
             if fault:
                 self._report(fault[0], f"published head: {fault[1]}", size=head.size)

@@ -14,6 +14,7 @@ from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
 from countermand.saga.execution.environment import check_environment
 from countermand.saga.execution.evidence import undo_on_evidence, verified_undo
 from countermand.saga.execution.late_attempts import LateAttempts
+from countermand.saga.history.closed import read_closed
 from countermand.saga.history.ledgers import read_left_out
 from countermand.saga.model.activity_inputs import (
     REFUSED,
@@ -31,11 +32,12 @@ from countermand.saga.model.activity_inputs import (
     probe_name,
 )
 from countermand.saga.model.errors import AtLeastPartlyDone, PartlyDone, PresumedRefusal, ToolRefused, ToolUnavailable
+from countermand.saga.model.idempotency_keys import execution_of
 from countermand.saga.model.ijson import well_formed, well_formed_texts
 from countermand.saga.model.masking import masked_refusal
 from countermand.saga.model.money import Money
 from countermand.saga.model.pending import StillPending
-from countermand.saga.model.reports import CauseKind
+from countermand.saga.model.reports import CauseKind, SagaState
 from countermand.saga.model.sizes import LARGEST_MAX_BYTES, json_bytes, over_limit, truncated
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import (
@@ -57,6 +59,9 @@ _EXPECTED = ApplicationErrorCategory.BENIGN
 
 _ERROR_BYTES = 4_000
 """The most of a tool's error text that is sent; enforced here because the worker may use another failure converter."""
+
+_RECORD_WITHIN = 2
+"""Seconds that an undo waits for its saga's record."""
 
 Phase = Literal["started", "done", "refused", "failed"]
 Watcher = Callable[[StepContext, Phase], Awaitable[None]]
@@ -227,6 +232,7 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
         )
     async with _watched(watcher, step.call), _tool_errors():
         await check_environment(step.call)
+        await _check_not_restored(step.call)
         stored, result = step.args, step.result
         if step.left_out is not None:
             stored, result = await read_left_out(activity.client(), step.call, step.tool, step.left_out)
@@ -237,6 +243,22 @@ async def _undo_step(step: UndoInput, served: Mapping[str, AnyTool], watcher: Wa
             undo = partial(tool.undo, call, args, _readable_result(tool, result))
         undone = await verified_undo(tool, undo, call, args, answered=result is not None, second_check=again)
     return undone.model_copy(update={"detail": well_formed(undone.detail)})
+
+
+async def _check_not_restored(call: StepContext) -> None:
+    """Refuse an undo by a run that has closed its record before, which only a restore of Temporal explains."""
+    info, closed = activity.info(), None
+    if (info.workflow_id, execution_of(info.workflow_run_id or "")) == (call.saga_id, call.execution):
+        # A rollback must not depend on the database.
+        with suppress(Exception):
+            closed = await asyncio.wait_for(
+                read_closed(activity.client(), call.saga_id, call.execution), _RECORD_WITHIN
+            )
+    if closed is not None and closed.state is not SagaState.COMPENSATED:
+        raise ToolRefused(
+            f"not undone, because the saga's record says that it is {closed.state}: if a backup was restored, stop "
+            "the workers and run 'countermand restore'"
+        )
 
 
 def _probe(tool: AnyTool, attempts: LateAttempts) -> Activity:

@@ -57,10 +57,10 @@ def closed_sagas_of(client: Client) -> ClosedSagas | None:
     return next((carrier for carrier in interceptors if isinstance(carrier, ClosedSagas)), None)
 
 
-async def read_closed(client: Client, saga_id: str) -> ClosedSaga | None:
-    """A saga's record, if there is one. Raises ``AuditError`` if it was edited, or is unavailable."""
+async def read_closed(client: Client, saga_id: str, execution: str | None = None) -> ClosedSaga | None:
+    """A saga's record, by default its newest execution's. Raises ``AuditError`` if it was edited, or is unavailable."""
     records = closed_sagas_of(client)
-    return await records.find(client, saga_id) if records else None
+    return await records.find(client, saga_id, execution) if records else None
 
 
 async def why_gone(client: Client, saga_id: str) -> str | None:

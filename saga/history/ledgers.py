@@ -57,9 +57,11 @@ async def _first_event(client: Client, workflow_id: str, run_id: str | None = No
     return await anext(client.get_workflow_handle(workflow_id, run_id=run_id).fetch_history_events(page_size=1))
 
 
-async def describe_workflow(client: Client, workflow_id: str) -> WorkflowExecutionDescription | None:
-    """Describe the newest run of a workflow id; None if there is none."""
-    return await if_found(client.get_workflow_handle(workflow_id).describe())
+async def describe_workflow(
+    client: Client, workflow_id: str, run_id: str | None = None
+) -> WorkflowExecutionDescription | None:
+    """Describe a run of a workflow id, by default the newest; None if there is none."""
+    return await if_found(client.get_workflow_handle(workflow_id, run_id=run_id).describe())
 
 
 async def inherited_options(client: Client, saga_id: str, options: SagaOptions) -> SagaOptions:

@@ -17,9 +17,11 @@ def owned_by(options: SagaOptions, owner: Principal) -> TypedSearchAttributes | 
     return TypedSearchAttributes(_pairs(owner)) if options.visibility else None
 
 
-def initial_state(options: SagaOptions, owner: Principal) -> TypedSearchAttributes | None:
-    """For the start of a saga's workflow, which then needs no command to publish that it is open."""
-    return TypedSearchAttributes(_pairs(owner, SagaState.OPEN)) if options.visibility else None
+def initial_state(
+    options: SagaOptions, owner: Principal, state: SagaState = SagaState.OPEN
+) -> TypedSearchAttributes | None:
+    """For the start of a saga's workflow, which then needs no command to publish its state."""
+    return TypedSearchAttributes(_pairs(owner, state)) if options.visibility else None
 
 
 def publish_state(options: SagaOptions, state: SagaState, owner: Principal) -> None:

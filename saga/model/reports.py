@@ -70,6 +70,7 @@ class CauseKind(StrEnum):
         UNKNOWN: A call ended without a known outcome.
         CANCELLED: The run was cancelled.
         TERMINATED: Its workflow was terminated or timed out.
+        RESTORED: It was under way in a backup that was restored, and was held for a person.
         REVOKED: It was revoked after it had committed.
         ABORTED: The agent or the calling code gave up.
         CHECK: The run's result did not pass the ``check`` that its graph was wrapped with.
@@ -93,6 +94,7 @@ class CauseKind(StrEnum):
     UNKNOWN = "unknown"
     CANCELLED = "cancelled"
     TERMINATED = "terminated"
+    RESTORED = "restored"
     REVOKED = "revoked"
     ABORTED = "aborted"
     CHECK = "check"
@@ -418,7 +420,7 @@ def can_go_forward(report: SagaReport) -> bool:
     return (
         report.state is SagaState.NEEDS_ATTENTION
         and report.cause is not None
-        and report.cause.kind not in {CauseKind.REVOKED, CauseKind.TERMINATED}
+        and report.cause.kind not in {CauseKind.REVOKED, CauseKind.TERMINATED, CauseKind.RESTORED}
         and all(residual.status is ResidualStatus.IN_EFFECT for residual in report.residuals)
         and all(step.compensation is Compensation.NONE for step in report.steps)
     )

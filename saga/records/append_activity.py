@@ -10,7 +10,7 @@ from temporalio.worker import Interceptor, WorkflowInterceptorClassInput
 from typing_extensions import override
 
 from countermand.saga.audit.chain import Receipt
-from countermand.saga.audit.entries import HAS_LOG, SagaEntries
+from countermand.saga.audit.entries import HAS_LOG, RestoreEntry, SagaEntries
 from countermand.saga.audit.log import AuditLog
 from countermand.saga.history.closed import ClosedSaga
 from countermand.saga.history.ledgers import read_left_out
@@ -33,6 +33,9 @@ class AuditWriter(Interceptor):
     @activity.defn(name=APPEND)
     async def append(self, entries: SagaEntries, closed: ClosedSaga | None) -> Receipt:
         """Append the entries. Repeating the call returns the receipt of the first."""
+        if any(isinstance(entry, RestoreEntry) for entry in entries.entries):
+            # Whoever can write to Temporal could have a truncated log excused, without the key.
+            raise ApplicationError("only 'countermand restore' declares a restore", non_retryable=True)
         record = None
         if closed is not None:
             steps = tuple([await _in_full(step) for step in closed.steps])

@@ -121,10 +121,10 @@ def _parse_key(key: str) -> tuple[str | None, int | None]:
 
 def _check_effect(tool: AnyTool, effect: ListedEffect, saga: RecordedSaga | None, began: datetime) -> Finding | None:
     """What is wrong with an effect that a provider lists, if anything is."""
-    if effect.status is EffectStatus.PASSED_ON or (saga is not None and saga.running):
-        return None
     steps = saga.steps if saga else ()
     step = next((step for step in steps if (step.call.step_key, step.tool) == (effect.key, tool.name)), None)
+    if effect.status is EffectStatus.PASSED_ON or (saga is not None and (saga.running or _was_accepted(saga, step))):
+        return None
     if saga is None or step is None:
         detail = (
             f"the newest execution of saga {saga.id} has no such step"
@@ -141,10 +141,17 @@ def _check_effect(tool: AnyTool, effect: ListedEffect, saga: RecordedSaga | None
     return _finding(FindingKind.ORPHAN, tool, effect, f"saga {saga.id} is {saga.state} and does not keep it")
 
 
+def _was_accepted(saga: RecordedSaga, step: RecordedStep | None) -> bool:
+    """Whether a call had no outcome in a restored backup, and a person has kept everything that its saga did."""
+    is_unknown = step is None or (step.outcome is Outcome.UNKNOWN and step.in_effect)
+    return saga.held and saga.state is SagaState.COMMITTED and is_unknown
+
+
 def _keeps(saga: RecordedSaga, step: RecordedStep) -> bool:
-    """Whether the step's effect is part of a committed saga."""
+    """Whether the step's effect is part of a committed saga, or of a held one, which may have undone it since."""
     undone = step.compensation in {Compensation.DONE, Compensation.NOOP}
-    return saga.state is SagaState.COMMITTED and step.outcome is Outcome.DONE and not undone
+    stays = saga.state is SagaState.COMMITTED or (saga.held and saga.state is SagaState.NEEDS_ATTENTION)
+    return stays and step.outcome is Outcome.DONE and not undone
 
 
 def _is_residual(saga: RecordedSaga, step: RecordedStep, tool: AnyTool) -> bool:
@@ -184,7 +191,7 @@ def _missing_effects(
             amount=None,
             currency=None,
             args=step.args,
-            detail=f"saga {saga.id} committed it, but the provider does not list it",
+            detail=f"saga {saga.id} {'recorded' if saga.held else 'committed'} it, but the provider does not list it",
         )
         for step in saga.steps
         if step.tool in listed_tools and _keeps(saga, step) and (step.tool, step.call.step_key) not in listed

@@ -16,6 +16,7 @@ from countermand.saga.history.ledgers import (
     describe_workflow,
     inherited_options,
 )
+from countermand.saga.history.restored import was_held
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import ToolMissing
@@ -38,7 +39,8 @@ class SagaSnapshot:
     """The newest run of each of a saga's workflows: its status, or None if the workflow does not exist.
 
     ``state`` is the saga's by its own workflow, or by the recovery that completed after it. ``returned``: that
-    workflow ran to its end, so it has handed an unfinished rollback to the residuals' workflow.
+    workflow ran to its end, so it has handed an unfinished rollback to the residuals' workflow. ``held``: by a
+    restore, so that only a person may undo it.
     """
 
     saga: WorkflowExecutionStatus | None = None
@@ -50,6 +52,7 @@ class SagaSnapshot:
     run_id: str = ""
     workflow_type: str = ""
     returned: bool = False
+    held: bool = False
 
 
 class RecoveryAction(Enum):
@@ -65,6 +68,8 @@ class RecoveryAction(Enum):
 def decide_recovery(snapshot: SagaSnapshot) -> RecoveryAction:
     """Decide what a saga needs to reach its end."""
     running, completed = WorkflowExecutionStatus.RUNNING, WorkflowExecutionStatus.COMPLETED
+    if snapshot.held:
+        return RecoveryAction.RESUME_RESIDUALS if snapshot.residuals in CUT_OFF else RecoveryAction.NONE
     if snapshot.saga is not None:
         # A reset leaves a closed run next to a running one.
         if running in {snapshot.saga, snapshot.recovery}:
@@ -90,7 +95,7 @@ async def recover(client: Client, saga_id: str, options: SagaOptions | None = No
         ToolMissing: The saga ran a tool that this process does not have.
     """
     options = options or SagaOptions()
-    snapshot = await _snapshot(client, saga_id)
+    snapshot = await read_snapshot(client, saga_id)
     match decide_recovery(snapshot):
         case RecoveryAction.NONE:
             return False
@@ -104,7 +109,8 @@ async def recover(client: Client, saga_id: str, options: SagaOptions | None = No
             return await _hold_residuals(client, saga_id, snapshot, await inherited_options(client, saga_id, options))
 
 
-async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
+async def read_snapshot(client: Client, saga_id: str) -> SagaSnapshot:
+    """What Temporal knows of a saga's workflows now."""
     ids = (saga_id, f"{RECOVER}{saga_id}", f"{REVOKE}{saga_id}", f"{RESIDUALS}{saga_id}")
     saga, recovery, revocation, residuals = await asyncio.gather(*(describe_workflow(client, name) for name in ids))
     return SagaSnapshot(
@@ -117,6 +123,7 @@ async def _snapshot(client: Client, saga_id: str) -> SagaSnapshot:
         run_id=saga.run_id if saga else "",
         workflow_type=saga.workflow_type if saga else "",
         returned=saga is not None and deciding_run(saga, recovery).status not in CUT_OFF,
+        held=residuals is not None and await was_held(client, saga_id),
     )
 
 

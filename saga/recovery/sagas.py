@@ -21,6 +21,7 @@ from countermand.saga.audit.errors import AuditError
 from countermand.saga.execution.residuals import ResidualsReport
 from countermand.saga.history.closed import read_closed, why_gone
 from countermand.saga.history.ledgers import all_steps, describe_workflow, predates_saga, quoted
+from countermand.saga.history.restored import AFTER_BACKUP, was_held
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
@@ -106,6 +107,7 @@ class RecordedSaga(Frozen):
     residuals: SagaState | None = Field(description="Of the workflow that holds its residuals, if any.")
     task_queue: str
     closed: datetime | None = Field(default=None, description="Set if only its record is left.")
+    held: bool = Field(default=False, description="Whether a restore has held it, so that steps may be missing.")
     steps: tuple[RecordedStep, ...]
 
 
@@ -253,7 +255,9 @@ async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | Non
     states = {execution.id: execution.typed_search_attributes.get(SAGA_STATE) for execution in executions}
     residuals = states.pop(f"{RESIDUALS}{saga_id}", closed.state if closed and closed.residuals else None)
     state = list(states.values())[-1] if states else closed and closed.state
-    if state == SagaState.COMPENSATING:
+    held = any(step.tool == AFTER_BACKUP.name for step in closed.steps) if closed else False
+    held = held or (residuals is not None and await was_held(client, saga_id))
+    if state == SagaState.COMPENSATING or held:
         state = residuals or state
     return RecordedSaga(
         id=saga_id,
@@ -264,6 +268,7 @@ async def read_recorded_saga(client: Client, saga_id: str) -> RecordedSaga | Non
         residuals=SagaState(residuals) if residuals else None,
         task_queue=(closed or executions[0]).task_queue,
         closed=closed.decided if closed else None,
+        held=held,
         steps=tuple(await all_steps(client, saga_id)),
     )
 

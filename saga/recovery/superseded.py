@@ -5,6 +5,7 @@ from temporalio.client import Client, WorkflowExecution
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.execution.step import Step
 from countermand.saga.history.ledgers import all_steps, inherited_options, quoted, read_execution
+from countermand.saga.history.restored import was_held, was_stopped
 from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.model.reports import UNFINISHED, SagaState
 from countermand.saga.model.serving import tools_of
@@ -22,8 +23,12 @@ async def recover_superseded(client: Client, run: WorkflowExecution, options: Sa
     execution = await read_execution(client, run.id, run.run_id)
     if execution in {None, await read_execution(client, run.id)} or await _was_reset(client, run, execution):
         return False
+    if await was_stopped(client, run) or await was_held(client, run.id, run.run_id):
+        return False
     steps = await all_steps(client, run.id, execution)
     if all(Step.of(step, tools_of(client)).settled for step in steps):
+        return False
+    if await was_held(client, f"{run.id}:{execution}"):
         return False
     start = UndoSagaInput(
         saga_id=f"{run.id}:{execution}",

@@ -21,6 +21,12 @@ from countermand.saga.recovery.stuck import stuck_workflows
 from countermand.saga.recovery.superseded import recover_superseded
 from countermand.saga.recovery.unaudited import resume_append
 
+LEFT_UNFINISHED = (
+    f"((SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))}) AND ExecutionStatus != 'Running') "
+    "OR (SagaState IS NOT NULL AND ExecutionStatus IN ('Terminated', 'TimedOut')))"
+)
+"""The query for closed workflows whose saga may not have ended."""
+
 
 class SweepInput(Frozen):
     """Which closed workflows to look at: those that closed after ``since``, or all; of one saga, or of every saga."""
@@ -49,9 +55,7 @@ async def sweep(client: Client, look: SweepInput) -> Sweep:
     An error with one saga does not stop the others: it is in ``problems``, and the next sweep tries again.
     """
     began = datetime.now(UTC)
-    unfinished = f"SagaState IN ({', '.join(map(quoted, sorted(UNFINISHED)))}) AND ExecutionStatus != 'Running'"
-    cut_off = "SagaState IS NOT NULL AND ExecutionStatus IN ('Terminated', 'TimedOut')"
-    query = f"(({unfinished}) OR ({cut_off}))"
+    query = LEFT_UNFINISHED
     if look.since is not None:
         query += f" AND CloseTime >= '{look.since.isoformat()}'"
     if look.saga_id is not None:

@@ -207,6 +207,16 @@ def _audit(facts: Facts) -> Iterator[Finding]:
         yield _ok("audit log", "a worker on this machine can write it")
 
 
+def _restore(facts: Facts) -> Iterator[Finding]:
+    fix = "if a backup was restored, stop all workers and run 'countermand restore'"
+    if facts.lost_heads:
+        observed = f"the audit log lacks {counted(facts.lost_heads, 'head')} that it has published"
+        yield _error("restore", observed, f"{fix}; 'countermand audit verify' shows where it differs")
+    if isinstance(facts.temporal, TemporalFacts) and (behind := facts.temporal.behind_records):
+        observed = f"open in Temporal, but closed in the record: {counted(len(behind), 'saga')}, such as {behind[0]}"
+        yield _error("restore", observed, fix)
+
+
 def _disk(facts: Facts) -> Iterator[Finding]:
     observed = f"{facts.free_bytes / 2**30:.1f} GiB are free in {facts.state_folder}"
     if facts.free_bytes >= LEAST_FREE_BYTES:
@@ -223,6 +233,7 @@ _CHECKS: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
     _encryption,
     _keys,
     _audit,
+    _restore,
     _disk,
 )
 

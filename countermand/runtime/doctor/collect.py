@@ -4,6 +4,7 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from pydantic import ValidationError
 from redis.asyncio import RedisCluster
 from redis.exceptions import NoPermissionError, RedisError
 from temporalio.api.common.v1 import Payload
@@ -27,8 +28,12 @@ from countermand.runtime.embedded.programs import Program, last_used
 from countermand.runtime.provider_queues import providers_of, queue_of_provider
 from countermand.saga.audit.database import LogTables, SaltTables, open_database
 from countermand.saga.audit.errors import AuditError
+from countermand.saga.audit.heads import read_heads
 from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
 from countermand.saga.audit.keys import load_signer
+from countermand.saga.audit.log import HEADS_FILE
+from countermand.saga.audit.reader import read_log
+from countermand.saga.audit.restores import unexplained_heads
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
 from countermand.saga.model.errors import TemporalUnreachable
@@ -36,6 +41,7 @@ from countermand.saga.model.serving import tools_of
 from countermand.saga.recovery.backlog import Backlog, read_backlog
 from countermand.saga.recovery.janitor_schedule import JANITOR, clock_ahead, janitor_health
 from countermand.saga.recovery.namespace import retention
+from countermand.saga.recovery.restore import behind_their_records
 from countermand.saga.recovery.stuck import stuck_workflows
 from countermand.settings import Settings, without_password
 
@@ -58,6 +64,7 @@ async def collect(settings: Settings, endpoints: Endpoints) -> Facts:
         readable_keys=tuple(str(path) for path in _key_files(settings) if path.stat().st_mode & _OTHERS),
         payload_keys=cipher.key_ids if cipher else (),
         audit_problem=_audit_problem(settings),
+        lost_heads=_lost_heads(settings),
         unknown_variables=unknown_variables(),
     )
 
@@ -92,7 +99,24 @@ async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts |
         # The search for stuck workflows needs the search attribute.
         stuck=tuple(workflow.line for workflow in await stuck_workflows(client)) if registered else (),
         backlog=await read_backlog(client) if registered else Backlog(),
+        behind_records=await _behind_records(client) if registered else (),
     )
+
+
+async def _behind_records(client: Client) -> tuple[str, ...]:
+    # Another check reports a database that can't be used.
+    with suppress(AuditError):
+        return tuple(await behind_their_records(client))
+    return ()
+
+
+def _lost_heads(settings: Settings) -> int:
+    with suppress(AuditError, ValidationError):
+        # Before the log, which a writer appends to before it publishes.
+        published = read_heads(settings.state_folder / HEADS_FILE)
+        with read_log(log_location(settings)) as reader:
+            return len(unexplained_heads(reader, published))
+    return 0
 
 
 async def _janitor_key(client: Client) -> str:

@@ -25,6 +25,7 @@ class TemporalFacts(Frozen):
         unserved_queues: Task queues without a worker.
         stuck: Workflows that make no progress, each with the reason and the fix.
         backlog: What sagas have left unfinished.
+        behind_records: Sagas that are open, although their records are closed.
     """
 
     host: str
@@ -40,6 +41,7 @@ class TemporalFacts(Frozen):
     unserved_queues: tuple[str, ...] = ()
     stuck: tuple[str, ...] = ()
     backlog: Backlog = Backlog()
+    behind_records: tuple[str, ...] = ()
 
 
 class RedisFacts(Frozen):
@@ -64,6 +66,7 @@ class Facts(Frozen):
         readable_keys: Key files that other users of the machine can read.
         payload_keys: The ids of the keys with which Temporal and Redis store payloads; the first one encrypts.
         audit_problem: Why a worker on this machine could not write the audit log; empty if it could.
+        lost_heads: How many published heads the audit log lacks, without a declared restore.
         unknown_variables: Variables that look like settings, but are not.
     """
 
@@ -76,4 +79,5 @@ class Facts(Frozen):
     readable_keys: tuple[str, ...] = ()
     payload_keys: tuple[str, ...] = ()
     audit_problem: str = ""
+    lost_heads: int = 0
     unknown_variables: tuple[str, ...] = ()

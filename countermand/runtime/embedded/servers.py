@@ -3,8 +3,8 @@
 import asyncio
 import socket
 import sys
-from collections.abc import Generator
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import AsyncGenerator, Generator
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from importlib.metadata import entry_points
 from pathlib import Path
 
@@ -18,9 +18,9 @@ from countermand.cache.encoding import Cipher
 from countermand.payloads.converter import data_converter
 from countermand.runtime.embedded.endpoints import Endpoints
 from countermand.runtime.embedded.errors import EmbeddedError
-from countermand.runtime.embedded.process import STOP_DEADLINE, Server
+from countermand.runtime.embedded.process import STOP_DEADLINE, Server, run_servers
 from countermand.runtime.embedded.programs import find_temporal, find_valkey, record_use
-from countermand.runtime.embedded.state_folder import write_private
+from countermand.runtime.embedded.state_folder import lock_folder, make_folder, write_private
 from countermand.runtime.queues import Queues
 from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
 from countermand.saga.model.types import Frozen, SagaOptions
@@ -148,6 +148,23 @@ def temporal(settings: Settings, ports: Ports, folder: Path) -> Server:
         return True
 
     return Server("temporal", command, healthy, folder / "logs" / "temporal.log")
+
+
+@asynccontextmanager
+async def temporal_alone(settings: Settings) -> AsyncGenerator[Endpoints]:
+    """Run the state folder's Temporal without workers, and keep other commands from starting them meanwhile.
+
+    Raises:
+        EmbeddedError: The servers are running.
+    """
+    folder = settings.state_folder
+    await asyncio.to_thread(make_folder, folder)
+    with lock_folder(folder) as lock:
+        if lock is None:
+            raise EmbeddedError("the embedded servers run, with their workers: stop them first (countermand down)")
+        with Ports().reserved() as ports:
+            async with run_servers(temporal(settings, ports, folder)):
+                yield endpoints_of(settings, ports)
 
 
 async def prepare_namespace(endpoints: Endpoints, cipher: Cipher | None = None) -> None:

@@ -1,0 +1,207 @@
+"""After a restore: stop everything that was under way in the backup, and hold its sagas for a person.
+
+What such a workflow did after the backup is unknown, so neither continuing nor undoing it is safe. Nothing here needs
+a worker or the code of a tool, and every part can be repeated.
+"""
+
+import asyncio
+import re
+import uuid
+from collections.abc import Collection
+from datetime import UTC, timedelta
+from functools import partial
+
+from temporalio.client import Client, WorkflowExecution, WorkflowExecutionDescription, WorkflowExecutionStatus
+from temporalio.common import WorkflowIDConflictPolicy
+
+from countermand.saga.execution.residuals import ResidualsInput, ResidualsWorkflow
+from countermand.saga.execution.slim_steps import slim
+from countermand.saga.history.closed import read_closed
+from countermand.saga.history.ledgers import all_steps, describe_workflow, inherited_options, read_execution
+from countermand.saga.history.requests import bounded_gather, if_found
+from countermand.saga.history.restored import RESTORED, STOPPED, after_backup, for_a_person
+from countermand.saga.history.search_attributes import SAGA_STATE, initial_state, owner_in
+from countermand.saga.history.start_input import StoredData
+from countermand.saga.history.steps import RecordedStep, decode
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.idempotency_keys import execution_of
+from countermand.saga.model.plan import PLANNED_SAGA
+from countermand.saga.model.reports import Cause, CauseKind, SagaState
+from countermand.saga.model.types import ANONYMOUS, Frozen, SagaOptions, StepContext
+from countermand.saga.model.workflow_ids import COMPLETION, LATE, RESIDUALS, saga_id_of
+from countermand.saga.recovery.recover import RecoveryAction, decide_recovery, read_snapshot
+from countermand.saga.recovery.sagas import workflows_of
+from countermand.saga.recovery.sweep import LEFT_UNFINISHED
+
+_RUNNING = WorkflowExecutionStatus.RUNNING
+_SETTLED = {SagaState.COMMITTED, SagaState.COMPENSATED, SagaState.PARTLY_COMPENSATED}
+
+_STARTERS = ("ChatSession", "RelayedTurn", "Swarm")
+"""The workflows that start sagas."""
+
+_UNDER_WAY = (
+    "ExecutionStatus = 'Running' AND (SagaState IN ('open', 'compensating', 'needs_attention') "
+    f"OR WorkflowType IN {(*_STARTERS, PLANNED_SAGA, 'UndoSaga', 'ResidualsWorkflow')} "
+    f"OR WorkflowId STARTS_WITH '{LATE}' OR WorkflowId STARTS_WITH '{COMPLETION}')"
+)
+
+_NEWS = re.compile(rf"(?:{LATE}|{COMPLETION})(.+):[0-9a-f]{{8}}:\d+/")
+"""The id of a workflow with news about a step, which may start its undo."""
+
+_WORKER_ANSWERS = 3
+"""Seconds."""
+
+_LISTED_WITHIN = 2
+"""Seconds until Temporal lists a child that a workflow had asked for just before it was terminated."""
+
+_CHECKED_SAGAS = 500
+
+
+class Held(Frozen):
+    """The ids of the sagas that wait for a person, and of the conversations and swarms that were stopped."""
+
+    sagas: tuple[str, ...]
+    stopped: tuple[str, ...]
+
+
+async def check_no_workers(client: Client, task_queue: str) -> None:
+    """Raise ``CountermandError`` if a worker serves this queue, or that of a workflow under way.
+
+    Temporal lists a worker for minutes after it has stopped, so each queue gets a task that does nothing.
+    """
+    queues = sorted({task_queue} | {run.task_queue async for run in client.list_workflows(_UNDER_WAY)})
+    tasks = [
+        await client.start_workflow(
+            StoredData.run,
+            None,
+            id=f"countermand/anyone/{uuid.uuid4().hex}",
+            task_queue=queue,
+            execution_timeout=timedelta(minutes=5),
+        )
+        for queue in queues
+    ]
+    await asyncio.sleep(_WORKER_ANSWERS)
+    for task in tasks:
+        await if_found(task.terminate())
+    for queue, task in zip(queues, tasks, strict=True):
+        async for event in task.fetch_history_events():
+            if worker := event.workflow_task_started_event_attributes.identity:
+                raise CountermandError(
+                    f"process {worker} still serves the task queue {queue!r}: stop all workers and applications, "
+                    "then run this again"
+                )
+
+
+async def hold_everything(client: Client) -> Held:
+    """Hold every saga that is under way or waits for the janitor, and stop what would start more."""
+    sagas: set[str] = set()
+    stopped: set[str] = set()
+    while True:
+        listed = [run.id async for run in client.list_workflows(f"({_UNDER_WAY}) OR {LEFT_UNFINISHED}")]
+        runs = [run for run in await bounded_gather(partial(describe_workflow, client), {*listed}) if run]
+        active = [run for run in runs if _may_act(run)]
+        starters = {run.id for run in active if run.workflow_type in _STARTERS}
+        ended = [*{saga_id_of(run.id) for run in runs if run.status is not _RUNNING} - sagas]
+        snapshots = await bounded_gather(partial(read_snapshot, client), ended)
+        lost = {
+            id_ for id_, now in zip(ended, snapshots, strict=True) if decide_recovery(now) is not RecoveryAction.NONE
+        }
+        new = (lost | {_saga_of(run.id) for run in active if run.id not in starters}) - sagas
+        await bounded_gather(partial(_hold, client), new)
+        # Only after its hold, or the janitor could undo a saga. The hold has replaced the workflow of its residuals.
+        handles = [client.get_workflow_handle(run.id) for run in active if not run.id.startswith(RESIDUALS)]
+        await bounded_gather(lambda handle: if_found(handle.terminate(reason=STOPPED)), handles)
+        if not (new or handles):
+            return Held(sagas=tuple(sorted(sagas)), stopped=tuple(sorted(stopped)))
+        sagas, stopped = sagas | new, stopped | starters
+        await asyncio.sleep(_LISTED_WITHIN)
+
+
+def _may_act(run: WorkflowExecutionDescription) -> bool:
+    """Whether a workflow could cause an effect or an undo by itself. A conversation between two turns can't."""
+    if run.status is not _RUNNING:
+        return False
+    if run.workflow_type == "ChatSession":
+        now = run.raw_description
+        return bool(now.pending_children or now.pending_activities or now.HasField("pending_workflow_task"))
+    return run.typed_search_attributes.get(SAGA_STATE) not in _SETTLED
+
+
+def _saga_of(workflow_id: str) -> str:
+    return news[1] if (news := _NEWS.match(workflow_id)) else saga_id_of(workflow_id)
+
+
+async def _hold(client: Client, saga_id: str) -> None:
+    """Start the workflow of a saga's residuals, in place of any that runs."""
+    workflows = await workflows_of(client, saga_id)
+    if not workflows:
+        return
+    execution = await read_execution(client, saga_id) or ""
+    recorded = await all_steps(client, saga_id)
+    steps = {(step.call.step_key, step.tool): step for step in recorded}
+    original = [run for run in workflows if RESTORED not in run.raw_info.memo.fields] or workflows
+    state = original[-1].typed_search_attributes.get(SAGA_STATE, SagaState.OPEN)
+    # The record is ahead if only Temporal was restored.
+    if closed := await read_closed(client, saga_id, execution):
+        steps = {(step.call.step_key, step.tool): step for step in closed.steps} | steps
+    if workflows[-1].id.startswith(RESIDUALS):
+        steps |= await _handed_over(client, workflows[-1].id, recorded)
+    owner = owner_in(workflows[0].typed_search_attributes) or ANONYMOUS
+    without_steps = StepContext(saga_id=saga_id, step_no=1, key=saga_id, execution=execution, principal=owner)
+    rest = after_backup(recorded[0].call if recorded else without_steps)
+    steps[rest.call.step_key, rest.tool] = rest
+    message = f"a backup was restored in which it was {state}" + (f"; its record says {closed.state}" if closed else "")
+    start = ResidualsInput(
+        saga_id=saga_id,
+        cause=Cause(kind=CauseKind.RESTORED, message=f"{message}: what it did afterwards is unknown"),
+        steps=slim(map(for_a_person, sorted(steps.values(), key=lambda step: step.no))),
+        options=await inherited_options(client, saga_id, SagaOptions()),
+    )
+    attributes = initial_state(start.options, rest.call.principal, SagaState.NEEDS_ATTENTION)
+    await client.start_workflow(
+        ResidualsWorkflow.run,
+        start,
+        id=f"{RESIDUALS}{saga_id}",
+        task_queue=workflows[0].task_queue,
+        id_conflict_policy=WorkflowIDConflictPolicy.TERMINATE_EXISTING,
+        search_attributes=attributes,
+        memo={RESTORED: True},
+    )
+
+
+async def _handed_over(
+    client: Client, workflow_id: str, recorded: Collection[RecordedStep]
+) -> dict[tuple[str, str], RecordedStep]:
+    """The steps that a workflow of residuals was given, unless their undo has begun since."""
+    undone = {(step.call.step_key, step.tool): step.undo_started for step in recorded}
+    steps: dict[tuple[str, str], RecordedStep] = {}
+    async for event in client.get_workflow_handle(workflow_id).fetch_history_events():
+        started, signal = (
+            event.workflow_execution_started_event_attributes,
+            event.workflow_execution_signaled_event_attributes,
+        )
+        given: Collection[RecordedStep] = ()
+        if started.HasField("input"):
+            given = (await decode(client.data_converter, started.input, ResidualsInput)).steps
+        elif signal.signal_name == "countermand.reopen":
+            given = await decode(client.data_converter, signal.input, list[RecordedStep])
+        for step in given:
+            began = undone.get(name := (step.call.step_key, step.tool))
+            if began is None or began < event.event_time.ToDatetime(UTC):
+                steps[name] = step
+    return steps
+
+
+async def behind_their_records(client: Client) -> list[str]:
+    """Sagas that are open in Temporal although their record is closed, which only a restore of Temporal explains."""
+
+    async def is_behind(run: WorkflowExecution) -> bool:
+        if await read_closed(client, run.id, execution_of(run.run_id)) is None:
+            return False
+        # It may have closed since it was listed.
+        now = await describe_workflow(client, run.id, run.run_id)
+        return now is not None and now.typed_search_attributes.get(SAGA_STATE) == SagaState.OPEN
+
+    query = "ExecutionStatus = 'Running' AND SagaState = 'open'"
+    runs = [run async for run in client.list_workflows(query, limit=_CHECKED_SAGAS)]
+    return [run.id for run, behind in zip(runs, await bounded_gather(is_behind, runs), strict=True) if behind]

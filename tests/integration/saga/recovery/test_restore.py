@@ -1,0 +1,149 @@
+"""What was under way in a backup is held. A namespace whose worker has stopped stands for the backup."""
+
+from collections.abc import AsyncGenerator
+from datetime import timedelta
+from functools import partial
+
+import pytest
+from temporalio.client import Client
+
+from countermand import CountermandError, SagaState
+from countermand.agents.conversation.client import SessionClosed
+from countermand.agents.swarm.batch_store import split_into_pages
+from countermand.agents.swarm.client import SwarmConflict, start
+from countermand.agents.swarm.line import Line
+from countermand.agents.swarm.state import SwarmState
+from countermand.agents.team.packs import pack_of
+from countermand.runtime.worker import build_worker
+from countermand.saga.execution.residuals import Choice, Decision
+from countermand.saga.history.steps import RecordedStep
+from countermand.saga.model.reports import Compensation
+from countermand.saga.recovery.late_results import reopen_step
+from countermand.saga.recovery.namespace import register_search_attributes
+from countermand.saga.recovery.reconcile import FindingKind, reconcile
+from countermand.saga.recovery.repair import repair
+from countermand.saga.recovery.residuals import decide
+from countermand.saga.recovery.restore import check_no_workers, hold_everything
+from countermand.saga.recovery.sagas import list_sagas, read_recorded_saga, read_saga
+from countermand.saga.recovery.sweep import SweepInput, sweep
+from countermand.saga.recovery.undo_saga import Revoked, UndoSagaInput, start_undo
+from countermand.testing.waiting import until
+from order_desk.client import providers_at
+from order_desk.testing import DemoEnv, WorldUnderTest
+from tests.support.sagas.planned_orders import AUTHORIZE, CLUSTER, ORDER_PLAN, RESERVE, active_kinds
+from tests.support.servers.namespaces import new_namespace
+
+REST = 999
+
+
+@pytest.fixture
+async def env(temporal_local: Client, world: WorldUnderTest) -> AsyncGenerator[DemoEnv]:
+    """A new namespace without a worker."""
+    client = await new_namespace(temporal_local, retention=timedelta(days=1))
+    await register_search_attributes(client)
+    async with providers_at(world.url):
+        yield DemoEnv(client=client, task_queue=client.namespace, world=world)
+
+
+async def half_an_order(env: DemoEnv) -> str:
+    """It has reserved, and waits to authorize."""
+    fault = await env.world.fault("payments.authorize", "http_429", retry_after_s=3600)
+    handle = await env.start_plan(*ORDER_PLAN[:CLUSTER])
+    await until(lambda: env.world.fired(fault))
+    await env.world.clear_faults()
+    return handle.id
+
+
+async def settle(env: DemoEnv, saga_id: str, step_no: int, choice: Choice) -> SagaState | None:
+    await decide(env.client, saga_id, Decision(step_no=step_no, choice=choice, by="grace", reason="checked"))
+    return (await read_saga(env.client, saga_id)).state
+
+
+async def test_a_held_saga_is_compensated_only_once_a_person_has_settled_its_unknown_rest(env: DemoEnv) -> None:
+    async with build_worker(env.client, task_queue=env.task_queue):
+        saga_id = await half_an_order(env)
+        with pytest.raises(CountermandError, match="still serves the task queue"):
+            await check_no_workers(env.client, "another")
+    key = (await read_recorded_step(env, saga_id, RESERVE)).call.step_key.removesuffix(str(RESERVE))
+    await env.world.call("cloud.create_cluster", f"{key}{CLUSTER}", plan="small", region="eu-west")
+
+    await check_no_workers(env.client, env.task_queue)
+    assert (await hold_everything(env.client)).sagas == (saga_id,)
+
+    async with build_worker(env.client, task_queue=env.task_queue):
+        assert (await sweep(env.client, SweepInput())).recovered == ()
+        assert await active_kinds(env) == ["cluster", "reservation"]
+        assert await settle(env, saga_id, AUTHORIZE, Choice.RETRY) is SagaState.NEEDS_ATTENTION
+        assert await settle(env, saga_id, RESERVE, Choice.RETRY) is SagaState.NEEDS_ATTENTION
+        found = await reconcile(env.client)
+        assert [(one.kind, one.step_no) for one in found.findings] == [(FindingKind.ORPHAN, CLUSTER)]
+        await repair(env.client, found, task_queue=env.task_queue)
+        assert await active_kinds(env) == ["cluster"]
+        await settle(env, saga_id, CLUSTER, Choice.RETRY)
+        assert await settle(env, saga_id, REST, Choice.DONE_BY_HAND) is SagaState.COMPENSATED
+        assert await active_kinds(env) == []
+    await env.replay()
+
+
+async def read_recorded_step(env: DemoEnv, saga_id: str, step_no: int) -> RecordedStep:
+    saga = await read_recorded_saga(env.client, saga_id)
+    assert saga is not None
+    return saga.steps[step_no - 1]
+
+
+async def test_news_about_an_accepted_saga_undoes_nothing(env: DemoEnv) -> None:
+    async with build_worker(env.client, task_queue=env.task_queue):
+        saga_id = await half_an_order(env)
+    await hold_everything(env.client)
+    async with build_worker(env.client, task_queue=env.task_queue):
+        assert await settle(env, saga_id, REST, Choice.ACCEPT) is SagaState.COMMITTED
+        await env.client.get_workflow_handle(f"residuals/{saga_id}").result()
+        saga, step = await read_recorded_saga(env.client, saga_id), await read_recorded_step(env, saga_id, RESERVE)
+        assert saga is not None
+
+        await reopen_step(env.client, saga, step.model_copy(update={"compensation": Compensation.PENDING}), "late")
+
+        assert (await read_saga(env.client, saga_id)).state is SagaState.NEEDS_ATTENTION
+        assert (await sweep(env.client, SweepInput())).recovered == ()
+        assert await active_kinds(env) == ["reservation"]
+
+
+async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
+    client, idle, busy = env.client, env.chat(), env.chat()
+    lines = [Line(number=1, id="a", text="hello")]
+    batch = SwarmState(batch=split_into_pages("b", lines)[0], model="stub", team=pack_of(client).default_team())
+    run_batch = partial(start, client, "b", lines, batch, task_queue=env.task_queue)
+    async with build_worker(client, task_queue=env.task_queue):
+        committed, revoked = [(await env.run_plan(*ORDER_PLAN[:RESERVE])).id for _ in range(2)]
+        lost = await half_an_order(env)
+        await idle.say("hello")
+        fault = await env.world.fault("payments.authorize", "http_429", retry_after_s=3600)
+        order = "a small environment in eu-west for ada@example.com at ada.example.dev, one load balancer, tok_visa"
+        turn = (await busy.begin(order, confirmed=True)).saga_id
+        await until(lambda: env.world.fired(fault))
+        await env.world.clear_faults()
+    await client.get_workflow_handle(lost).terminate("the janitor has not seen it yet")
+    step = await read_recorded_step(env, revoked, RESERVE)
+    revocation = UndoSagaInput(saga_id=revoked, why=Revoked(by="a", actor="operator:a"), reason="", steps=(step,))
+    await start_undo(client, revocation, env.task_queue)
+    unbegun = (await env.start_plan(*ORDER_PLAN)).id
+    await run_batch()
+    before = await env.world.active_effects()
+
+    held, again = await hold_everything(client), await hold_everything(client)
+
+    assert {*held.sagas} == {*again.sagas} == {revoked, lost, turn, unbegun}
+    assert {*held.stopped} == {busy.chat.session, "swarm/b"}
+    listed = {line.id: line.state for line in await list_sagas(client, limit=10) if idle.chat.session not in line.id}
+    assert listed == {committed: SagaState.COMMITTED, **dict.fromkeys(held.sagas, SagaState.NEEDS_ATTENTION)}
+    async with build_worker(client, task_queue=env.task_queue):
+        swept = await sweep(client, SweepInput())
+        assert (swept.recovered, swept.problems) == ((), ())
+        for saga_id in held.sagas:
+            assert (await read_saga(client, saga_id)).residuals[-1].step_no == REST
+        await idle.say("hello again")
+        with pytest.raises(SessionClosed):
+            await busy.say("hello")
+        with pytest.raises(SwarmConflict, match="restored"):
+            await run_batch()
+    assert await env.world.active_effects() == before

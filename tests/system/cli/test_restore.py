@@ -1,0 +1,142 @@
+"""A backup is taken between two steps of a run, the run commits, and the backup is restored."""
+
+import asyncio
+import json
+import shutil
+import sqlite3
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+from countermand.testing.servers import servers_group
+from countermand.testing.waiting import until
+from tests.support.commands import Commands
+
+APP = '''
+from datetime import timedelta
+from pathlib import Path
+from countermand import Countermand, Guarantees, ListedEffect, Monitoring, compensable
+
+def booked():
+    return [ListedEffect(key=file.read_text(), kind="booking", id=file.name) for file in Path("booked").iterdir()]
+
+@compensable(
+    undo=lambda result: Path("booked", result).unlink(missing_ok=True),
+    guarantees=Guarantees(idempotent=True),
+    monitoring=Monitoring(list_effects=booked),
+)
+def book(item: str, idempotency_key: str) -> str:
+    """Book an item."""
+    Path("booked", item).write_text(idempotency_key)
+    return item
+
+sagas = Countermand(book, name="trips", lease=timedelta(seconds=5))
+'''
+TRIP = """
+import app
+with app.sagas.transaction(idempotency_key="trip"):
+    app.book("flight")
+    print("waiting", flush=True)
+    input()
+    app.book("hotel")
+with app.sagas.transaction():
+    app.book("car")
+"""
+BOOKED = ["car", "flight", "hotel"]
+
+
+async def start_trip(commands: Commands) -> asyncio.subprocess.Process:
+    pipe = asyncio.subprocess.PIPE
+    return await asyncio.create_subprocess_exec(
+        sys.executable,
+        "-c",
+        TRIP,
+        stdin=pipe,
+        stdout=pipe,
+        stderr=pipe,
+        cwd=commands.folder.parent,
+        env=commands.variables(),
+        process_group=servers_group(),
+    )
+
+
+async def restored(folder: Path, *databases: str) -> Commands:
+    """Commands for a state folder in which these databases are set back to the middle of the trip."""
+    commands = Commands(folder / "state", {"COUNTERMAND_TOOLS": "app:sagas"})
+    (folder / "app.py").write_text(APP)
+    (folder / "booked").mkdir()
+    async with commands.up():
+        trip = await start_trip(commands)
+        assert trip.stdout is not None
+        assert await trip.stdout.readline(), await trip.communicate()
+        for name in databases:
+            with (
+                closing(sqlite3.connect(commands.folder / name)) as live,
+                closing(sqlite3.connect(folder / name)) as to,
+            ):
+                live.backup(to)
+        _, errors = await trip.communicate(b"\n")
+        assert trip.returncode == 0, errors
+        assert "stop them first" in (await commands.run("restore")).err
+    for name in databases:
+        for file in commands.folder.glob(f"{name}*"):
+            file.unlink()
+        shutil.copy(folder / name, commands.folder / name)
+    return commands
+
+
+@asynccontextmanager
+async def serving(commands: Commands) -> AsyncGenerator[None]:
+    worker = await commands.start("worker", "app:sagas")
+    try:
+        yield
+    finally:
+        worker.terminate()
+        await worker.communicate()
+
+
+def booked(folder: Path) -> list[str]:
+    return sorted(file.name for file in (folder / "booked").iterdir())
+
+
+async def states(commands: Commands) -> list[str]:
+    return [saga["state"] for saga in json.loads((await commands.run("saga", "list", "--json")).out)]
+
+
+async def test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable(tmp_path: Path) -> None:
+    commands = await restored(tmp_path, "temporal.db", "audit.db")
+    assert "rolled_back" in (await commands.run("audit", "verify")).out
+
+    declared = await commands.run("restore", "--by", "grace", "--json")
+
+    (saga_id,) = json.loads(declared.out)["sagas"]
+    async with commands.up(), serving(commands):
+        assert await states(commands) == ["needs_attention"]
+        _, refusal = await (await start_trip(commands)).communicate(b"\n")
+        assert b"SagaRolledBack" in refusal
+        found = json.loads((await commands.run("reconcile", "--json")).out)["findings"]
+        assert sorted((one["id"], one["saga_id"] == saga_id) for one in found) == [("car", False), ("hotel", True)]
+        accepted = await commands.run("saga", "resolve", saga_id, "999", "--accept", "--reason", "it is whole")
+        assert accepted.code == 0, accepted
+        assert (await commands.run("saga", "show", saga_id)).out.startswith(f"{saga_id}: committed")
+        found = json.loads((await commands.run("reconcile", "--json")).out)["findings"]
+        assert [one["id"] for one in found] == ["car"]
+        assert "restore" not in {one["check"] for one in json.loads((await commands.run("doctor", "--json")).out)}
+    verified = await commands.run("audit", "verify")
+    assert verified.code == 0
+    assert "operator:grace declared a restore of the first 0 receipts: the next 2," in verified.out
+    assert booked(tmp_path) == BOOKED
+
+
+async def test_an_undeclared_restore_of_temporal_is_noticed_and_undoes_nothing(tmp_path: Path) -> None:
+    commands = await restored(tmp_path, "temporal.db")
+
+    async def needs_attention() -> bool:
+        return await states(commands) == ["needs_attention"]
+
+    async with commands.up():
+        assert "open in Temporal, but closed in the record: 1 saga" in (await commands.run("doctor")).out
+        async with serving(commands):
+            await until(needs_attention)
+    assert booked(tmp_path) == BOOKED

@@ -1,0 +1,84 @@
+"""A declared restore explains its own gap, and nothing else."""
+
+import shutil
+from datetime import UTC, datetime, timedelta
+
+from countermand.saga.audit.entries import RestoreEntry
+from countermand.saga.audit.findings import FindingKind
+from countermand.saga.audit.heads import read_heads
+from countermand.saga.audit.keys import KEY_FILE, KEYRING_FILE, create_development_key
+from countermand.saga.audit.log import HEADS_FILE
+from countermand.saga.audit.reader import read_log
+from countermand.saga.audit.restores import RESTORES, unexplained_heads
+from tests.support.audit.trails import Trail, order
+
+
+def lose(trail: Trail, *sagas: str) -> None:
+    """Back the log up, append some sagas, and restore the backup."""
+    backup = shutil.copy(trail.path, trail.folder / "backup")
+    for saga in sagas:
+        trail.append(saga, order(saga))
+    shutil.copy(backup, trail.path)
+
+
+def declare(trail: Trail, clock_ahead: timedelta = timedelta()) -> None:
+    trail.append(RESTORES, [RestoreEntry(seq=1, time=datetime.now(UTC) + clock_ahead, actor="operator:grace")])
+
+
+def kinds(trail: Trail) -> set[FindingKind]:
+    return {finding.kind for finding in trail.verify(with_heads=True).findings}
+
+
+def unexplained(trail: Trail) -> list[int]:
+    with read_log(trail.path) as reader:
+        return [head.size for head in unexplained_heads(reader, read_heads(trail.folder / HEADS_FILE))]
+
+
+def test_a_declared_restore_is_a_gap_and_no_finding(trail: Trail) -> None:
+    lose(trail, "a", "b", "c")
+    assert (kinds(trail), unexplained(trail)) == ({FindingKind.ROLLED_BACK}, [12, 13, 14])
+
+    declare(trail)
+    declare(trail)
+    trail.append("d", order("d"))
+
+    assert (kinds(trail), unexplained(trail)) == (set(), [])
+    gap, repeated = trail.verify(with_heads=True).warnings
+    assert "operator:grace declared a restore of the first 11 receipts: the next 3, published until" in gap
+    assert "no published head" in repeated
+
+
+def test_it_does_not_excuse_a_later_truncation_even_if_its_clock_was_ahead(trail: Trail) -> None:
+    lose(trail, "a", "b", "c")
+    declare(trail, clock_ahead=timedelta(hours=1))
+    lose(trail, "d")
+
+    assert (kinds(trail), unexplained(trail)) == ({FindingKind.ROLLED_BACK}, [13])
+
+
+def test_it_does_not_excuse_a_change_in_the_backup(trail: Trail) -> None:
+    lose(trail, "a")
+    trail.tamper("update audit_entries set body = replace(body, 'committed', 'compensated') where leaf = 4")
+    declare(trail)
+
+    assert kinds(trail) == {FindingKind.ENTRY_EDITED}
+
+
+def test_it_does_not_excuse_a_fork_before_it(trail: Trail) -> None:
+    lose(trail, "a")
+    trail.append("b", order("b"))
+    declare(trail)
+
+    assert kinds(trail) == {FindingKind.FORK}
+
+
+def test_it_excuses_nothing_without_the_key(trail: Trail) -> None:
+    lose(trail, "a", "b")
+    create_development_key(trail.folder / "forger")
+    shutil.copy(trail.folder / "forger" / KEY_FILE, trail.folder / KEY_FILE)
+    heads, keyring = ((trail.folder / name).read_bytes() for name in (HEADS_FILE, KEYRING_FILE))
+    declare(trail)
+    (trail.folder / HEADS_FILE).write_bytes(heads)
+    (trail.folder / KEYRING_FILE).write_bytes(keyring)
+
+    assert kinds(trail) == {FindingKind.UNKNOWN_KEY, FindingKind.FORK, FindingKind.ROLLED_BACK}
