@@ -51,8 +51,8 @@ _NEWS = re.compile(rf"(?:{LATE}|{COMPLETION})(.+):[0-9a-f]{{8}}:\d+/")
 _WORKER_ANSWERS = 3
 """Seconds."""
 
-_LISTED_WITHIN = 2
-"""Seconds until Temporal lists a child that a workflow had asked for just before it was terminated."""
+_LISTED_WITHIN = 1.5
+"""Seconds until Temporal lists a workflow that was started just before the backup, or before its parent was stopped."""
 
 _CHECKED_SAGAS = 500
 
@@ -97,6 +97,7 @@ async def hold_everything(client: Client) -> Held:
     sagas: set[str] = set()
     stopped: set[str] = set()
     while True:
+        await asyncio.sleep(_LISTED_WITHIN)
         listed = [run.id async for run in client.list_workflows(f"({_UNDER_WAY}) OR {LEFT_UNFINISHED}")]
         runs = [run for run in await bounded_gather(partial(describe_workflow, client), {*listed}) if run]
         active = [run for run in runs if _may_act(run)]
@@ -114,7 +115,6 @@ async def hold_everything(client: Client) -> Held:
         if not (new or handles):
             return Held(sagas=tuple(sorted(sagas)), stopped=tuple(sorted(stopped)))
         sagas, stopped = sagas | new, stopped | starters
-        await asyncio.sleep(_LISTED_WITHIN)
 
 
 def _may_act(run: WorkflowExecutionDescription) -> bool:

@@ -9,6 +9,7 @@ from temporalio.client import Client, WorkflowExecutionStatus
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.history.closed import ClosedSaga, read_closed, why_gone
 from countermand.saga.history.ledgers import all_steps, describe_workflow, inherited_options, predates_saga, quoted
+from countermand.saga.history.restored import was_held
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import SagaReport, SagaState
@@ -129,6 +130,8 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
     Raises:
         NotRevocable: As ``revoke``.
     """
+    if await was_held(client, saga_id):
+        raise NotRevocable(f"saga {saga_id!r} was held after a restore, and not all its steps are known")
     saga, recovery = await describe_workflow(client, saga_id), await describe_workflow(client, f"{RECOVER}{saga_id}")
     if saga is None:
         state = (await _record(client, saga_id)).state

@@ -18,7 +18,7 @@ from datetime import timedelta
 from pathlib import Path
 from countermand import Countermand, Guarantees, ListedEffect, Monitoring, compensable
 
-def booked():
+async def booked():
     return [ListedEffect(key=file.read_text(), kind="booking", id=file.name) for file in Path("booked").iterdir()]
 
 @compensable(

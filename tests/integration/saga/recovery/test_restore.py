@@ -9,7 +9,7 @@ from temporalio.client import Client
 
 from countermand import CountermandError, SagaState
 from countermand.agents.conversation.client import SessionClosed
-from countermand.agents.swarm.batch_store import split_into_pages
+from countermand.agents.swarm.batch_store import split_into_pages, store_pages
 from countermand.agents.swarm.client import SwarmConflict, start
 from countermand.agents.swarm.line import Line
 from countermand.agents.swarm.state import SwarmState
@@ -24,6 +24,7 @@ from countermand.saga.recovery.reconcile import FindingKind, reconcile
 from countermand.saga.recovery.repair import repair
 from countermand.saga.recovery.residuals import decide
 from countermand.saga.recovery.restore import check_no_workers, hold_everything
+from countermand.saga.recovery.revoke import NotRevocable, revoke
 from countermand.saga.recovery.sagas import list_sagas, read_recorded_saga, read_saga
 from countermand.saga.recovery.sweep import SweepInput, sweep
 from countermand.saga.recovery.undo_saga import Revoked, UndoSagaInput, start_undo
@@ -65,7 +66,7 @@ async def test_a_held_saga_is_compensated_only_once_a_person_has_settled_its_unk
         with pytest.raises(CountermandError, match="still serves the task queue"):
             await check_no_workers(env.client, "another")
     key = (await read_recorded_step(env, saga_id, RESERVE)).call.step_key.removesuffix(str(RESERVE))
-    await env.world.call("cloud.create_cluster", f"{key}{CLUSTER}", plan="small", region="eu-west")
+    await env.world.call("cloud.create_cluster", f"{key}{CLUSTER}", plan="small", region="eu-west", reference="q")
 
     await check_no_workers(env.client, env.task_queue)
     assert (await hold_everything(env.client)).sagas == (saga_id,)
@@ -111,9 +112,11 @@ async def test_news_about_an_accepted_saga_undoes_nothing(env: DemoEnv) -> None:
 async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
     client, idle, busy = env.client, env.chat(), env.chat()
     lines = [Line(number=1, id="a", text="hello")]
-    batch = SwarmState(batch=split_into_pages("b", lines)[0], model="stub", team=pack_of(client).default_team())
+    ref, pages = split_into_pages("b", lines)
+    batch = SwarmState(batch=ref, model="stub", team=pack_of(client).default_team())
     run_batch = partial(start, client, "b", lines, batch, task_queue=env.task_queue)
     async with build_worker(client, task_queue=env.task_queue):
+        await store_pages(client, pages, task_queue=env.task_queue)
         committed, revoked = [(await env.run_plan(*ORDER_PLAN[:RESERVE])).id for _ in range(2)]
         lost = await half_an_order(env)
         await idle.say("hello")
@@ -141,6 +144,8 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
         assert (swept.recovered, swept.problems) == ((), ())
         for saga_id in held.sagas:
             assert (await read_saga(client, saga_id)).residuals[-1].step_no == REST
+        with pytest.raises(NotRevocable, match="restore"):
+            await revoke(client, revoked, by="a", actor="operator:a", reason="again")
         await idle.say("hello again")
         with pytest.raises(SessionClosed):
             await busy.say("hello")

@@ -1,15 +1,20 @@
 """A declared restore explains its own gap, and nothing else."""
 
 import shutil
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
-from countermand.saga.audit.entries import RestoreEntry
+import pytest
+from temporalio.exceptions import ApplicationError
+
+from countermand.saga.audit.entries import RestoreEntry, SagaEntries
 from countermand.saga.audit.findings import FindingKind
 from countermand.saga.audit.heads import read_heads
 from countermand.saga.audit.keys import KEY_FILE, KEYRING_FILE, create_development_key
-from countermand.saga.audit.log import HEADS_FILE
+from countermand.saga.audit.log import HEADS_FILE, AuditLog
 from countermand.saga.audit.reader import read_log
 from countermand.saga.audit.restores import RESTORES, unexplained_heads
+from countermand.saga.records.append_activity import AuditWriter
 from tests.support.audit.trails import Trail, order
 
 
@@ -82,3 +87,10 @@ def test_it_excuses_nothing_without_the_key(trail: Trail) -> None:
     (trail.folder / KEYRING_FILE).write_bytes(keyring)
 
     assert kinds(trail) == {FindingKind.UNKNOWN_KEY, FindingKind.FORK, FindingKind.ROLLED_BACK}
+
+
+async def test_no_workflow_can_have_a_restore_signed(trail: Trail) -> None:
+    entry = RestoreEntry(seq=1, time=datetime.now(UTC), actor="operator:mallory")
+
+    with closing(AuditLog.in_folder(trail.folder)) as log, pytest.raises(ApplicationError, match="only"):
+        await AuditWriter(log).append(SagaEntries(saga_id=RESTORES, entries=(entry,)), None)
