@@ -100,7 +100,9 @@ async def hold_everything(client: Client) -> Held:
         await asyncio.sleep(_LISTED_WITHIN)
         listed = [run.id async for run in client.list_workflows(f"({_UNDER_WAY}) OR {LEFT_UNFINISHED}")]
         runs = [run for run in await bounded_gather(partial(describe_workflow, client), {*listed}) if run]
-        active = [run for run in runs if _may_act(run)]
+        # A saga may stay open between two turns of its conversation.
+        in_saga = {run.id.rpartition("/")[0] for run in runs if run.workflow_type == "GraphTurn" and _may_act(run)}
+        active = [run for run in runs if _may_act(run, in_saga)]
         starters = {run.id for run in active if run.workflow_type in _STARTERS}
         ended = [*{saga_id_of(run.id) for run in runs if run.status is not _RUNNING} - sagas]
         snapshots = await bounded_gather(partial(read_snapshot, client), ended)
@@ -108,20 +110,21 @@ async def hold_everything(client: Client) -> Held:
             id_ for id_, now in zip(ended, snapshots, strict=True) if decide_recovery(now) is not RecoveryAction.NONE
         }
         new = (lost | {_saga_of(run.id) for run in active if run.id not in starters}) - sagas
+        await bounded_gather(partial(_stop, client), starters)
         await bounded_gather(partial(_hold, client), new)
         # Only after its hold, or the janitor could undo a saga. The hold has replaced the workflow of its residuals.
-        handles = [client.get_workflow_handle(run.id) for run in active if not run.id.startswith(RESIDUALS)]
-        await bounded_gather(lambda handle: if_found(handle.terminate(reason=STOPPED)), handles)
-        if not (new or handles):
+        others = {run.id for run in active if not run.id.startswith(RESIDUALS)} - starters
+        await bounded_gather(partial(_stop, client), others)
+        if not (new or starters or others):
             return Held(sagas=tuple(sorted(sagas)), stopped=tuple(sorted(stopped)))
         sagas, stopped = sagas | new, stopped | starters
 
 
-def _may_act(run: WorkflowExecutionDescription) -> bool:
-    """Whether a workflow could cause an effect or an undo by itself. A conversation between two turns can't."""
+def _may_act(run: WorkflowExecutionDescription, in_saga: Collection[str] = ()) -> bool:
+    """Whether a workflow could cause an effect or an undo by itself. A conversation between two sagas can't."""
     if run.status is not _RUNNING:
         return False
-    if run.workflow_type == "ChatSession":
+    if run.workflow_type == "ChatSession" and run.id not in in_saga:
         now = run.raw_description
         return bool(now.pending_children or now.pending_activities or now.HasField("pending_workflow_task"))
     return run.typed_search_attributes.get(SAGA_STATE) not in _SETTLED
@@ -129,6 +132,10 @@ def _may_act(run: WorkflowExecutionDescription) -> bool:
 
 def _saga_of(workflow_id: str) -> str:
     return news[1] if (news := _NEWS.match(workflow_id)) else saga_id_of(workflow_id)
+
+
+async def _stop(client: Client, workflow_id: str) -> None:
+    await if_found(client.get_workflow_handle(workflow_id).terminate(reason=STOPPED))
 
 
 async def _hold(client: Client, saga_id: str) -> None:
