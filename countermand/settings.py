@@ -175,6 +175,10 @@ class Settings(BaseSettings):
         default="",
         description="A profile of Temporal's configuration file: its address, namespace, TLS and API key are used.",
     )
+    test_server: bool = Field(
+        default=False,
+        description="The servers are only for tests, and have no TLS or API key. Under pytest, no others are used.",
+    )
     namespace: str = Field(default="production-transactions", description="Temporal namespace.")
     task_queue: str = Field(default="agent-saga-queue", description="Task queue of sagas, sessions and tools.")
     max_activity_retries: int = Field(default=3, ge=1, le=100, description="Attempts of one tool call.")

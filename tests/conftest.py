@@ -11,6 +11,8 @@ from itertools import count
 import pytest
 from hypothesis import HealthCheck, settings
 
+from countermand.agents.models.files import MODEL_FOLDER
+from countermand.agents.models.names import ALLOW_REQUESTS
 from countermand.agents.team.packs import Pack
 from countermand.saga.model.toolset import Toolset
 from tests.support import ast_parse, overhead
@@ -40,6 +42,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
+    # These tests choose their own servers and state folders, often as an application does, with variables.
+    os.environ.pop("PYTEST_VERSION", None)
+    os.environ.setdefault(ALLOW_REQUESTS, "0")
+    os.environ.setdefault(MODEL_FOLDER, "/")
     settings.load_profile("full" if config.getoption("--full") else "ci")
     if config.getoption("--hypothesis-seed") is None:
         # Chosen here and not by hypothesis, so that all xdist workers share it and the header can show it.

@@ -41,6 +41,7 @@ from countermand.application.block import TransactionBlock
 from countermand.application.engine import ApplicationEngine, Engines, Role
 from countermand.application.names import checked_id, name_after
 from countermand.saga.history.ledgers import all_steps
+from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.plan import Plan
 from countermand.saga.model.policy import Policy
 from countermand.saga.model.reports import SagaReport
@@ -70,9 +71,9 @@ class Countermand:
 
     Args:
         tools: Toolsets and packs to serve. Tools that are declared when a module is imported need not be listed.
-        name: Processes with the same name share a task queue, and undo the calls of those that have died. Under
-            pytest, they share another. By default it is derived from the path of the calling file, and the working
-            folder and variables like ``DATABASE_URL`` must be the same too. Set it wherever that path changes.
+        name: Processes with the same name share a task queue, and undo the calls of those that have died. By
+            default it is derived from the path of the calling file, and the working folder and variables like
+            ``DATABASE_URL`` must be the same too. Set it wherever that path changes.
         lease: How long after its process has died a saga is rolled back, unless its run is resumed.
         resume_within: How long an interrupted run keeps its saga open.
         undo_context: The context variables, and the names in a run's ``configurable``, that undos read. Their values,
@@ -108,7 +109,7 @@ class Countermand:
         self.settings, self.activities = settings or Settings(), ToolActivities(Toolset(*tools))
         self._given, self.activities.listed = tools, tuple(undo_context)
         self.tools = Pack(*tools, Toolset(recorded=self.activities.find))
-        self.task_queue = f"{self.settings.task_queue}-app-{name}{'-test' if 'PYTEST_VERSION' in os.environ else ''}"
+        self.task_queue = f"{self.settings.task_queue}-app-{name}"
         self._lease, self._resume_within = lease, resume_within
         self.interceptors: list[Interceptor] = []
         self.role = Role()
@@ -549,6 +550,11 @@ class Countermand:
         if (engine := self._engine) is not None:
             engine.check_not_forked()
         if engine is None or not engine.running or self not in engine.owners:
+            if "PYTEST_VERSION" in os.environ and not self.settings.test_server:
+                raise CountermandError(
+                    "a test must not use your application's servers: request the fixture 'sagas', or use "
+                    "'with countermand.testing.isolated(your_countermand):'"
+                )
             key, parts = (self.task_queue, self.settings, self.role), (*self._given, *self.interceptors)
             given = (self.settings, self.tools, self.activities, self.task_queue, [*self.interceptors])
             start = partial(ApplicationEngine, *given, is_named=self._is_named, role=self.role)

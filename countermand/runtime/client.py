@@ -52,7 +52,7 @@ async def connect(
         TemporalUnreachable: Nothing responds at the address, the API key is rejected, or the namespace does not exist.
     """
     settings = settings or Settings()
-    profile: ClientConnectConfig = {} if endpoints.embedded else load_profile(settings)
+    profile: ClientConnectConfig = {} if endpoints.embedded or settings.test_server else load_profile(settings)
     converter = await asyncio.to_thread(configured_converter, settings)
     plugins = [*([plugin] if plugin else []), *tracing_plugins()]
     if tools is not None:

@@ -22,6 +22,7 @@ from countermand.testing.env import SagaEnv as SagaEnv
 from countermand.testing.env import Talk as Talk
 from countermand.testing.faults import FaultPoint as FaultPoint
 from countermand.testing.faults import Moment as Moment
+from countermand.testing.isolation import isolated as isolated
 from countermand.testing.models import load_model as load_model
 from countermand.testing.prove import prove_rollback as prove_rollback
 from countermand.testing.replay.run import RerunResult as RerunResult

@@ -1,103 +1,75 @@
 """pytest fixtures: real servers for tests of agents, tools and sagas.
 
-Enable them with ``addopts = ["-p", "countermand.testing.plugin"]``. They have no entry point, because pytest would then
-import Temporal and LangChain for every project in the environment.
-
-Servers start once per test process (once per pytest-xdist worker), on free ports. Each test has its own task queue.
+pytest loads this module for every project in the environment. So nothing is imported, started or changed until a test
+requests a fixture.
 """
+
+# ruff: noqa: PLC0415 - see above
 
 import os
 import uuid
 from collections.abc import AsyncGenerator, Callable, Generator
+from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
+from typing import TYPE_CHECKING, cast
 
 import pytest
-import yaml
-from temporalio.client import Client
-from temporalio.testing import WorkflowEnvironment
 
-import countermand
-from countermand.agents.models.cassette import cassette_at
-from countermand.agents.models.files import MODEL_FOLDER
-from countermand.agents.models.names import ALLOW_REQUESTS
-from countermand.agents.models.scripted import ScriptStep
-from countermand.agents.team.loading import load_tools
-from countermand.runtime.plugin import CountermandPlugin
-from countermand.runtime.worker import build_worker
-from countermand.saga.audit.keys import create_development_key
-from countermand.saga.model.toolset import Toolset
-from countermand.settings import Settings
-from countermand.testing import servers
-from countermand.testing.env import SagaEnv, replay_all
-
-
-@pytest.fixture(scope="session", autouse=True)
-def _no_model_requests() -> Generator[None]:
-    """Block requests to real models, also in processes that a test starts, unless the variable allows them.
-
-    Scripts and cassettes may be in any folder.
-    """
-    defaults = {ALLOW_REQUESTS: "0", MODEL_FOLDER: "/"}
-    chosen = {name: value for name, value in defaults.items() if name not in os.environ}
-    os.environ.update(chosen)
-    yield
-    for name in chosen:
-        del os.environ[name]
-
-
-@pytest.fixture(scope="session")
-def toolset() -> Toolset:
-    """The tools to serve: those of ``COUNTERMAND_TOOLS`` and entry points, unless your ``conftest.py`` overrides it."""
-    return load_tools(Settings().tools)
-
-
-@pytest.fixture(scope="session")
-async def temporal_local(toolset: Toolset) -> AsyncGenerator[Client]:
-    """A client of Temporal's real dev server, in memory."""
-    async with servers.temporal_local(CountermandPlugin(toolset)) as client:
-        yield client
+if TYPE_CHECKING:
+    from countermand.agents.models.scripted import ScriptStep
+    from countermand.application.front_door import Countermand
+    from countermand.saga.model.toolset import Toolset
+    from countermand.testing.env import SagaEnv
 
 
 @pytest.fixture
-async def temporal_skipping(toolset: Toolset) -> AsyncGenerator[WorkflowEnvironment]:
-    """The time-skipping server: timers fire at once. It has no search attributes and can't list workflows.
+def _offline_models() -> Generator[None]:
+    """Block requests to real models unless the variable allows them, and allow scripts and cassettes in any folder."""
+    from countermand.agents.models.files import MODEL_FOLDER
+    from countermand.agents.models.names import ALLOW_REQUESTS
 
-    Each test has its own, because a rollback that another test left without a worker would stop its clock.
+    with pytest.MonkeyPatch.context() as variables:
+        for name, default in ((ALLOW_REQUESTS, "0"), (MODEL_FOLDER, "/")):
+            variables.setenv(name, os.environ.get(name, default))
+        yield
+
+
+@pytest.fixture(scope="session")
+def toolset() -> "Toolset":
+    """The tools to serve: those of ``COUNTERMAND_TOOLS`` and entry points, unless your ``conftest.py`` overrides it."""
+    from countermand.agents.team.loading import load_tools
+    from countermand.settings import Settings
+
+    return load_tools(Settings().tools)
+
+
+@pytest.fixture
+def sagas(request: pytest.FixtureRequest, _offline_models: None) -> "Generator[Countermand]":
+    """The ``Countermand`` that the test's file imports, ``isolated`` for this test; or else one with the ``toolset``.
+
+    The file may import the object, a graph that it has wrapped, or a module with one of these.
     """
-    async with servers.temporal_skipping(CountermandPlugin(toolset)) as env:
-        yield env
+    from countermand.agents.graphs.wrap import wrapping_of
+    from countermand.application.front_door import Countermand
+    from countermand.testing.isolation import isolated
 
-
-@pytest.fixture(scope="session")
-def application(toolset: Toolset) -> "countermand.Countermand":
-    """The object that ``sagas`` connects. Override it in your ``conftest.py`` to return your application's."""
-    return countermand.Countermand(toolset)
-
-
-@pytest.fixture(scope="session")
-def sagas(
-    application: "countermand.Countermand", temporal_local: Client, tmp_path_factory: pytest.TempPathFactory
-) -> "Generator[countermand.Countermand]":
-    """The ``application`` on the tests' Temporal, with an audit log of its own and no cache, whatever its settings."""
-    folder = tmp_path_factory.mktemp("state")
-    create_development_key(folder)
-    application.close()
-    # Unlike the constructor, this reads no variables, which may name production's servers.
-    application.settings = Settings.model_construct(
-        temporal_host=temporal_local.service_client.config.target_host,
-        namespace=temporal_local.namespace,
-        redis_url="redis://127.0.0.1:1",
-        state_folder=folder,
-    )
-    with application:
+    values: list[object] = [*vars(request.module).values()]
+    values += [inner for value in values if isinstance(value, ModuleType) for inner in vars(value).values()]
+    values += [wrapping.application for wrapping in map(wrapping_of, values) if wrapping]
+    found = {value for value in values if isinstance(value, Countermand)}
+    if len(found) > 1:
+        pytest.fail("this file imports several Countermand objects: choose one, 'with isolated(...):'", pytrace=False)
+    with isolated(found.pop() if found else Countermand(request.getfixturevalue("toolset"))) as application:
         yield application
 
 
 @pytest.fixture
-def script(tmp_path: Path) -> Callable[..., str]:
+def script(tmp_path: Path, _offline_models: None) -> Callable[..., str]:
     """Writes a script of ``ScriptStep`` and returns the name of the model that follows it: ``script:PATH``."""
+    import yaml
 
-    def write(*steps: ScriptStep) -> str:
+    def write(*steps: "ScriptStep") -> str:
         path = tmp_path / f"script-{uuid.uuid4().hex[:8]}.yaml"
         path.write_text(yaml.safe_dump([step.model_dump(mode="json") for step in steps]), "utf-8")
         return f"script:{path}"
@@ -106,8 +78,10 @@ def script(tmp_path: Path) -> Callable[..., str]:
 
 
 @pytest.fixture
-def cassette() -> Generator[Callable[[Path], str]]:
+def cassette(_offline_models: None) -> Generator[Callable[[Path], str]]:
     """Returns the name of the model that replays a cassette; the test fails if an exchange was never used."""
+    from countermand.agents.models.cassette import cassette_at
+
     paths: list[Path] = []
 
     def name(path: Path) -> str:
@@ -126,20 +100,45 @@ def cassette() -> Generator[Callable[[Path], str]]:
 
 
 @pytest.fixture
-async def saga_env(temporal_local: Client) -> AsyncGenerator[SagaEnv]:
-    """Temporal and a worker. Afterwards, every history of the test is replayed without the cache."""
-    queue = f"test-{uuid.uuid4().hex[:12]}"
-    env = SagaEnv(client=temporal_local, task_queue=queue)
-    async with build_worker(temporal_local, task_queue=queue):
-        yield env
-    await replay_all(temporal_local, queue)
+def saga_env(request: pytest.FixtureRequest, _offline_models: None) -> "SagaEnv":
+    """An empty namespace and a worker, for an async test. Afterwards, every history is replayed without the cache."""
+    # The worker must run on the test's event loop, which depends on the plugin that runs the test.
+    if "anyio_backend" in request.fixturenames:
+        return request.getfixturevalue("_anyio_env")
+    if not request.config.pluginmanager.has_plugin("asyncio"):
+        pytest.fail("saga_env needs an async test: mark it 'anyio', or install pytest-asyncio", pytrace=False)
+    marker = cast("pytest.Item", request.node).get_closest_marker("asyncio")
+    scope = (marker and marker.kwargs.get("loop_scope")) or request.config.getini("asyncio_default_test_loop_scope")
+    return request.getfixturevalue(f"_{scope}_env")
 
 
-@pytest.fixture
-async def skipping_env(temporal_skipping: WorkflowEnvironment) -> AsyncGenerator[SagaEnv]:
-    """Like ``saga_env``, on the time-skipping server."""
-    queue = f"test-{uuid.uuid4().hex[:12]}"
-    env = SagaEnv(client=temporal_skipping.client, task_queue=queue, visibility=False)
-    async with build_worker(temporal_skipping.client, task_queue=queue):
-        yield env
-    await env.replay()
+def _new_env() -> "Callable[[Toolset], AsyncGenerator[SagaEnv]]":
+    """A new function each time, since pytest-asyncio writes the scope of the loop on it."""
+
+    async def env(toolset: "Toolset") -> "AsyncGenerator[SagaEnv]":
+        from temporalio.client import Client
+
+        from countermand.runtime.plugin import CountermandPlugin
+        from countermand.runtime.worker import build_worker
+        from countermand.settings import Settings
+        from countermand.testing.env import SagaEnv, replay_all
+        from countermand.testing.servers import new_namespace
+
+        host, namespace = new_namespace(Settings().temporal_program)
+        client = await Client.connect(host, namespace=namespace, plugins=[CountermandPlugin(toolset)])
+        async with build_worker(client, task_queue=namespace):
+            yield SagaEnv(client=client, task_queue=namespace)
+        await replay_all(client, namespace)
+
+    return env
+
+
+_anyio_env = pytest.fixture(_new_env())
+
+with suppress(ImportError):
+    import pytest_asyncio
+
+    _function_env, _class_env, _module_env, _package_env, _session_env = (
+        pytest_asyncio.fixture(_new_env(), loop_scope=scope)
+        for scope in ("function", "class", "module", "package", "session")
+    )

@@ -4,17 +4,23 @@ By default the plugin has the tools of the settings and of installed packages.
 The servers stop when the process that started them ends, even if it is killed.
 """
 
+import asyncio
 import atexit
 import shlex
 import sys
 import tempfile
+import uuid
 from collections.abc import AsyncGenerator, Generator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
 
-from temporalio.client import Client
+from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest
+from temporalio.api.workflowservice.v1 import RegisterNamespaceRequest
+from temporalio.client import Client, Plugin
+from temporalio.runtime import Runtime
 from temporalio.testing import WorkflowEnvironment
 
 from countermand._extras import install_command
@@ -25,7 +31,9 @@ from countermand.runtime.embedded.programs import find_temporal
 from countermand.runtime.embedded.servers import LOW_LATENCY
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
+from countermand.saga.recovery.namespace import RETENTION_AT_LEAST
 from countermand.settings import Settings
+from countermand.telemetry.runtimes import silent_runtime
 
 _START_TIMEOUT = timedelta(seconds=START_DEADLINE)
 """The SDK's 5 seconds are too short on a busy machine."""
@@ -46,18 +54,49 @@ async def temporal_local(plugin: CountermandPlugin | None = None) -> AsyncGenera
         async with temporal_local(CountermandPlugin(tools)) as client, Worker(client, task_queue="test"):
             ...
     """
-    with _in_servers_group(find_temporal(Settings().temporal_program).path) as program:
-        env = await WorkflowEnvironment.start_local(
-            dev_server_existing_path=program,
+    plugin = plugin or CountermandPlugin(load_tools(Settings().tools))
+    async with await _start_local(Settings().temporal_program, [plugin]) as env:
+        yield env.client
+
+
+def new_namespace(program: Path | None) -> tuple[str, str]:
+    """The address of this process's dev server, which starts on first use, and the name of an empty namespace there."""
+    # In a thread, since the caller's may have a running event loop.
+    with ThreadPoolExecutor(1) as thread:
+        client, name = thread.submit(_process_server, program).result().client, f"test-{uuid.uuid4().hex[:12]}"
+        thread.submit(asyncio.run, _register(client, name)).result()
+    return client.service_client.config.target_host, name
+
+
+@cache
+def _process_server(program: Path | None) -> WorkflowEnvironment:
+    return asyncio.run(_start_local(program, [], silent_runtime()))
+
+
+async def _register(client: Client, namespace: str) -> None:
+    request = RegisterNamespaceRequest(namespace=namespace)
+    request.workflow_execution_retention_period.FromTimedelta(RETENTION_AT_LEAST)
+    await client.workflow_service.register_namespace(request)
+    attributes = {key.name: key.indexed_value_type for key in SEARCH_ATTRIBUTES}
+    await client.operator_service.add_search_attributes(
+        AddSearchAttributesRequest(namespace=namespace, search_attributes=attributes)
+    )
+
+
+async def _start_local(
+    program: Path | None, plugins: list[Plugin], runtime: Runtime | None = None
+) -> WorkflowEnvironment:
+    with _in_servers_group(find_temporal(program).path) as script:
+        return await WorkflowEnvironment.start_local(
+            dev_server_existing_path=script,
             # Its banner would be printed to standard output, which is for results.
             dev_server_extra_args=[*LOW_LATENCY, "--output", "none"],
             dev_server_log_level="never",  # it logs an error for each poll that a stopping worker cancels
             dev_server_startup_timeout=_START_TIMEOUT,
             search_attributes=SEARCH_ATTRIBUTES,
-            plugins=[plugin or CountermandPlugin(load_tools(Settings().tools))],
+            plugins=plugins,
+            runtime=runtime,
         )
-    async with env:
-        yield env.client
 
 
 @asynccontextmanager

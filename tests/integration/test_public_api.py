@@ -48,7 +48,7 @@ PUBLIC = {
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
         GraphTurn DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Recording Rule SagaEnv
-        ScriptCall ScriptStep ScriptedModel Talk check_tool load_model load_team load_tools prove_rollback
+        ScriptCall ScriptStep ScriptedModel Talk check_tool isolated load_model load_team load_tools prove_rollback
         FaultSwitch Simulator SimulatorState temporal_local temporal_skipping until
         OfflineModel RerunResult rerun simulator_url
     """,

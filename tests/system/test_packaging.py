@@ -86,12 +86,12 @@ def test_an_install_has_one_import_name(wheels: dict[str, Path]) -> None:
     assert {name for name in names if not name.endswith(".dist-info")} == {"countermand"}
 
 
-def test_an_install_adds_nothing_to_unrelated_test_runs(wheels: dict[str, Path]) -> None:
+def test_an_install_adds_the_command_and_the_fixtures(wheels: dict[str, Path]) -> None:
     with ZipFile(wheels["sdist"]) as archive:
         (entry_points,) = [archive.read(name) for name in archive.namelist() if name.endswith("/entry_points.txt")]
 
     assert b"[console_scripts]" in entry_points
-    assert b"[pytest11]" not in entry_points
+    assert b"[pytest11]" in entry_points
 
 
 def test_the_wheel_does_not_contain_or_name_the_demo(wheels: dict[str, Path]) -> None:

@@ -7,17 +7,14 @@ from temporalio.client import Client
 from temporalio.worker import Replayer
 
 from countermand import Countermand, CountermandPlugin, Toolset
-from tests.support.own_graphs import Desk
+from tests.support.own_graphs import Desk, settings_for
 
 
 @pytest.fixture(scope="session")
-def application() -> Countermand:
-    return Countermand()
-
-
-@pytest.fixture(scope="session")
-async def sagas(sagas: Countermand, temporal_local: Client) -> AsyncGenerator[Countermand]:
-    yield sagas
+async def sagas(temporal_local: Client, tmp_path_factory: pytest.TempPathFactory) -> AsyncGenerator[Countermand]:
+    settings = settings_for(temporal_local, tmp_path_factory.mktemp("state"))
+    with Countermand(settings=settings.model_copy(update={"redis_url": "redis://127.0.0.1:1"})) as sagas:
+        yield sagas
     runs = temporal_local.list_workflows(
         f"TaskQueue = '{sagas.task_queue}' AND WorkflowType IN ('ApplicationSaga', 'GraphTurn')"
     )

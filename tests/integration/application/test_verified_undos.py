@@ -2,7 +2,6 @@
 # ruff: noqa: ARG005, PLW0108 - an undo asks for its values by the names of its parameters
 """An undo counts once its effect is gone, and a report says how that is known."""
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -345,13 +344,6 @@ def test_an_undo_gets_what_record_has_picked(sagas: Countermand) -> None:
     report = roll_back(sagas, lambda: returned.append(start("web")))
 
     assert (report.state, cloud.servers, returned[0].name) == (SagaState.COMPENSATED, set(), "web")
-
-
-def test_tests_do_not_share_a_queue_with_a_running_server(monkeypatch: pytest.MonkeyPatch) -> None:
-    of_tests = Countermand(name="shop").task_queue
-    monkeypatch.setattr(os, "environ", {name: value for name, value in os.environ.items() if "PYTEST" not in name})
-
-    assert Countermand(name="shop").task_queue != of_tests
 
 
 def scribbler(notes: list[str]) -> list[Any]:

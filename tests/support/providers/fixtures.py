@@ -1,17 +1,35 @@
-"""pytest fixtures that add the world to those of ``countermand.testing.plugin``."""
+"""pytest fixtures for Temporal's servers and the world. All tests of a process share one event loop."""
 
 import uuid
 from collections.abc import AsyncGenerator
 
 import pytest
 from temporalio.client import Client
+from temporalio.testing import WorkflowEnvironment
 
+from countermand.runtime.plugin import CountermandPlugin
 from countermand.runtime.worker import build_worker
-from countermand.testing.env import SagaEnv, replay_all
+from countermand.saga.model.toolset import Toolset
+from countermand.testing import servers
+from countermand.testing.env import replay_all
 from order_desk.client import providers_at
 from order_desk.testing import DemoEnv, WorldUnderTest
 from order_desk.world.server import serve_world
 from tests.support.sagas.histories import check_protocol
+
+
+@pytest.fixture(scope="session")
+async def temporal_local(toolset: Toolset) -> AsyncGenerator[Client]:
+    """A client of Temporal's real dev server, in memory."""
+    async with servers.temporal_local(CountermandPlugin(toolset)) as client:
+        yield client
+
+
+@pytest.fixture
+async def temporal_skipping(toolset: Toolset) -> AsyncGenerator[WorkflowEnvironment]:
+    """One for each test, because a rollback that another test left without a worker would stop its clock."""
+    async with servers.temporal_skipping(CountermandPlugin(toolset)) as env:
+        yield env
 
 
 @pytest.fixture(scope="session")
@@ -44,10 +62,11 @@ async def saga_env(providers: WorldUnderTest, temporal_local: Client) -> AsyncGe
 
 
 @pytest.fixture
-async def skipping_env(providers: WorldUnderTest, skipping_env: SagaEnv) -> AsyncGenerator[DemoEnv]:
-    """The plugin's ``skipping_env``, with the world and the check of the protocol."""
-    yield DemoEnv(**vars(skipping_env), world=providers)
-    client = skipping_env.client
-    await check_protocol(
-        client, [await client.get_workflow_handle(id_).fetch_history() for id_ in skipping_env.started]
-    )
+async def skipping_env(providers: WorldUnderTest, temporal_skipping: WorkflowEnvironment) -> AsyncGenerator[DemoEnv]:
+    """Like ``saga_env``, on the time-skipping server."""
+    client, queue = temporal_skipping.client, f"test-{uuid.uuid4().hex[:12]}"
+    env = DemoEnv(client=client, task_queue=queue, visibility=False, world=providers)
+    async with build_worker(client, task_queue=queue):
+        yield env
+        await check_protocol(client, [await client.get_workflow_handle(id_).fetch_history() for id_ in env.started])
+    await env.replay()

@@ -10,15 +10,17 @@ import pytest
 DOCS = Path(__file__).parents[3] / "docs/guides"
 TEXT = (DOCS / "write-a-tool.md").read_text("utf-8") + (DOCS / "sql-tools.md").read_text("utf-8")
 FILES = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", TEXT, re.DOTALL))
-(CONFIG,) = re.findall(r"```toml\n(.*?)```", TEXT, re.DOTALL)
 
 
 MORE = """
+import pytest
 from temporalio.worker import Worker
 
 from countermand import PlannedStep, SagaState
 from shelf import SHELF
 from shelf_workflow import Relabel
+
+pytestmark = pytest.mark.asyncio
 
 
 async def test_the_workflow_commits(saga_env):
@@ -43,7 +45,6 @@ def folder(tmp_path: Path) -> Path:
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)
     (tmp_path / "test_more.py").write_text(MORE)
-    (tmp_path / "pyproject.toml").write_text(CONFIG)
     return tmp_path
 
 

@@ -1,0 +1,70 @@
+"""``isolated``: an application on servers that nothing else uses."""
+
+import os
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from countermand.application.front_door import Countermand
+from countermand.saga.audit.keys import KEY_FILE, KEY_VARIABLE, create_development_key
+from countermand.settings import PREFIX, Settings
+from countermand.testing.servers import new_namespace
+
+_KEPT = {"task_queue", "max_activity_retries", "heal_hours", "provider_rates", "model", "model_prices", "sandbox"}
+"""The settings that say how sagas behave. Any other may name a server, a database or a person."""
+
+
+@contextmanager
+def isolated(sagas: Countermand) -> Generator[Countermand]:
+    """Give an application an empty Temporal namespace, a new audit log and state folder, and no cache.
+
+    Its tools still run. Its settings are restored afterwards. All blocks of a process share one Temporal server in
+    memory, which starts with the first and ends with the process. This works in sync and async code, and without
+    pytest. Blocks may be nested, but must not overlap otherwise.
+
+    Args:
+        sagas: The application. If it is connected, it is closed first.
+
+    Raises:
+        EmbeddedError: Temporal's program is not installed.
+
+    Example::
+
+        with isolated(app.sagas):
+            app.agent.invoke({"messages": ["A flight to Oslo"]})
+    """
+    own = sagas.settings
+    host, namespace = new_namespace(own.temporal_program)
+    sagas.close()
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(TemporaryDirectory(prefix="countermand-")))
+        create_development_key(folder)
+        # The file tools and the audit log read these from the environment, not from the settings.
+        stack.enter_context(_variable(f"{PREFIX}STATE_FOLDER", str(folder)))
+        stack.enter_context(_variable(KEY_VARIABLE, (folder / KEY_FILE).read_text("utf-8")))
+        # Unlike the constructor, this reads no variables, which may name production's servers.
+        sagas.settings = Settings.model_construct(
+            **own.model_dump(include=_KEPT),
+            temporal_host=host,
+            test_server=True,
+            namespace=namespace,
+            redis_url="redis://127.0.0.1:1",
+            temporal_program=own.temporal_program,
+            state_folder=folder,
+        )
+        stack.callback(setattr, sagas, "settings", own)
+        stack.callback(sagas.close)
+        yield sagas
+
+
+@contextmanager
+def _variable(name: str, value: str) -> Generator[None]:
+    before, os.environ[name] = os.environ.get(name), value
+    try:
+        yield
+    finally:
+        if before is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = before

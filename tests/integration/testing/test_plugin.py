@@ -1,0 +1,154 @@
+"""pytest in a project that has only installed the package, on a machine whose variables name production."""
+
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Generator
+from pathlib import Path
+
+import pytest
+
+from countermand import Countermand, Settings, compensable
+from countermand.testing import isolated
+
+APP = '''
+from countermand import Countermand, Toolset, compensable
+
+BOOKED = []
+
+
+@compensable(undo=lambda result: BOOKED.remove(result))
+def book(item: str) -> str:
+    """Book an item."""
+    BOOKED.append(item)
+    return item
+
+
+TOOLS, sagas = Toolset(book), Countermand(name="shop")
+
+
+def order():
+    BOOKED.clear()
+    with sagas.transaction(idempotency_key="the same in every test"):
+        book("flight")
+    return BOOKED
+'''
+
+TESTS = """
+import pytest
+
+import app
+from countermand import CountermandError, PlannedStep
+
+
+@pytest.mark.parametrize("repeat", [1, 2])
+def test_sync(sagas, repeat):
+    assert (sagas, app.order()) == (app.sagas, ["flight"])
+
+
+def test_without_the_fixture():
+    with pytest.raises(CountermandError, match="request the fixture 'sagas'"):
+        app.order()
+
+
+async def use(sagas, saga_env):
+    async with sagas.transaction():
+        app.book("car")
+    report = await saga_env.run_plan(PlannedStep(tool="book", args={"item": "hotel"}))
+    assert (report.state, app.BOOKED[-2:]) == ("committed", ["car", "hotel"])
+
+
+@pytest.mark.asyncio
+async def test_asyncio(sagas, saga_env):
+    await use(sagas, saga_env)
+
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_asyncio_on_a_shared_loop(sagas, saga_env):
+    await use(sagas, saga_env)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_anyio(sagas, saga_env, anyio_backend):
+    await use(sagas, saga_env)
+"""
+
+UNRELATED = """
+import os
+import sys
+
+
+def test_unrelated(request):
+    assert request.config.pluginmanager.has_plugin("countermand.testing.plugin")
+    assert not {"temporalio", "pydantic", "yaml", "langchain_core"} & sys.modules.keys()
+    assert not [name for name in os.environ if name.startswith("COUNTERMAND_")]
+"""
+
+
+@pytest.fixture
+def production(tmp_path: Path) -> Generator[dict[str, str]]:
+    """The variables of servers and of a state folder that nothing may touch."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = f"127.0.0.1:{server.getsockname()[1]}"
+        yield {
+            "COUNTERMAND_TEMPORAL_HOST": address,
+            "COUNTERMAND_REDIS_URL": f"redis://{address}",
+            "COUNTERMAND_STATE_FOLDER": str(tmp_path / "production"),
+            "COUNTERMAND_AUDIT_DATABASE": str(tmp_path / "production"),
+            "COUNTERMAND_AUDIT_KEY": "the key of production",
+            "TEMPORAL_ADDRESS": address,
+            "TEMPORAL_API_KEY": "the key of production",
+        }
+        server.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            server.accept()
+    assert not (tmp_path / "production").exists()
+
+
+def run_pytest(folder: Path, tests: str, *options: str, **variables: str) -> str:
+    (folder / "app.py").write_text(APP)
+    (folder / "test_app.py").write_text(tests)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("COUNTERMAND", "PYTEST"))}
+    program = [sys.executable, "-m", "pytest", "-q", *options]
+    ran = subprocess.run(
+        program, cwd=folder, env=environment | variables, capture_output=True, text=True, timeout=200, check=False
+    )
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    return ran.stdout
+
+
+def test_sync_and_async_tests_get_private_servers(tmp_path: Path, production: dict[str, str]) -> None:
+    assert "6 passed" in run_pytest(tmp_path, TESTS, "-n1", COUNTERMAND_TOOLS="app:TOOLS", **production)
+
+
+def test_an_unrelated_test_pays_nothing_and_needs_no_async_plugin(tmp_path: Path) -> None:
+    (tmp_path / "pytest_asyncio.py").write_text("raise ImportError")
+
+    assert "1 passed" in run_pytest(tmp_path, UNRELATED, "-pno:asyncio", "-pno:langsmith_plugin")
+
+
+async def test_isolated_works_in_a_running_loop_and_restores_the_settings(
+    production: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held: list[str] = []
+
+    @compensable(undo=lambda result: held.remove(result))  # noqa: PLW0108 - an undo gets its arguments by name
+    async def hold_seat(seat: str) -> str:
+        """Hold a seat."""
+        held.append(seat)
+        return seat
+
+    for name, value in production.items():
+        monkeypatch.setenv(name, value)
+    sagas = Countermand(settings=(own := Settings(max_activity_retries=7)))
+
+    with isolated(sagas):
+        private = sagas.settings
+        async with sagas.transaction():
+            await hold_seat("1A")
+
+    assert (held, private.max_activity_retries, private.state_folder.exists()) == (["1A"], 7, False)
+    assert sagas.settings is own
+    assert production.items() <= os.environ.items()
