@@ -14,7 +14,7 @@ from countermand.saga.execution.residuals import Decided, Decision, ResidualsInp
 from countermand.saga.execution.slim_steps import slim
 from countermand.saga.history.ledgers import describe_workflow
 from countermand.saga.history.requests import if_found
-from countermand.saga.history.restored import RESTORED, after_backup, for_a_person, was_held
+from countermand.saga.history.restored import AFTER_BACKUP, RESTORED, after_backup, for_a_person, was_held
 from countermand.saga.history.start_input import read_start_input
 from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.reports import SagaReport, SagaState
@@ -54,7 +54,7 @@ async def hold(client: Client, residuals: ResidualsInput, *, task_queue: str) ->
     steps, held = slim(residuals.steps), await was_held(client, residuals.saga_id)
     if held:
         # Whatever becomes known, it stays a person's decision.
-        steps = (*map(for_a_person, steps), after_backup(steps[0].call))
+        steps = (*(for_a_person(step) for step in steps if step.tool != AFTER_BACKUP.name), after_backup(steps[0].call))
     await client.start_workflow(
         ResidualsWorkflow.run,
         residuals.model_copy(update={"steps": steps}),

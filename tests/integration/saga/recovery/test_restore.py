@@ -125,6 +125,11 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
         turn = (await busy.begin(order, confirmed=True)).saga_id
         await until(lambda: env.world.fired(fault))
         await env.world.clear_faults()
+        await env.world.fault("payments.authorize", "decline")
+        await env.world.fault("inventory.release", "http_429", retry_after_s=3600)
+        healing = await env.run_plan(*ORDER_PLAN[:AUTHORIZE])
+        assert healing.state is SagaState.COMPENSATING
+    await env.world.clear_faults()
     await client.get_workflow_handle(lost).terminate("the janitor has not seen it yet")
     step = await read_recorded_step(env, revoked, RESERVE)
     revocation = UndoSagaInput(saga_id=revoked, why=Revoked(by="a", actor="operator:a"), reason="", steps=(step,))
@@ -135,7 +140,7 @@ async def test_nothing_that_was_under_way_continues(env: DemoEnv) -> None:
 
     held, again = await hold_everything(client), await hold_everything(client)
 
-    assert {*held.sagas} == {*again.sagas} == {revoked, lost, turn, unbegun}
+    assert {*held.sagas} == {*again.sagas} == {revoked, lost, healing.id, turn, unbegun}
     assert {*held.stopped} == {busy.chat.session, "swarm/b"}
     listed = {line.id: line.state for line in await list_sagas(client, limit=10) if idle.chat.session not in line.id}
     assert listed == {committed: SagaState.COMMITTED, **dict.fromkeys(held.sagas, SagaState.NEEDS_ATTENTION)}
