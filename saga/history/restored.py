@@ -38,7 +38,7 @@ AFTER_BACKUP = Tool(
 
 
 def after_backup(like: StepContext) -> RecordedStep:
-    """The step that stands for the unknown rest of a call's saga."""
+    """The step that represents the unknown rest of a call's saga."""
     key = StepKey(like.saga_id, like.execution, _LAST)
     call = StepContext(**key._asdict(), key=str(key), principal=like.principal, session=like.session)
     return RecordedStep(tool=AFTER_BACKUP.name, call=call, args={}, outcome=Outcome.UNKNOWN, stray_attempt=False)

@@ -1,4 +1,4 @@
-# pyright: reportMissingTypeStubs=false
+# pyright: reportMissingTypeStubs=false, reportUnknownVariableType=false
 """Threads and conversations whose saga a restore has held."""
 
 from datetime import timedelta

@@ -115,8 +115,11 @@ async def test_a_declared_restore_leaves_the_trip_whole_and_the_log_verifiable(t
         assert await states(commands) == ["needs_attention"]
         _, refusal = await (await start_trip(commands)).communicate(b"\n")
         assert b"SagaRolledBack" in refusal
+        flight = (tmp_path / "booked" / "flight").rename(tmp_path / "undone")
         found = json.loads((await commands.run("reconcile", "--json")).out)["findings"]
-        assert sorted((one["id"], one["saga_id"] == saga_id) for one in found) == [("car", False), ("hotel", True)]
+        flight.rename(tmp_path / "booked" / "flight")
+        differences = {(one["kind"], one["id"], one["saga_id"] == saga_id) for one in found}
+        assert differences == {("orphan", "car", False), ("orphan", "hotel", True), ("missing", None, True)}
         accepted = await commands.run("saga", "resolve", saga_id, "999", "--accept", "--reason", "it is whole")
         assert accepted.code == 0, accepted
         assert (await commands.run("saga", "show", saga_id)).out.startswith(f"{saga_id}: committed")
