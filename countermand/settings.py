@@ -243,6 +243,10 @@ class Settings(BaseSettings):
         le=36_500,
         description="Days for which a closed saga can be shown and revoked, and an idle conversation continued.",
     )
+    record_runs: bool = Field(
+        default=False,
+        description="Keep the input, model answers and tool results of each saga of a graph, to make tests of them.",
+    )
     oidc_issuer: Annotated[str, AfterValidator(_issuer)] = Field(
         default="", description="The OpenID Connect provider that signs users in, exactly as its tokens name it."
     )

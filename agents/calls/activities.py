@@ -72,7 +72,7 @@ class ToolActivities:
         if handoff is None:
             first = activity.info().attempt == 1 and not step.repeated
             raise ApplicationError(CALLER_LEFT, type=REFUSED if first else UNAVAILABLE, non_retryable=True)
-        self._enter_application()
+        self.enter_application()
         return await activities_of([handoff.tool], attempts=self._attempts)[handoff.tool.name](step)
 
     @activity.defn(dynamic=True)
@@ -91,10 +91,11 @@ class ToolActivities:
                 next_retry_delay=timedelta(milliseconds=100 * activity.info().attempt),
             )
         input_type = next(iter(get_type_hints(served[name]).values()))
-        self._enter_application()
+        self.enter_application()
         return await served[name](activity.payload_converter().from_payload(given[0].payload, input_type))
 
-    def _enter_application(self) -> None:
+    def enter_application(self) -> None:
+        """Give the tool's functions in this activity the application's event loop, and the contexts of its calls."""
         application_loop.set(self.loop)
         captured_contexts.set((self.contexts.get(saga_id_of(activity.info().workflow_id or ""), {}), self.listed))
 

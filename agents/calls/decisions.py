@@ -56,7 +56,8 @@ class Decisions:
             self._unsent.pop(id_, None)
 
     async def _priced(self, decision: ModelDecision, reported: JsonObject | None, model: str) -> ModelDecision:
-        if reported is None:
+        # LangChain gives an answer from its cache a usage without tokens, if it had none.
+        if reported is None or "input_tokens" not in reported:
             return decision
         await self._engine.client()
         answer = AIMessage("", usage_metadata=reported)

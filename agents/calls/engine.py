@@ -5,7 +5,7 @@ import contextvars
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakSet
 
 from temporalio.client import Client
@@ -15,6 +15,8 @@ from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import SagaOptions
 
 if TYPE_CHECKING:
+    from langgraph.checkpoint.base import BaseCheckpointSaver
+
     from countermand.agents.models.prices import Prices
     from countermand.cache.rate import SharedRate
 
@@ -33,6 +35,7 @@ class Engine(ABC):
         prices: Replace the list prices of models; set once it is connected.
         limits_models: Whether model calls have a rate limit.
         model_rate: That limit; set once it is connected.
+        checkpoints: Keeps recorded runs; set once it is connected.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, tools: Toolset, activities: ToolActivities, queue: str) -> None:
@@ -44,6 +47,7 @@ class Engine(ABC):
         self.prices: Prices = {}
         self.limits_models = False
         self.model_rate: SharedRate | None = None
+        self.checkpoints: BaseCheckpointSaver[Any] | None = None
 
     @property
     def running(self) -> bool:

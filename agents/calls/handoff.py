@@ -22,6 +22,7 @@ class Handoff:
 
     Attributes:
         tool: The tool for the activity to run.
+        detached: Whether the activity runs the tool's code itself.
         script_tools: The tools that the call may use, if it is a script.
         only_evidence: The activity's result, if neither a key nor a probe could find its effect again.
     """
@@ -34,8 +35,8 @@ class Handoff:
         attempt: Callable[[StepContext], Job[BaseModel]],
     ) -> None:
         self.context, self._caller, self._attempt = context, caller, attempt
-        detached = definition.on_worker or definition.tool.outbox
-        self.tool = definition.tool if detached else replace(definition.tool, forward=self._forward)
+        self.detached = definition.on_worker or definition.tool.outbox
+        self.tool = definition.tool if self.detached else replace(definition.tool, forward=self._forward)
         self.script_tools = [each.tool for each in definition.script_tools]
         self._attempts: list[Job[BaseModel]] = []
         self._closed = False

@@ -66,6 +66,7 @@ class CallScope:
 
     def call(self, invocation: Invocation) -> object:
         """See ``Scope``."""
+        invocation = self._watched(invocation)
         with self._calling(invocation) as (step, returned):
             if step is None:
                 return returned(invocation.run(None))
@@ -75,6 +76,7 @@ class CallScope:
 
     async def acall(self, invocation: Invocation) -> object:
         """See ``Scope``."""
+        invocation = self._watched(invocation)
         with self._calling(invocation) as (step, returned):
             if step is None:
                 return returned(await invocation.arun(None))
@@ -129,6 +131,14 @@ class CallScope:
             # The text of an error comes from the provider, too.
             failed = not results or error_in(results[0]) is not None
             transaction.reads.add(tool, args, None if failed else as_json(results[0]), failed=failed)
+
+    def _watched(self, invocation: Invocation) -> Invocation:
+        recorder = self.transaction.recorder
+        return (
+            recorder.watch(invocation, (self.task(invocation.config) or self.block).position)
+            if recorder
+            else invocation
+        )
 
     def _checked(self, task: Task | None, tool: AnyTool) -> Task:
         """The task of a step. Raises ``CountermandError`` if the step can't be made here."""

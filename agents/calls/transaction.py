@@ -19,6 +19,7 @@ from countermand.agents.calls.engine import Engine
 from countermand.agents.calls.ledger import Decision, Ledger
 from countermand.agents.calls.notices import notice_of
 from countermand.agents.calls.reads import Reads
+from countermand.agents.calls.recorder import Recorder
 from countermand.agents.calls.remote import RemoteSaga
 from countermand.agents.calls.repeats import FirstOutcome, Remains, claim
 from countermand.saga.driven.messages import OpenTransaction, Pause
@@ -168,6 +169,7 @@ class Transaction:
         answer: What a repeat of its request will get.
         shown_undos: The steps whose undos a ``custom`` stream has shown; None if there is no such stream.
         served: Set if a worker makes its run for a turn.
+        recorder: Set if its run is recorded or replayed.
     """
 
     def __init__(self, engine: Engine, terms: Terms, *, lease: timedelta, resume_within: timedelta) -> None:
@@ -184,6 +186,7 @@ class Transaction:
         self.answer: JsonObject = {}
         self.shown_undos: set[int] | None = None
         self.served: Served | None = None
+        self.recorder: Recorder | None = None
         self._tools: dict[str, AnyTool] = {}
         self._principal: Principal | None = None
         engine.transactions.add(self)

@@ -81,6 +81,11 @@ class Run:
             self.watcher.continues, served.cut_short = served.continues, self.watcher.cut_short
         self.scope, self._config, self._paused = self.watcher.countermand_scope, config, False
         self._terms, self._handlers = terms, model_handlers(self.scope)
+        self._recorder = self.transaction.recorder if owns else None
+        if self._recorder is not None:
+            self._recorder.begin(start.graph, start.input, config, start.context)
+            # First, since the next handler changes an answer that is cut off.
+            self._handlers.insert(0, self._recorder)
         self._run_id = (ensure_config().get("metadata", {}) | (config.get("metadata") or {})).get("run_id")
         self.transaction.unfinished.add(self)
 
@@ -199,6 +204,7 @@ class Run:
         self._note_pause()
         if self.owns:
             await self.transaction.save(pause=True)
+            await self._save_recording()
 
     async def end(self, error: BaseException | None, caller: Caller) -> Finished | None:
         """Note how the graph has ended, and finish the transaction if it is the run's own."""
@@ -228,12 +234,18 @@ class Run:
 
     async def _finish(self, error: BaseException | None, caller: Caller) -> Finished:
         finished = await self.transaction.finish(error if is_failure(error) else None, caller)
+        if finished.report or finished.paused:
+            await self._save_recording()
         if finished.report is not None:
             caller.send(_report_event(finished.report))
             if finished.notice and not isinstance(error, Exception | None):
                 # No error tells the application.
                 logger.warning("saga %s: %s", finished.report.id, finished.notice)
         return finished
+
+    async def _save_recording(self) -> None:
+        if self._recorder is not None and self.transaction.first is None:
+            await self._recorder.save(self.transaction.engine.checkpoints, self.transaction.remote.id)
 
     async def _before_commit(self, caller: Caller) -> None:
         """Check the result of a run that has reached its end, and keep it for a repeat of its request."""

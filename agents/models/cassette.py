@@ -5,12 +5,13 @@ Each line is one exchange. It never includes keys, headers, or a provider's own 
 
 import json
 import os
+import re
+from collections.abc import Sequence
 from difflib import unified_diff
 from enum import StrEnum
 from functools import cache
 from pathlib import Path
 from typing import Any, Literal, Self, cast
-from urllib.parse import parse_qsl
 
 from langchain_core.callbacks import AsyncCallbackManagerForLLMRun
 from langchain_core.language_models import BaseChatModel, LanguageModelInput
@@ -24,7 +25,8 @@ from typing_extensions import override
 from countermand.agents.context.messages import as_json
 from countermand.agents.models.failures import ModelUnavailable
 from countermand.agents.models.finish_reasons import FINISH_REASONS, finish_of, refusal_of
-from countermand.agents.models.generated_ids import find_generated_ids, replace_ids
+from countermand.agents.models.generated_values import Replacements
+from countermand.agents.models.names import cassette_options
 from countermand.agents.models.offline import OfflineModel
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.ijson import well_formed_texts
@@ -52,11 +54,12 @@ class Mode(StrEnum):
 
 
 class CassetteName(Frozen):
-    """``PATH[?mode=none|once|all&model=provider:name]``; ``model`` is the live model to record."""
+    """``PATH[?mode=none|once|all&model=provider:name&volatile=PATTERN]``; ``model`` is the live model to record."""
 
     path: Path
     mode: Mode = Mode.NONE
     model: str | None = None
+    volatile: re.Pattern[str] = re.compile("")
 
     @classmethod
     def parse(cls, text: str) -> Self:
@@ -67,7 +70,7 @@ class CassetteName(Frozen):
         """
         path, _, query = text.partition("?")
         try:
-            name = cls.model_validate({"path": path, **dict(parse_qsl(query))})
+            name = cls.model_validate({"path": path, **cassette_options(query)})
         except ValidationError as error:
             first = error.errors()[0]
             raise ModelUnavailable(f"cassette {path}: {'.'.join(map(str, first['loc']))}: {first['msg']}") from error
@@ -81,7 +84,6 @@ class CassetteName(Frozen):
 class Exchange(Frozen):
     """One request and its answer. ``tools`` has the digests of the tools' schemas by name."""
 
-    digest: str
     messages: tuple[JsonObject, ...]
     tools: dict[str, str]
     answer: JsonObject
@@ -94,78 +96,88 @@ class Cassette:
         path: The file; it may not exist yet.
 
     Raises:
-        ModelUnavailable: A line is not an exchange, or its request was edited.
+        ModelUnavailable: A line is not an exchange.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._exchanges: dict[str, Exchange] = {}
-        self._used: set[str] = set()
+        self._exchanges: list[Exchange] = []
+        self._used: set[int] = set()
         try:
             lines = path.read_text("utf-8").splitlines() if path.is_file() else []
         except UnicodeDecodeError as error:
             raise ModelUnavailable(f"cassette {path}: not UTF-8: record it again") from error
         for number, line in enumerate(lines, start=1):
             try:
-                exchange = Exchange.model_validate_json(line)
+                self._exchanges.append(Exchange.model_validate_json(line))
             except ValidationError as error:
                 raise ModelUnavailable(f"cassette {path}, line {number}: {error.errors()[0]['msg']}") from error
-            if exchange.digest != _digest(exchange.messages, exchange.tools):
-                raise ModelUnavailable(f"cassette {path}, line {number}: its request was edited: record it again")
-            self._exchanges[exchange.digest] = exchange
 
-    def record(self, messages: tuple[JsonObject, ...], tools: dict[str, str], answer: AIMessage) -> None:
-        """Append an exchange to the file."""
-        exchange = Exchange(digest=_digest(messages, tools), messages=messages, tools=tools, answer=_storable(answer))
-        self._exchanges[exchange.digest] = exchange
-        self._used.add(exchange.digest)
+    def record(self, messages: tuple[JsonObject, ...], tools: dict[str, str], answer: AIMessage) -> AIMessage:
+        """Append an exchange to the file, and return its answer as a replay would."""
+        exchange = Exchange(messages=messages, tools=tools, answer=_storable(answer))
+        self._used.add(len(self._exchanges))
+        self._exchanges.append(exchange)
         self.path.parent.mkdir(parents=True, exist_ok=True)
         # pathlib's open can't set the permissions of a new file.
         with open(self.path, "a", encoding="utf-8", opener=_private) as file:
             file.write(json.dumps(exchange.model_dump(mode="json"), ensure_ascii=False) + "\n")
+        return Replacements().in_answer(exchange.answer)
 
-    def replay(self, messages: tuple[JsonObject, ...], tools: dict[str, str]) -> AIMessage:
-        """The recorded answer to exactly this request.
+    def replay(self, messages: tuple[JsonObject, ...], tools: dict[str, str], volatile: str) -> AIMessage:
+        """The recorded answer to this request, with the values that tools have generated now.
 
         Raises:
             CassetteMiss: It was not recorded.
         """
-        exchange = self._exchanges.get(_digest(messages, tools))
-        if exchange is None:
-            raise CassetteMiss(self._describe_miss(messages, tools))
-        self._used.add(exchange.digest)
-        current = {name: token for token, name in find_generated_ids(messages).items()}
-        answer = replace_ids(
-            exchange.answer,
-            {
-                recorded_id: current[name]
-                for recorded_id, name in find_generated_ids(exchange.messages).items()
-                if name in current
-            },
-        )
-        return AIMessage.model_validate({"content": "", **JSON_OBJECT.validate_python(answer)})
+        matches: dict[int, Replacements] = {}
+        for number, exchange in enumerate(self._exchanges):
+            if (exchange.tools, len(exchange.messages)) == (tools, len(messages)):
+                replacements = Replacements(volatile)
+                if all(_matches(*pair, replacements) for pair in zip(exchange.messages, messages, strict=True)):
+                    matches[number] = replacements
+        if not matches:
+            raise CassetteMiss(self._describe_miss(messages, tools, volatile))
+        best = min(matches, key=lambda number: (number in self._used, self._exchanges[number].messages != messages))
+        self._used.add(best)
+        return matches[best].in_answer(self._exchanges[best].answer)
 
     def unused(self) -> list[Exchange]:
         """The exchanges that were not replayed since the cassette was opened."""
-        return [exchange for name, exchange in self._exchanges.items() if name not in self._used]
+        return [exchange for number, exchange in enumerate(self._exchanges) if number not in self._used]
 
     def erase(self) -> None:
         """Delete all exchanges, to record them again."""
-        self._exchanges.clear()
+        self._exchanges, self._used = [], set()
         self.path.unlink(missing_ok=True)
 
-    def _describe_miss(self, messages: tuple[JsonObject, ...], tools: dict[str, str]) -> str:
-        request = _lines(messages, tools)
-        recorded = [_lines(exchange.messages, exchange.tools) for exchange in self._exchanges.values()]
-        if not recorded:
+    def _describe_miss(self, messages: tuple[JsonObject, ...], tools: dict[str, str], volatile: str) -> str:
+        if not self._exchanges:
             return f"cassette {self.path} is empty: record it with ?mode=all&model=provider:name"
-        diffs = [list(unified_diff(lines, request, "recorded", "requested", lineterm="", n=1)) for lines in recorded]
+        diffs: list[list[str]] = []
+        for exchange in self._exchanges:
+            # Differences that don't count are not shown.
+            known, shown = Replacements(volatile), [*exchange.messages]
+            for place, (then, now) in enumerate(zip(exchange.messages, messages, strict=False)):
+                shown[place] = now if _matches(then, now, known) else then
+            lines = _lines(shown, exchange.tools), _lines(messages, tools)
+            diffs.append([*unified_diff(*lines, "recorded", "requested", lineterm="", n=1)])
         nearest = "\n".join(min(diffs, key=len))
         return (
             f"cassette {self.path} has no answer to this request. The difference from the most similar one:\n"
             f"{nearest[:4000]}\n"
-            "If the change is intended, record the cassette again with ?mode=all&model=provider:name"
+            "If the change is intended, record the cassette again with ?mode=all&model=provider:name. If a text "
+            "changes with every run, name it with ?volatile=PATTERN"
         )
+
+
+def _matches(recorded: JsonObject, current: JsonObject, replacements: Replacements) -> bool:
+    if recorded["type"] == "ai" and _select(_REQUEST_FIELDS, replacements.in_answer(recorded)) == current:
+        return True
+    if recorded["type"] != "tool":
+        return replacements.is_same(recorded, current)
+    result = recorded.get("content"), current.get("content"), str(recorded.get("name"))
+    return recorded | {"content": ""} == current | {"content": ""} and replacements.learn(*result)
 
 
 def _private(path: str, flags: int) -> int:
@@ -185,12 +197,14 @@ class CassetteModel(OfflineModel):
     Args:
         cassette: The exchanges.
         live_model: The model to record; None only replays.
+        volatile: A regular expression for the texts that may differ from the recorded ones.
     """
 
     model_config = ConfigDict(arbitrary_types_allowed=True)
 
     cassette: Cassette
     live_model: BaseChatModel | None = None
+    volatile: str = ""
     disable_streaming: bool | Literal["tool_calling"] = True
 
     @override
@@ -219,9 +233,8 @@ class CassetteModel(OfflineModel):
         request = tuple(_select(_REQUEST_FIELDS, message) for message in messages)
         tools = {str(tool["function"]["name"]): digest(tool) for tool in self.offered}
         if answer is not None:
-            self.cassette.record(request, tools, answer)
-        # A new answer is also read back, so that recording and replaying return the same.
-        return self.cassette.replay(request, tools)
+            return self.cassette.record(request, tools, answer)
+        return self.cassette.replay(request, tools, self.volatile)
 
 
 def _select(fields: tuple[str, ...], message: BaseMessage) -> JsonObject:
@@ -242,17 +255,10 @@ def _storable(answer: AIMessage) -> JsonObject:
     return JSON_OBJECT.validate_python(well_formed_texts(kept))
 
 
-def _digest(messages: tuple[JsonObject, ...], tools: dict[str, str]) -> str:
-    """The digest of a request, in which generated ids are replaced by names that are the same in every run."""
-    request: JsonValue = {"messages": replace_ids([*messages], find_generated_ids(messages)), "tools": {**tools}}
-    return digest(request)
-
-
-def _lines(messages: tuple[JsonObject, ...], tools: dict[str, str]) -> list[str]:
+def _lines(messages: Sequence[JsonObject], tools: dict[str, str]) -> list[str]:
     """A request as lines for a diff, one per field."""
     lines = [f"tool {name} ({schema[:16]})" for name, schema in sorted(tools.items())]
-    names = find_generated_ids(messages)
-    for message in (JSON_OBJECT.validate_python(replace_ids(message, names)) for message in messages):
+    for message in messages:
         lines += [f"{message['type']}.{name}: {line}" for name, value in message.items() for line in _text(value)]
     return lines
 

@@ -5,7 +5,7 @@ import re
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import parse_qsl, urlencode
+from urllib.parse import parse_qsl, quote, urlencode
 
 from countermand._extras import install_command
 from countermand.agents.models.failures import ModelUnavailable
@@ -53,6 +53,11 @@ def check_model_name(name: str, models: Models) -> None:
         raise ModelUnavailable(f"{name[:80]!r} is not a model's name: use one of {forms}")
 
 
+def cassette_options(query: str) -> dict[str, str]:
+    """The options after the path in a cassette's name. A plus is not a space there, since patterns use it."""
+    return dict(parse_qsl(query.replace("+", "%2B")))
+
+
 def with_absolute_paths(name: str) -> str:
     """A model's name with absolute paths: the worker that creates the model runs in another folder."""
     kind, _, rest = name.partition(":")
@@ -60,10 +65,9 @@ def with_absolute_paths(name: str) -> str:
         return f"script:{Path(rest).absolute()}"
     if kind == "cassette" and rest:
         path, separator, query = rest.partition("?")
-        fields = [
-            (field, with_absolute_paths(value) if field == "model" else value) for field, value in parse_qsl(query)
-        ]
-        return f"cassette:{Path(path).absolute()}{separator}{urlencode(fields, safe=':/')}"
+        fields = cassette_options(query)
+        fields |= {"model": with_absolute_paths(fields["model"])} if "model" in fields else {}
+        return f"cassette:{Path(path).absolute()}{separator}{urlencode(fields, safe=':/', quote_via=quote)}"
     return name
 
 

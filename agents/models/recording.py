@@ -37,7 +37,7 @@ class Recording(Frozen):
 
         recording = Recording.from_messages(json.loads(Path("support-call.json").read_text()))
         agent = sagas.wrap(create_agent(recording.model, tools))
-        await prove_rollback(sagas, recording, graph=agent, stage=shop.reset, snapshot=shop.orders)
+        check(agent, *recording.said, state=shop.orders)
     """
 
     said: tuple[str, ...]

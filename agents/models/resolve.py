@@ -36,6 +36,5 @@ def _cassette_model(name: CassetteName, models: Models) -> CassetteModel:
     if name.mode is Mode.ALL:
         cassette.erase()
     records = name.mode is Mode.ALL or (name.mode is Mode.ONCE and not name.path.is_file())
-    return CassetteModel(
-        cassette=cassette, live_model=resolve_model(name.model, models) if name.model and records else None
-    )
+    live_model = resolve_model(name.model, models) if name.model and records else None
+    return CassetteModel(cassette=cassette, live_model=live_model, volatile=name.volatile.pattern)

@@ -201,7 +201,7 @@ class ApplicationEngine(Engine):
         try:
             async with self._serve_tools() as client, self._serve_shared():
                 plugin: Any = client.config()["plugins"][0]
-                self.prices, self.model_rate = plugin.prices, plugin.model_rate
+                self.prices, self.model_rate, self.checkpoints = plugin.prices, plugin.model_rate, plugin.checkpointer
                 self.options = await asyncio.to_thread(self._read_options)
                 self.environment = {} if self._is_named else await asyncio.to_thread(read_environment)
                 if not self._role.is_worker:  # A worker may start before 'countermand setup' has run.

@@ -24,6 +24,7 @@ from countermand._env_file import load_env_file
 from countermand.agents.calls.activities import ToolActivities
 from countermand.agents.calls.caller import AsyncCaller, Caller, SyncCaller, blocking
 from countermand.agents.calls.langgraph_internals import Graph
+from countermand.agents.calls.recorder import Recorder
 from countermand.agents.calls.transaction import (
     Check,
     OnFork,
@@ -535,7 +536,9 @@ class Countermand:
         engine = self._running_engine()
         with suppress(RuntimeError):
             self.activities.loop = asyncio.get_running_loop()
-        return Transaction(engine, terms, lease=self._lease, resume_within=self._resume_within)
+        transaction = Transaction(engine, terms, lease=self._lease, resume_within=self._resume_within)
+        transaction.recorder = Recorder() if self.settings.record_runs and not terms.dry_run else None
+        return transaction
 
     async def _report_of(self, thread: Thread | None, caller: Caller) -> SagaReport | None:
         if thread is None:

@@ -52,7 +52,7 @@ _GROUPS = {
     for title, names in (
         ("Run agents", "chat swarm web"),
         ("Inspect and decide", "saga approvals audit recover reconcile forget"),
-        ("Develop and test", "replay tool agents"),
+        ("Develop and test", "check replay agents"),
         ("Run servers", "up down worker setup doctor upgrade token cache codec"),
     )
     for group in [Group.create_ordered(title)]
@@ -158,9 +158,9 @@ for _place, _help in (
     ),
     (
         "replay:replay",
-        """Record sagas as bundles, and check that the current code still replays them.
+        """Record a saga as a test, or as a bundle that the current workflow code must replay.
 
-        Example: countermand replay check order.json
+        Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent
         """,
     ),
     (
@@ -175,10 +175,12 @@ for _place, _help in (
         """,
     ),
     (
-        "tool:tool",
-        """Check a tool against the account it acts on.
+        "check:check",
+        """Run a conversation once for each fault at each write, and show what remains. Your tools really run.
 
-        Example: countermand tool check book_seat '{"seat": "7A"}'
+        The model is asked once, and then replayed. Exit codes: 0 no gap; 1 a gap, or an error; 2 usage.
+
+        Example: countermand check app:agent -m "Book a flight and a hotel" --state agency:bookings
         """,
     ),
     (

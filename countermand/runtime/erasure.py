@@ -8,6 +8,7 @@ from temporalio.api.common.v1 import WorkflowExecution as RunName
 from temporalio.api.workflowservice.v1 import DeleteWorkflowExecutionRequest
 from temporalio.client import Client, WorkflowExecution, WorkflowExecutionStatus
 
+from countermand.agents.calls.recorder import RECORDING
 from countermand.agents.context.attachments import Attachments
 from countermand.agents.conversation.client import read_session
 from countermand.agents.conversation.state import TurnState
@@ -77,7 +78,7 @@ async def forget(
             await Feed(redis, tenant=tenant).erase(session)
     except RedisUnavailable as error:
         raise NotErased("Redis is unavailable: run the command again when it is back") from error
-    await asyncio.to_thread(threads.delete_threads, [*sessions, *sagas])
+    await asyncio.to_thread(threads.delete_threads, [*sessions, *sagas, *(RECORDING + saga for saga in sagas)])
     salted = {saga for saga in sagas if await asyncio.to_thread(salts.forget, saga)}
     await records_of(client).erase(owner)
     # The listed runs are last: a repeated call finds everything else through them.

@@ -104,7 +104,7 @@ class CountermandPlugin(SimplePlugin):
         self._tools = served
         self.prices = prices or {}
         self.model_rate: SharedRate | None = None
-        self._conversations = checkpointer, cache, feed
+        self.checkpointer, self._conversations = checkpointer, (checkpointer, cache, feed)
         self._teams: TeamRunner | None = None
         audit_writers = [AuditWriter(audit)] if audit else []
         notifiers = [Notifier(notify)] if notify else []

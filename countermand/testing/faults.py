@@ -1,131 +1,295 @@
-"""The faults of ``prove_rollback``, injected into a worker's activities."""
+"""The faults of ``check``. They are injected into the activities of steps, and the far side is read around each."""
 
 import asyncio
+import contextvars
+import json
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import NamedTuple, TypeVar, cast
 
+from pydantic import JsonValue
 from temporalio import activity
-from temporalio.common import RawValue
-from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
-from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
 
-from countermand.agents.calls.handoff import Handoff
-from countermand.saga.model.activity_inputs import STEP, STEP_ID, UNAVAILABLE, StepInput, probe_name
-from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import Frozen
+from countermand.agents.calls.activities import ToolActivities
+from countermand.saga.execution.activities import activities_of, heartbeats
+from countermand.saga.model.activity_inputs import REFUSED, STEP_ID, StepInput, StepOutput, UndoInput
+from countermand.saga.model.listed_effects import EffectStatus
+from countermand.saga.model.pending import StillPending
+from countermand.saga.model.tool import AnyTool
+from countermand.saga.model.types import Effect, JsonObject, ProbeAnswer, StepContext
+from countermand.saga.model.values import load_recorded
+from countermand.testing.playing import ToolInterceptor, failure, input_of
+from countermand.tools.langchain.results import as_json
+
+T = TypeVar("T")
+
+State = dict[str, JsonValue]
+"""The far side: its values by their paths."""
+
+_INJECTED = "injected by check"
 
 
-class Moment(StrEnum):
-    """The fault injected at a step, and when.
+class Fault(StrEnum):
+    """What goes wrong in one run of ``check``.
 
     Attributes:
-        BEFORE: The call fails before it takes effect.
-        AFTER: The call takes effect, but its response is lost.
-        CANCEL: The saga is cancelled after the call.
-        KILL: The call's undo is interrupted.
+        NONE: Nothing. The conversation commits, and is then revoked.
+        REFUSAL: The provider refuses the call.
+        LOST_ANSWER: The call takes effect, but no answer arrives, also not from its probe.
+        LATE_REQUEST: The call gets no answer, and reaches the provider after its undo.
+        KILL: The process dies after the call, so the undos get only what the saga has recorded.
+        FAILING_UNDO: The undo takes effect but its answer is lost, so it is repeated.
+        REPEATED_REQUEST: The provider gets the call twice with the same key. Only for idempotent tools.
+        OTHER_CUSTOMERS: The same conversation commits three times, and one of them is revoked.
 
     Example::
 
-        await prove_rollback(sagas, run, snapshot=airline.bookings, moments=[Moment.CANCEL, Moment.KILL])
+        check(agent, "A flight to Oslo", faults=[Fault.LOST_ANSWER, Fault.KILL])
     """
 
-    BEFORE = "failed before its effect"
-    AFTER = "failed after its effect"
-    CANCEL = "the saga is cancelled after its effect"
-    KILL = "the worker is killed in its undo"
+    NONE = "none"
+    REFUSAL = "refusal"
+    LOST_ANSWER = "lost answer"
+    LATE_REQUEST = "late request"
+    KILL = "kill"
+    FAILING_UNDO = "failing undo"
+    REPEATED_REQUEST = "repeated request"
+    OTHER_CUSTOMERS = "other customers"
 
 
-class FaultPoint(Frozen):
-    """A step and the fault injected there.
+class FaultPoint(NamedTuple):
+    """A fault at the call of a tool that follows ``earlier`` calls of it."""
+
+    fault: Fault
+    tool: str = ""
+    earlier: int = 0
+
+
+@dataclass(eq=False)
+class Write:
+    """A call with an effect, as one run has made it.
 
     Attributes:
-        step_no: The step's number, from 1.
-        tool: The tool's name.
-        moment: The fault.
-
-    Example::
-
-        points = await prove_rollback(sagas, run, snapshot=airline.bookings)
-        assert {point.tool for point in points} == {"book_flight", "book_hotel"}
+        context: That of its activity, in which its tool's functions find their connections.
+        changed: The paths of the state that its call has changed.
+        undo_changed: Those that its undos have changed.
+        was_undone: Whether one of its undos has returned.
     """
 
-    step_no: int
-    tool: str
-    moment: Moment
+    tool: AnyTool
+    call: StepContext
+    args: JsonObject
+    earlier: int
+    context: contextvars.Context
+    result: JsonObject | None = None
+    changed: set[str] = field(default_factory=set[str])
+    undo_changed: set[str] = field(default_factory=set[str])
+    was_undone: bool = False
+
+    @property
+    def is_irreversible(self) -> bool:
+        """Whether its effect is meant to remain."""
+        return self.tool.effect is Effect.IRREVERSIBLE
+
+    @property
+    def undo_call(self) -> StepContext:
+        """What its undo gets."""
+        return self.call.model_copy(update={"key": f"{self.call.step_key}:undo"})
 
 
-class FaultInjector(Interceptor):
-    """Injects a fault into one step. Unless its worker is ``replaceable``, a kill only loses the undo's result."""
+class FaultInjector(ToolInterceptor):
+    """Injects one fault, and notes all writes.
 
-    def __init__(self, *, replaceable: bool, handoffs: dict[str, Handoff]) -> None:
-        self.replaceable, self.handoffs = replaceable, handoffs
-        self.arm(None)
+    Attributes:
+        target: The write that has got the fault, once it has.
+        doubled: What the second delivery of a repeated request has changed.
+        unknown_elsewhere: The tools that no other process could find, after a kill.
+    """
 
-    def arm(self, point: FaultPoint | None) -> None:
-        """Prepare for a run with this fault, or without one."""
-        self.point, self.reached, self.killed = point, False, asyncio.Event()
-        self.sagas: set[str] = set()
+    def __init__(
+        self,
+        point: FaultPoint,
+        activities: Callable[[], ToolActivities],
+        read_state: Callable[[], Awaitable[object]] | None,
+        stop_model: Callable[[], None],
+    ) -> None:
+        self.point, self._activities, self._read_state, self._stop_model = point, activities, read_state, stop_model
+        self.writes: list[Write] = []
+        self.target: Write | None = None
+        self.doubled: list[str] = []
+        self.unknown_elsewhere: list[str] = []
+        self._kept: list[Callable[[], None]] = []
+        self._early_undo: asyncio.Task[object] | None = None
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    async def state(self) -> State:
+        """The user's state; without one, the effects of this run that its tools list or that their probes find."""
+        if self._read_state is not None:
+            return _by_path(as_json(await self._read_state()))
+        found: State = {}
+        for write in [*self.writes]:
+            found |= await self._within(write, _effects_of(write))
+        return found
+
+    def keep_tools(self) -> None:
+        """Give the process back what it knew about the calls, which it forgets after a commit or a kill."""
+        for restore in self._kept:
+            restore()
+
+    async def clean_up(self) -> None:
+        """Undo what the saga could not, with the results that the fault has kept from it."""
+        for write in reversed(self.writes):
+            if write.tool.undo and write.result is not None and not write.was_undone:
+                tool = write.tool
+                # The report has the gap already, and a failure here only leaves its effect in place.
+                with suppress(Exception):
+                    given = load_recorded(tool.args, write.args), load_recorded(tool.result, write.result)
+                    await self._within(write, write.tool.undo(write.undo_call, *given))
 
     @override
-    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
-        return _FaultInbound(next, self)
-
-
-class _FaultInbound(ActivityInboundInterceptor):
-    def __init__(self, inner: ActivityInboundInterceptor, injector: FaultInjector) -> None:
-        super().__init__(inner)
-        self._injector = injector
-
-    @override
-    async def execute_activity(self, input: ExecuteActivityInput) -> object:
-        point, info = self._injector.point, activity.info()
-        if (step := STEP_ID.match(info.activity_id)) and not step["undo"]:
-            self._injector.sagas.add(info.workflow_id or "")
-        if point is None:
-            return await super().execute_activity(input)
-        if info.activity_id == f"{STEP}{point.step_no}":
-            return await self._forward(input, point)
-        if point.moment is Moment.AFTER and _is_probe_of(point, input):
+    async def around(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
+        info, run = activity.info(), super().around
+        if (step := STEP_ID.match(info.activity_id)) and step["undo"]:
+            return await self._undo(input_of(given, UndoInput), lambda: run(given, inner))
+        if step and (write := self._write_of(input_of(given, StepInput))):
+            return await self._call(write, lambda: run(given, inner))
+        target, is_lost = self.target, self.point.fault in {Fault.LOST_ANSWER, Fault.LATE_REQUEST}
+        if target and is_lost and not target.is_irreversible and info.activity_type == f"{target.tool.name}.probe":
             # If the probe found the call, the step would succeed and nothing would be rolled back.
-            raise _unavailable()
-        done = await super().execute_activity(input)
-        is_killed = point.moment is Moment.KILL and info.activity_id == f"{STEP}{point.step_no}:undo"
-        if is_killed and not self._injector.killed.is_set():
-            self._injector.killed.set()
-            if self._injector.replaceable:
-                # Wait until the worker is gone, so that the result is never reported.
-                await asyncio.Event().wait()
-            raise _unavailable(final=False)
-        return done
+            raise failure(_INJECTED)
+        return await run(given, inner)
 
-    async def _forward(self, call: ExecuteActivityInput, point: FaultPoint) -> object:
-        # A call that is refused is not reached by a fault after its effect.
-        done = None if point.moment is Moment.BEFORE else await super().execute_activity(call)
-        self._injector.reached = True
-        if point.moment in {Moment.BEFORE, Moment.AFTER}:
-            # An application hands in a result that only Temporal has missed. A lost response never reaches it.
-            for handoff in self._injector.handoffs.values():
-                if handoff.only_evidence and handoff.only_evidence.call.step_no == point.step_no:
-                    handoff.only_evidence = None
-            raise _unavailable()
-        saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
-        await saga.cancel(reason="injected by prove_rollback")
-        return done
+    def _write_of(self, step: StepInput) -> Write | None:
+        activities, saga_id = self._activities(), step.call.saga_id
+        tool = activities.tools_of(saga_id).get(activity.info().activity_type)
+        if tool is None or tool.effect is Effect.READ:
+            return None
+        activities.enter_application()
+        if known := self._find(step.call):
+            return known
+        self._loop, earlier = asyncio.get_running_loop(), sum(write.tool.name == tool.name for write in self.writes)
+        self.writes.append(Write(tool, step.call, step.args, earlier, contextvars.copy_context()))
+        tools, contexts = activities.used.get(saga_id, {}), activities.contexts.get(saga_id, {})
+        self._kept.append(lambda: activities.used.update({saga_id: tools}))
+        self._kept.append(lambda: activities.contexts.update({saga_id: contexts}))
+        return self.writes[-1]
+
+    def _find(self, call: StepContext) -> Write | None:
+        return next((write for write in self.writes if write.call.step_key == call.step_key), None)
+
+    async def _call(self, write: Write, run: Callable[[], Awaitable[object]]) -> object:
+        fault = self.point.fault
+        if self.target or (write.tool.name, write.earlier) != self.point[1:]:
+            return await self._deliver(write, run, write.changed)
+        self.target, saga = write, activity.client().get_workflow_handle(write.call.saga_id)
+        if fault is Fault.REFUSAL or not write.is_irreversible:
+            self._stop_model()
+        if fault is Fault.REFUSAL:
+            await saga.cancel(reason=_INJECTED)
+            raise failure(_INJECTED, REFUSED)
+        if fault is Fault.LATE_REQUEST:
+            # For the provider, an undo that is sent early is the same as a call that arrives late.
+            undo = UndoInput(tool=write.tool.name, call=write.undo_call, args=write.args, result=None)
+            self._early_undo = asyncio.create_task(activities_of([write.tool])[write.tool.undo_name or ""](undo))
+            await asyncio.wait([self._early_undo])
+        if fault in {Fault.LOST_ANSWER, Fault.LATE_REQUEST}:
+            with suppress(Exception):  # An error is lost like any other answer.
+                await self._deliver(write, run, write.changed)
+            if handoff := self._activities().handoffs.get(write.call.request or ""):
+                # An application hands in a result that only Temporal has missed. A lost answer never reaches it.
+                handoff.only_evidence = None
+            raise failure(_INJECTED, final=not write.is_irreversible)
+        output = await self._deliver(write, run, write.changed)
+        if fault is Fault.REPEATED_REQUEST:
+            await self._deliver_again(write, run)
+        if fault is Fault.KILL:
+            self._forget(write.call.saga_id)
+        if not write.is_irreversible:
+            await saga.cancel(reason=_INJECTED)
+        return output
+
+    async def _deliver(self, write: Write, run: Callable[[], Awaitable[object]], changed: set[str]) -> object:
+        async with self._noting(changed):
+            output = cast("StepOutput", await run())
+        write.result = output.result or write.result
+        return output
+
+    async def _deliver_again(self, write: Write, run: Callable[[], Awaitable[object]]) -> None:
+        first, changed = write.result, set[str]()
+        with suppress(Exception):  # A provider may reject a key that it knows.
+            await self._deliver(write, run, changed)
+        self.doubled = sorted(changed)
+        if not (self._read_state or changed) and write.result != first:
+            # A probe finds only one effect.
+            self.doubled = [f"a second result: {json.dumps(write.result)}"]
+        write.changed, write.result = write.changed | changed, first
+
+    def _forget(self, saga_id: str) -> None:
+        activities = self._activities()
+        activities.forget(saga_id)
+        own = [write.tool.name for write in self.writes if write.call.saga_id == saga_id and write.tool.undo]
+        self.unknown_elsewhere = [name for name in own if name not in activities.tools_of(saga_id)]
+        if self.unknown_elsewhere:
+            self.keep_tools()
+
+    async def _undo(self, step: UndoInput, run: Callable[[], Awaitable[object]]) -> object:
+        if (write := self._find(step.call)) is None:
+            return await run()
+        if write is self.target and self._early_undo and not step.second_check:
+            if error := self._early_undo.exception():
+                raise failure(getattr(error, "message", repr(error)))
+            return self._early_undo.result()
+        async with self._noting(write.undo_changed):
+            output = await run()
+        is_first, write.was_undone = not write.was_undone, True
+        if write is self.target and self.point.fault is Fault.FAILING_UNDO and is_first:
+            raise failure(_INJECTED, final=False)
+        return output
+
+    @asynccontextmanager
+    async def _noting(self, changed: set[str]) -> AsyncGenerator[None]:
+        async with heartbeats():
+            before = await self.state()
+            try:
+                yield
+            finally:
+                changed |= differing(before, await self.state())
+
+    async def _within(self, write: Write, work: Awaitable[T]) -> T:
+        """Run a tool's function as its activity did: on the application's worker, and in the same context."""
+        loop, coroutine = cast("asyncio.AbstractEventLoop", self._loop), cast("Coroutine[None, None, T]", work)
+        return await asyncio.wrap_future(write.context.copy().run(asyncio.run_coroutine_threadsafe, coroutine, loop))
 
 
-def _is_probe_of(point: FaultPoint, call: ExecuteActivityInput) -> bool:
-    """Whether an activity is the probe of the fault point's step."""
-    tool = served_tools().find(point.tool)
-    if tool is None or activity.info().activity_type != probe_name(tool):
-        return False
-    match call.args[0]:
-        case [RawValue(payload)]:  # an application's activities are dynamic
-            return activity.payload_converter().from_payload(payload, StepInput).call.step_no == point.step_no
-        case given:
-            return isinstance(given, StepInput) and given.call.step_no == point.step_no
+def differing(before: State, after: State) -> set[str]:
+    """The paths whose values differ."""
+    return {path for path in before.keys() | after.keys() if before.get(path, ...) != after.get(path, ...)}
 
 
-def _unavailable(*, final: bool = True) -> ApplicationError:
-    return ApplicationError(
-        "injected by prove_rollback", type=UNAVAILABLE, non_retryable=final, category=ApplicationErrorCategory.BENIGN
-    )
+async def _effects_of(write: Write) -> State:
+    tool, key = write.tool, write.call.step_key
+    if tool.list_effects is not None:
+        listed = (effect for effect in await tool.list_effects() if effect.status is EffectStatus.IN_EFFECT)
+        return {f"{effect.kind} {effect.id}": "in effect" for effect in listed if effect.key.startswith(key)}
+    try:
+        answer = tool.probe and (await tool.probe(write.call, load_recorded(tool.args, write.args))).answer
+    except StillPending:
+        answer = ProbeAnswer.LANDED
+    except Exception as error:  # noqa: BLE001 - the effect is then not known to be gone
+        answer = f"unknown ({error})"
+    return {} if answer in {None, ProbeAnswer.NOT_LANDED} else {f"{tool.name} {key}": str(answer)}
+
+
+def _by_path(value: JsonValue, path: str = "") -> State:
+    """The items of a list are counted, since their places change."""
+    if isinstance(value, dict):
+        return {at: leaf for name, inner in value.items() for at, leaf in _by_path(inner, f"{path} {name}").items()}
+    if isinstance(value, list):
+        items = Counter(json.dumps(item, ensure_ascii=False, sort_keys=True) for item in value)
+        return {f"{path} {item}".strip(): f"there {count}x" for item, count in items.items()}
+    return {path.strip() or "the state": value}

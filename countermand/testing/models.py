@@ -10,6 +10,7 @@ def load_model(name: str) -> BaseChatModel:
 
     Args:
         name: ``script:PATH``, ``cassette:PATH``, or to record one, ``cassette:PATH?mode=once&model=provider:name``.
+            A cassette ignores what matches a regular expression in ``?volatile=``, such as a date in the prompt.
 
     Raises:
         ModelUnavailable: The name or its file is invalid.

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import suppress
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import pytest
 
@@ -21,6 +21,29 @@ if TYPE_CHECKING:
     from countermand.application.front_door import Countermand
     from countermand.saga.model.toolset import Toolset
     from countermand.testing.env import SagaEnv
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add ``--record-again``."""
+    parser.getgroup("countermand").addoption(
+        "--record-again", action="store_true", help="record the bundles of 'replay' again, with real models and tools"
+    )
+
+
+@pytest.fixture
+def replay(request: pytest.FixtureRequest) -> Callable[..., None]:
+    """Runs a graph against a bundle whose path is relative to the test's file; see ``replay_bundle``."""
+    from countermand.testing.regression import replay_bundle
+
+    def run(graph: Any, bundle: str | Path, **options: Any) -> None:  # noqa: ANN401 - as in replay_bundle
+        __tracebackhide__ = True
+        try:
+            replay_bundle(graph, request.path.parent / bundle, record=request.config.option.record_again, **options)
+        except AssertionError as difference:
+            # Without the frames of the threads in between.
+            raise AssertionError(*difference.args) from difference.__cause__
+
+    return run
 
 
 @pytest.fixture

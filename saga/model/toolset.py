@@ -102,7 +102,7 @@ class Toolset(Mapping[str, AnyTool]):
         Example::
 
             async with TOOLS.connected():
-                findings = await check_tool(lend_book, new_loan, downstream)
+                loans = await lend_book.declaration.list_effects()
         """
         async with AsyncExitStack() as stack:
             for lifespan in self._lifespans:

@@ -47,8 +47,8 @@ PUBLIC = {
     """,
     "countermand.tools.sql": "Database Row Rows sql_tool",
     "countermand.testing": """
-        GraphTurn DatabaseUnderTest Downstream Expect FaultPoint Finding Happened Moment RawCall Recording Rule SagaEnv
-        ScriptCall ScriptStep ScriptedModel Talk check_tool isolated load_model load_team load_tools prove_rollback
+        GraphTurn CheckFailed CheckReport Expect Fault RawCall Recording SagaEnv Trial database_rows replay_bundle
+        ScriptCall ScriptStep ScriptedModel Talk acheck check isolated load_model load_team load_tools
         FaultSwitch Simulator SimulatorState temporal_local temporal_skipping until
         OfflineModel RerunResult rerun simulator_url
     """,

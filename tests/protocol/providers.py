@@ -1,4 +1,4 @@
-"""What a provider does with a request. A tool's contract, which ``countermand tool check`` verifies."""
+"""What a provider does with a request. A tool's contract, which ``countermand check`` verifies."""
 
 from tests.protocol.rules import Rule, Rules
 from tests.protocol.state import Effect, State

@@ -12,7 +12,7 @@ class Rule(Enum):
 
     RECORD_FIRST = "A call is in the history before it is sent", "saga.execution.activity_calls:call_forward"
     STEP_KEY = "All attempts at a step have one idempotency key", "saga.execution.executor:Executor.register"
-    TOMBSTONE = "An undo leaves a tombstone, which rejects a late call", "testing.contract:check_tool"
+    TOMBSTONE = "An undo leaves a tombstone, which rejects a late call", "testing.checking:check"
     UNKNOWN = "A call counts as refused only if the provider says so", "saga.execution.activity_calls:call_probe"
     NOT_LANDED = "'Not landed' is final only if no attempt can still run", "saga.execution.outcomes:ask_probe"
     REFUSED_AGAIN = "A refusal is final only if no earlier attempt can still run", "saga.execution.activities:_retry"

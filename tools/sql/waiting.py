@@ -78,7 +78,7 @@ async def sweep(transact: Transact) -> None:
 
 async def _release_ended(transact: Transact, steps: Mapping[str, str]) -> bool:
     """Release the marks of those steps whose sagas have ended; returns whether there were any."""
-    # Outside an activity, as in ``check_tool``, calls belong to no saga.
+    # Outside an activity, as in a test of the tool, calls belong to no saga.
     sagas = list(set(steps.values())) if activity.in_activity() else []
     answers = await asyncio.gather(*(holds_locks(activity.client(), saga_id) for saga_id in sagas))
     holding = dict(zip(sagas, answers, strict=True))

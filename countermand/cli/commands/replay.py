@@ -8,11 +8,12 @@ for _place, _name, _help in (
     (
         "replay_bundles:record",
         "record",
-        """Record a saga as a bundle: its histories, including every model call and every provider response.
+        """Record a saga as a bundle of its histories; or with --pytest, as a test of the graph that ran it.
 
-        A bundle contains the conversation and all arguments in plain text: protect it like the histories themselves.
+        A test needs COUNTERMAND_RECORD_RUNS=1 where the graph ran. A bundle contains the conversation and all
+        arguments in plain text: read it before you share it.
 
-        Example: countermand replay record chat-1a2b3c4d/t2 -o order.json
+        Example: countermand replay record run-1a2b3c4d --pytest --graph app:agent -o test_sold_out.py
         """,
     ),
     (

@@ -10,7 +10,7 @@ from sqlalchemy import create_engine
 
 import retail_desk
 from countermand import Team
-from countermand.testing import DatabaseUnderTest, load_team, load_tools
+from countermand.testing import database_rows, load_team, load_tools
 from retail_desk.desk import SHOP
 from retail_desk.schema import TABLES
 from retail_desk.seed import fill
@@ -34,8 +34,12 @@ def by_row_name(models: Iterable[BaseModel]) -> dict[str, object]:
     return {f"{table.name} {row[next(iter(table.primary_key)).name]}": row for table, row in rows}
 
 
-class Shop(DatabaseUnderTest):
+class Shop:
     """The database under test."""
+
+    async def snapshot(self) -> dict[str, object]:
+        """All rows, by table and id."""
+        return await database_rows(SHOP)
 
     @contextmanager
     def failing_at(self, step: int) -> Generator[None]:
@@ -50,7 +54,7 @@ class Shop(DatabaseUnderTest):
 
     def write(self, statement: str) -> None:
         """Change the database as another program."""
-        engine = create_engine(self.database.url)
+        engine = create_engine(SHOP.url)
         with engine.begin() as connection:
             connection.exec_driver_sql(statement)
         engine.dispose()
@@ -60,7 +64,7 @@ class Shop(DatabaseUnderTest):
 def shop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Shop:
     """An empty database for this test."""
     monkeypatch.setenv(SHOP.variable, f"sqlite:///{tmp_path}/shop.db")
-    return Shop(SHOP)
+    return Shop()
 
 
 @pytest.fixture

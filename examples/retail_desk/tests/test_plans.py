@@ -5,9 +5,10 @@ from collections.abc import Awaitable, Callable, Iterator
 
 import pytest
 
-from countermand import Compensation, SagaState, Team, TurnResult
-from countermand.testing import SagaEnv, ScriptStep, prove_rollback
+from countermand import Compensation, Countermand, SagaState, Team, TurnResult
+from countermand.testing import Fault, SagaEnv, ScriptStep, check
 from retail_desk.seed import fill, records
+from retail_desk.tools import TOOLS
 
 from .cases import ALL, SMALL_SET, Cases, Plan
 from .conftest import Shop, by_row_name
@@ -105,17 +106,14 @@ async def test_a_failed_plan_does_not_affect_concurrent_plans(cases: Cases, play
     assert await shop.snapshot() == by_row_name(records(cases.after(*complete)))
 
 
-async def test_a_plan_is_undone_at_every_fault_point(
-    saga_env: SagaEnv, team: Team, script: Script, shop: Shop, full: bool
-) -> None:
-    plans = [plan for cases in ALL for plan in cases.plans] if full else [SMALL_SET.plans[1]]
-    for plan in plans:
+def test_a_plan_is_undone_at_every_fault_point(team: Team, script: Script, shop: Shop, full: bool) -> None:
+    sagas, faults = Countermand(TOOLS, name="retail"), [*Fault] if full else [Fault.LOST_ANSWER]
+    for plan in [plan for cases in ALL for plan in cases.plans] if full else [SMALL_SET.plans[1]]:
+        fill(plan.cases.shop)
 
-        async def stage(plan: Plan = plan) -> None:
-            fill(plan.cases.shop)
+        def converse(plan: Plan = plan) -> None:
+            sagas.chat(team, model=script(*plan.script)).say(MESSAGE, confirmed=True)
 
-        points = await prove_rollback(
-            saga_env, MESSAGE, model=script(*plan.script), team=team, stage=stage, snapshot=shop.snapshot
-        )
+        report = check(sagas, converse, state=shop.snapshot, faults=faults)
 
-        assert len(points) == 4 * len(plan.accepted)
+        assert sum(trial.fault is Fault.LOST_ANSWER for trial in report.trials) == len(plan.accepted)

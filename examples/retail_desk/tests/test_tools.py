@@ -1,15 +1,14 @@
-"""Every tool fulfils the tool contract and enforces the shop's rules, checked against the database."""
+"""Every tool can be undone, and enforces the shop's rules, checked against the database."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable
+from functools import partial
 
 import pytest
 from pydantic import BaseModel
 
-from countermand import JsonObject, StepContext, Tool, ToolRefused
-from countermand.testing import check_tool, load_tools
-from retail_desk.seed import fill
+from countermand import Countermand, JsonObject, Plan, PlannedStep, Policy, StepContext, Tool, ToolRefused
+from countermand.testing import Fault, check, load_tools
 
-from .cases import SMALL_SET
 from .conftest import Shop
 
 TOOLS = {
@@ -97,13 +96,6 @@ REFUSALS: list[tuple[str, JsonObject, str]] = [
 """Calls that the shop's rules forbid: the tool, the arguments that differ from the sample, and the error."""
 
 
-def sample_of(name: str) -> Callable[[], Awaitable[BaseModel]]:
-    async def sample() -> BaseModel:
-        return TOOLS[name].args.model_validate(SAMPLES[name])
-
-    return sample
-
-
 def forward(tool: Tool[BaseModel, BaseModel], args: JsonObject, key: str) -> Awaitable[BaseModel]:
     return tool.forward(StepContext(saga_id="test", step_no=1, key=key), tool.args.model_validate(args))
 
@@ -112,14 +104,15 @@ def test_every_tool_has_a_sample() -> None:
     assert SAMPLES.keys() == TOOLS.keys()
 
 
-@pytest.mark.parametrize("name", SAMPLES)
-async def test_a_tool_fulfils_the_contract(name: str, small_shop: Shop) -> None:
-    # Every call of the check starts with fresh data.
-    async def sample() -> BaseModel:
-        fill(SMALL_SET.shop)
-        return await sample_of(name)()
+@pytest.mark.parametrize("name", [name for name in SAMPLES if TOOLS[name].undo])
+def test_no_fault_of_a_tool_leaves_a_change(name: str, small_shop: Shop, full: bool) -> None:
+    sagas, step = (
+        Countermand(TOOLS[name], name="retail"),
+        PlannedStep(tool=name, args=SAMPLES[name], waive_approval="a test"),
+    )
+    run = partial(sagas.run_plan, Plan(steps=(step,), policy=Policy(check_ownership=False)))
 
-    assert await check_tool(TOOLS[name], sample, small_shop) == []
+    assert check(sagas, run, state=small_shop.snapshot, faults=[*Fault] if full else [Fault.LATE_REQUEST]).passed
 
 
 @pytest.mark.parametrize(("name", "args", "error"), REFUSALS)
@@ -132,7 +125,6 @@ async def test_a_forbidden_call_is_refused_and_writes_nothing(
         await forward(TOOLS[name], {**SAMPLES[name], **args}, key="test:1")
 
     assert await small_shop.snapshot() == before
-    assert await small_shop.effects() == []
 
 
 async def test_a_key_reused_with_other_arguments_is_refused(small_shop: Shop) -> None:
@@ -152,8 +144,9 @@ async def test_an_order_with_changed_items_can_change_its_address_but_not_be_can
     )
     await forward(changed, SAMPLES[changed.name], key="test:1")
     await forward(moved, SAMPLES[moved.name], key="test:2")
+    before = await small_shop.snapshot()
 
     with pytest.raises(ToolRefused, match="it can't be cancelled"):
         await forward(cancelled, {"order_id": "#W1000001", "reason": "no longer needed"}, key="test:3")
 
-    assert [happened.key for happened in await small_shop.effects()] == ["test:1", "test:2"]
+    assert await small_shop.snapshot() == before

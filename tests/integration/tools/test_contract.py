@@ -8,7 +8,6 @@ from pydantic import BaseModel
 
 from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import StepContext
-from countermand.testing.contract import check_tool
 from order_desk.client import providers_at
 from order_desk.cloud import CreateLoadBalancer, ProvisionCluster, create_load_balancer, provision_cluster
 from order_desk.dns import LookUpDomain, RegisterDomainRoute
@@ -17,6 +16,7 @@ from order_desk.mail import ReadMail, SendConfirmation
 from order_desk.pack import DEMO
 from order_desk.payments import AuthorizePayment, CapturePayment, authorize_payment
 from order_desk.testing import WorldUnderTest
+from tests.support.contract import check_tool
 
 HOST = "shop.example.com"
 

@@ -16,7 +16,7 @@ from langchain_core.tools import BaseTool
 from pydantic import BaseModel
 
 from countermand.runtime.http_server import listen, url_of
-from countermand.testing.contract import Happened
+from tests.support.contract import Happened
 
 
 class Payment(BaseModel):

@@ -4,7 +4,6 @@ from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from countermand.testing.contract import Happened
 from order_desk.testing import WorldUnderTest
 from order_desk.world.wires import routes
 
@@ -15,7 +14,7 @@ class WiresUnderTest:
 
     world: WorldUnderTest
 
-    async def effects(self) -> list[Happened]:
+    async def effects(self) -> list[tuple[str | None, str]]:
         """The ledger of all providers."""
         return await self.world.effects()
 

@@ -17,7 +17,6 @@ from countermand import SagaOptions
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import JsonObject
-from countermand.testing.contract import check_tool
 from examples import reference_article
 from examples.reference_article import (
     AgentTransactionSagaWorkflow,
@@ -30,6 +29,7 @@ from examples.reference_article import (
 )
 from order_desk.client import providers_at
 from order_desk.testing import WorldUnderTest
+from tests.support.contract import check_tool
 
 SERVED = reference_article.TOOLS
 ORDER = "ord_9901"

@@ -10,7 +10,7 @@ from typing_extensions import override
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.tool import Tool
 from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
-from countermand.testing.contract import Finding, Happened, Rule, check_tool
+from tests.support.contract import Finding, Happened, Rule, check_tool
 
 
 class PutLabel(Frozen):

@@ -8,7 +8,7 @@ import pytest
 from countermand import Execution, Frozen, Guarantees, ProbeAnswer, Probed, StepContext, Undone, compensable
 from countermand.saga.model.guarantee import guarantee_of
 from countermand.saga.model.tool import Tool
-from countermand.testing.contract import Happened, Rule, check_tool
+from tests.support.contract import Happened, Rule, check_tool
 
 MINUTES = timedelta(minutes=5)
 

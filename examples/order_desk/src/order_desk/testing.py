@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import httpx2
 from pydantic import JsonValue, TypeAdapter
 
-from countermand.testing import Happened, SagaEnv
+from countermand.testing import SagaEnv
 from order_desk.world.control import State
 from order_desk.world.faults import Fault
 from order_desk.world.ledger import ActiveEffect, LedgerEntry
@@ -81,12 +81,12 @@ class WorldUnderTest:
         """Empty the world."""
         await self._call("POST", "/reset", {})
 
-    async def effects(self) -> list[Happened]:
-        """The ledger, as ``check_tool`` expects it."""
-        return [Happened(entry.key, entry.direction) for entry in await self.ledger()]
+    async def effects(self) -> list[tuple[str | None, str]]:
+        """The key and the direction of each entry of the ledger."""
+        return [(entry.key, entry.direction) for entry in await self.ledger()]
 
     async def snapshot(self) -> dict[str, object]:
-        """The state, as ``check_tool`` compares it.
+        """The state, as ``check`` compares it.
 
         Only captured money counts: a capture uses up its authorization, and a refund does not restore that.
         """

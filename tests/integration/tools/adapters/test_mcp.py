@@ -33,8 +33,8 @@ from countermand.agents.team.definition import Agent, Team
 from countermand.saga.model.reports import Compensation, StepReport
 from countermand.saga.model.types import JsonObject, Outcome
 from countermand.testing import ScriptedModel
-from countermand.testing.contract import check_tool
 from order_desk.testing import DemoEnv, WorldUnderTest
+from tests.support.contract import check_tool
 from tests.support.mcp.shop import Shop, load_tools, open_shop
 from tests.support.models.chat_orders import BYE, calls
 from tests.support.own_graphs import GO, settings_for

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from countermand.testing.databases import DatabaseUnderTest
+from tests.support.databases_under_test import DatabaseUnderTest
 from tests.support.sql import shop as sql_shop
 from tests.support.sql.calls import OtherProgram
 

@@ -12,9 +12,9 @@ from sqlalchemy import create_engine
 from countermand.saga.model.errors import ToolDeclarationError, ToolRefused, ToolUnavailable
 from countermand.saga.model.tool import Declared
 from countermand.saga.model.types import ProbeAnswer, StepContext
-from countermand.testing.contract import check_tool
-from countermand.testing.databases import DatabaseUnderTest
 from countermand.tools.sql import Rows, sql_tool
+from tests.support.contract import check_tool
+from tests.support.databases_under_test import DatabaseUnderTest
 from tests.support.sql import calls as sql_calls
 from tests.support.sql.shop import DATABASE, Nothing, Rework, Sell, Sold, fill, list_stock, rework, sell
 

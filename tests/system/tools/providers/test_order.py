@@ -2,18 +2,19 @@
 
 from collections.abc import Iterator
 
-from countermand import Limits, Plan, PlannedStep, Policy, SagaState
+from countermand import Limits, PlannedStep, Policy, SagaState, Toolset
 from countermand.agents.turn.request import TurnInput
 from countermand.agents.turn.workflow import GraphTurn
 from countermand.operations import Choice, Decision, decide
 from countermand.saga.model.money import Limit, Money
-from countermand.testing import prove_rollback, until
+from countermand.testing import Fault, until
 from countermand.tools.providers.aws.load_balancers import Target
 from countermand.tools.providers.aws.tools import ReadHostName, RouteHostName, read_host_name, route_host_name
-from order_desk.order_real import ORDER_REAL
-from order_desk.testing import DemoEnv
+from order_desk.order_real import ORDER_REAL, PACK
+from order_desk.testing import DemoEnv, WorldUnderTest
 from tests.integration.tools.providers.conftest import connected, real_tools, saga_env
 from tests.support.providers.tool_calls import a_call
+from tests.support.served_tools import check_plan
 
 __all__ = ["connected", "real_tools", "saga_env"]
 
@@ -144,12 +145,12 @@ async def test_a_fault_leaves_a_whole_order_or_nothing(saga_env: DemoEnv, full: 
             assert (report.state, found) in [(SagaState.COMMITTED, PLACED), (SagaState.COMPENSATED, [])], shown
 
 
-async def test_the_order_leaves_nothing_wherever_it_fails(saga_env: DemoEnv, full: bool) -> None:
-    async def snapshot() -> dict[str, object]:
-        return {effect.id: effect for effect in await saga_env.world.active_effects()}
+async def test_the_order_leaves_nothing_wherever_it_fails(
+    world: WorldUnderTest, real_tools: Toolset, full: bool
+) -> None:
+    tools = Toolset(PACK["quote_order"], real_tools)
+    steps, faults = (UNTIL_THE_MAIL, [*Fault]) if full else (UNTIL_THE_MAIL[:3], [Fault.LATE_REQUEST, Fault.KILL])
 
-    steps, effects = (UNTIL_THE_MAIL, 6) if full else (UNTIL_THE_MAIL[:3], 2)
-    assert (
-        len(await prove_rollback(saga_env, Plan(steps=steps), snapshot=snapshot, stage=saga_env.world.reset))
-        == effects * 4
-    )
+    report = await check_plan(world, tools, *steps, faults=faults)
+
+    assert len({trial.step for trial in report.trials if trial.verified}) == (7 if full else 3)

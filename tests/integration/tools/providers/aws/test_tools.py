@@ -5,8 +5,6 @@ import pytest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.pending import Pending
 from countermand.saga.model.types import ProbeAnswer, Undone
-from countermand.testing.contract import check_tool
-from countermand.testing.finishing import finish_call
 from countermand.tools.providers.aws.tools import (
     AwaitLoadBalancer,
     BalanceInstances,
@@ -22,6 +20,8 @@ from countermand.tools.providers.aws.tools import (
     terminate_instances,
 )
 from order_desk.testing import WorldUnderTest
+from tests.support.contract import check_tool
+from tests.support.finishing import finish_call
 from tests.support.providers.tool_calls import a_call, again, undo_of
 from tests.support.providers.wires import WiresUnderTest
 

@@ -5,10 +5,10 @@ import pytest
 from countermand import PlannedStep, SagaState
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.types import Outcome
-from countermand.testing.contract import check_tool
 from countermand.tools.providers.mail.smtp import MailAccount
 from countermand.tools.providers.mail.tools import SendMail, send_mail
 from order_desk.testing import DemoEnv, WorldUnderTest
+from tests.support.contract import check_tool
 from tests.support.providers.tool_calls import a_call, again
 from tests.support.providers.wires import WiresUnderTest
 

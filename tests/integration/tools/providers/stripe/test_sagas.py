@@ -1,13 +1,13 @@
 """Sagas on the world's Stripe: nothing remains after a rollback, and strays are found."""
 
-from countermand import Plan, PlannedStep, SagaState
+from countermand import PlannedStep, SagaState
 from countermand.saga.model.toolset import Toolset
 from countermand.saga.model.types import StepContext
 from countermand.saga.recovery.reconcile import FindingKind, reconcile
-from countermand.testing import prove_rollback
+from countermand.testing import Fault
 from countermand.tools.providers.stripe.tools import HoldCardPayment, hold_card_payment
-from order_desk.testing import DemoEnv
-from tests.support.served_tools import served
+from order_desk.testing import DemoEnv, WorldUnderTest
+from tests.support.served_tools import check_plan, served
 
 HOLD = PlannedStep(
     tool="hold_card_payment",
@@ -16,12 +16,14 @@ HOLD = PlannedStep(
 CAPTURE = PlannedStep(tool="capture_card_payment", results={"payment_id": (1, "payment_id")})
 
 
-async def test_a_payment_is_undone_wherever_its_saga_fails(saga_env: DemoEnv) -> None:
-    async def in_effect() -> dict[str, object]:
-        return {effect.id: effect for effect in await saga_env.world.active_effects()}
+async def test_a_payment_is_undone_wherever_its_saga_fails(
+    world: WorldUnderTest, real_tools: Toolset, full: bool
+) -> None:
+    faults = [*Fault] if full else [Fault.LOST_ANSWER, Fault.FAILING_UNDO]
 
-    points = await prove_rollback(saga_env, Plan(steps=(HOLD, CAPTURE)), snapshot=in_effect, stage=saga_env.world.reset)
-    assert len(points) == 8
+    report = await check_plan(world, real_tools, HOLD, CAPTURE, faults=faults)
+
+    assert len(report.trials) == (14 if full else 5)
 
 
 async def test_reconcile_finds_the_payments_that_no_saga_keeps(isolated_env: DemoEnv, real_tools: Toolset) -> None:

@@ -7,7 +7,6 @@ import pytest
 from countermand.saga.model.errors import ToolRefused, ToolUnavailable
 from countermand.saga.model.money import Money
 from countermand.saga.model.types import ProbeAnswer
-from countermand.testing.contract import check_tool
 from countermand.testing.waiting import until
 from countermand.tools.providers.stripe.tools import (
     CaptureCardPayment,
@@ -18,6 +17,7 @@ from countermand.tools.providers.stripe.tools import (
     release_card_payment,
 )
 from order_desk.testing import WorldUnderTest
+from tests.support.contract import check_tool
 from tests.support.providers.tool_calls import a_call, again, finished, undo_of
 from tests.support.providers.wires import WiresUnderTest
 

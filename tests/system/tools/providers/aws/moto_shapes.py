@@ -16,7 +16,6 @@ from pydantic import SecretStr
 
 from countermand.saga.model.types import ProbeAnswer
 from countermand.testing import until
-from countermand.testing.finishing import finish_call
 from countermand.testing.servers import servers_group
 from countermand.tools.providers.aws.connection import AwsAccount, Response, call, use_account
 from countermand.tools.providers.aws.tools import (
@@ -34,6 +33,7 @@ from countermand.tools.providers.aws.tools import (
     route_host_name,
     terminate_instances,
 )
+from tests.support.finishing import finish_call
 from tests.support.providers.tool_calls import a_call, finished, undo_of
 from tests.support.servers.redis_servers import free_port
 

@@ -1,4 +1,7 @@
-"""``check_tool``: check that a tool keeps the contract that rollbacks rely on, judged by the downstream's ledger."""
+"""``check_tool``: holds the tools that we ship to their contract, by the ledgers of our simulators.
+
+Users have ``check``, which needs no ledger. This calls a tool's functions directly, so it is fast, and sees each key.
+"""
 
 import asyncio
 import uuid
@@ -6,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Generic, Literal, NamedTuple, Protocol, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from pydantic import BaseModel
 from typing_extensions import override
@@ -14,7 +17,7 @@ from typing_extensions import override
 from countermand.saga.model.errors import ToolError, ToolUnavailable
 from countermand.saga.model.tool import Declared, Tool
 from countermand.saga.model.types import Effect, Frozen, ProbeAnswer, Probed, StepContext, Undone
-from countermand.testing.finishing import finish_call, poll
+from tests.support.finishing import finish_call, poll
 
 ArgsT = TypeVar("ArgsT", bound=BaseModel)
 ResultT = TypeVar("ResultT", bound=BaseModel)
@@ -26,26 +29,16 @@ class Happened(NamedTuple):
     Attributes:
         key: The idempotency key that it was sent with, if any.
         direction: ``do`` for a call, ``undo`` for its undo.
-
-    Example::
-
-        [Happened(entry.key, "undo" if entry.is_refund else "do") for entry in bank.ledger]
     """
 
     key: str | None
-    direction: Literal["do", "undo"]
+    direction: str
 
 
 class Downstream(Protocol):
-    """The system that a tool acts on, read from its own records and not through the tool.
+    """The system that a tool acts on, read from its own records and not through the tool."""
 
-    Example::
-
-        downstream: Downstream = DatabaseUnderTest(LIBRARY)
-        assert await check_tool(lend_book, new_loan, downstream) == []
-    """
-
-    async def effects(self) -> Sequence[Happened]:
+    async def effects(self) -> Sequence[tuple[str | None, str]]:
         """All effects since the system was created, oldest first."""
         ...
 
@@ -59,12 +52,7 @@ class Downstream(Protocol):
 
 
 class Rule(StrEnum):
-    """The rules of the tool contract. Each member's value states its rule.
-
-    Example::
-
-        assert Rule.DUPLICATE_UNDO not in {finding.rule for finding in findings}
-    """
+    """The rules of the tool contract. Each member's value states its rule."""
 
     ANSWERS = "a call succeeds while the downstream is available"
     READ_ONLY = "a read has no effect"
@@ -91,11 +79,6 @@ class Finding(Frozen):
         tool: The tool's name.
         rule: The rule that it breaks.
         seen: What was observed.
-
-    Example::
-
-        for finding in await check_tool(lend_book, new_loan, downstream):
-            print(finding.rule.name, finding.seen)
     """
 
     tool: str
@@ -119,10 +102,6 @@ async def check_tool(
 
     Returns:
         The broken rules; empty if the tool keeps the contract.
-
-    Example::
-
-        assert await check_tool(lend_book, new_loan, DatabaseUnderTest(LIBRARY)) == []
     """
     tool = tool.declaration
     findings: list[Finding] = []
@@ -180,7 +159,7 @@ class _Case(Generic[ArgsT, ResultT]):
 
     async def new(self) -> list[Happened]:
         """The effects since the last call of this method."""
-        effects = list(await self.downstream.effects())
+        effects = [Happened(*effect) for effect in await self.downstream.effects()]
         unseen, self.seen = effects[self.seen :], len(effects)
         return unseen
 

@@ -1,0 +1,334 @@
+"""Records what a run of a graph got from its models and tools, so that ``countermand replay record`` can make a test.
+
+A saga's history has only its steps. The rest is kept in the database of checkpoints, which encrypts, expires and erases
+it as it does a conversation. Secrets are masked first.
+"""
+
+import json
+import logging
+from collections.abc import Generator, Iterable, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, fields
+from typing import Any, Self, cast
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import BaseMessage, ToolMessage
+from langchain_core.outputs import LLMResult
+from langchain_core.runnables import RunnableConfig, ensure_config
+from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
+from langgraph.errors import GraphBubbleUp
+from langgraph.graph import START  # pyright: ignore[reportMissingTypeStubs]
+from langgraph.types import Command
+from pydantic import BaseModel, Field, JsonValue
+from typing_extensions import override
+
+from countermand.agents.calls.langgraph_internals import Graph, names_interrupts
+from countermand.agents.calls.ledger import Position
+from countermand.saga.model.errors import ToolRefused
+from countermand.saga.model.ijson import map_texts, well_formed
+from countermand.saga.model.masking import masked_json, masked_refusal
+from countermand.saga.model.pending import Failed, Pending
+from countermand.saga.model.types import Frozen, JsonObject, StepContext
+from countermand.saga.model.values import EXACT_VALUE
+from countermand.tools.functions import hints_of
+from countermand.tools.langchain.invocation import code_of, is_async
+from countermand.tools.langchain.results import AnyResults, as_json
+from countermand.tools.langchain.saga_tool import DECLARED, Invocation
+from countermand.tools.refusals import is_settled
+from countermand.tools.results import result_type
+
+RECORDING = "recording/"
+"""Precedes a saga's id in the name of the thread that keeps its runs."""
+
+_TASK = "langgraph_checkpoint_ns"
+_ANSWER = {"id", "content", "tool_calls", "invalid_tool_calls", "additional_kwargs", "usage_metadata"}
+_FINISH = ("finish_reason", "stop_reason", "done_reason", "stopReason", "status", "model_provider", "output_version")
+
+
+class RecordedError(Frozen):
+    """An exception. ``unanswered``: a timeout, a broken connection or a server error has caused it."""
+
+    type: str
+    message: str
+    unanswered: bool = False
+
+    @classmethod
+    def of(cls, error: BaseException) -> Self:
+        """Describe an exception."""
+        name = f"{type(error).__module__}.{type(error).__qualname__}"
+        return cls(type=name, message=str(for_recording(str(error))), unanswered=not is_settled(error))
+
+
+class ToolCall(Frozen):
+    """What the code of a tool has returned or raised. An undeclared tool's result may be a ``message``."""
+
+    tool: str
+    args: JsonValue
+    result: JsonObject | None = None
+    message: JsonObject | None = None
+    error: RecordedError | None = None
+
+
+class NewMessage(Frozen):
+    """A message of a prompt that follows the model's previous answer. ``call`` is the id of the call it answers."""
+
+    text: str
+    tool: str = ""
+    call: str = ""
+
+
+class ModelCall(Frozen):
+    """The answer of a chat model, or its error."""
+
+    node: str
+    after: tuple[NewMessage, ...]
+    answer: JsonObject | None = None
+    error: RecordedError | None = None
+    provider: str = ""
+
+
+class RunInput(Frozen):
+    """What a run was given: ``state``, which includes that of its thread, or answers to ``resume`` with."""
+
+    state: JsonValue = None
+    resume: tuple[JsonValue, ...] = ()
+    configurable: JsonObject = Field(default={})
+    context: JsonValue = None
+
+
+class RecordedRuns(BaseModel):
+    """One or more runs of a saga.
+
+    Attributes:
+        part_of_graph: The undeclared tools that steer the graph or call declared tools, and so can't be replaced.
+    """
+
+    inputs: list[RunInput] = Field(default=[])
+    model_calls: list[ModelCall] = Field(default=[])
+    tool_calls: list[ToolCall] = Field(default=[])
+    part_of_graph: list[str] = Field(default=[])
+
+
+class Recorder(BaseCallbackHandler):
+    """Sees models and undeclared tools through callbacks, and the code of declared tools through ``watch``."""
+
+    run_inline = True
+
+    def __init__(self) -> None:
+        self.recorded = RecordedRuns()
+        self._checkpoint = empty_checkpoint()
+        self._channels: Iterable[str] = ()
+        self._models: dict[UUID, ModelCall] = {}
+        self._undeclared: dict[UUID, tuple[str, ToolCall]] = {}
+        self._attempts: dict[str, ToolCall] = {}
+
+    def begin(self, graph: Graph, given: object, config: RunnableConfig, context: object) -> None:
+        """Note the arguments of a run."""
+        resume = cast("Any", given).resume if isinstance(given, Command) else None
+        answers: list[object] = [*resume.values()] if resume and names_interrupts(cast("object", given)) else [resume]
+        settings = {
+            name: value
+            for name, value in config.get("configurable", {}).items()
+            if isinstance(value, str | int | float) and not name.startswith(("__", "checkpoint_", "idempotency_key"))
+        }
+        state = cast("Any", given).update if isinstance(given, Command) else given
+        run = {"state": _as_state(state), "resume": [] if resume is None else answers, "configurable": settings}
+        self.recorded.inputs.append(RunInput.model_validate(for_recording(run | {"context": context})))
+        self._channels = graph.channels if len(self.recorded.inputs) == 1 and isinstance(given, dict) else ()
+
+    async def save(self, store: "BaseCheckpointSaver[Any] | None", saga_id: str) -> None:
+        """Store the run. A failure is only logged, since the saga has ended."""
+        config: RunnableConfig = {"configurable": {"thread_id": f"{RECORDING}{saga_id}", "checkpoint_ns": ""}}
+        try:
+            self._checkpoint["channel_values"] = {"run": self.recorded.model_dump_json()}
+            if store is not None:
+                await store.aput(config, self._checkpoint, {}, {})
+        except Exception as error:  # noqa: BLE001 - see above
+            logging.getLogger("countermand").warning("the run of saga %s was not recorded: %r", saga_id, error)
+
+    def watch(self, invocation: Invocation, position: Position) -> Invocation:  # noqa: ARG002 - a replay needs it
+        """The call of a declared tool in the task at a position, with its code run through ``attempt``."""
+        task = ensure_config().get("metadata", {}).get(_TASK, "")
+        for outer, call in [*self._undeclared.values()]:
+            if task.startswith(f"{outer}|"):
+                self.recorded.part_of_graph.append(call.tool)
+        return _Watched(*(getattr(invocation, field.name) for field in fields(Invocation)), recorder=self)
+
+    @contextmanager
+    def attempt(self, invocation: Invocation, step: StepContext | None) -> Generator[list[object]]:
+        """Around a declared tool's code, which runs and adds its result to the list unless that has one already."""
+        returned: list[object] = []
+        call = ToolCall(tool=invocation.tool.name, args=for_recording(invocation.chosen))
+        try:
+            yield returned
+        except Exception as error:
+            self._add(call, step, error)
+            raise
+        if isinstance(result := returned[0], Failed):
+            self._add(call, step, ToolRefused(result.reason))
+        elif not isinstance(result, Pending):  # Its step has the final result.
+            self._add(call.model_copy(update={"result": _kept(results_of(invocation), result)}), step)
+
+    @override
+    def on_chain_start(
+        self, serialized: object, inputs: object, *, metadata: dict[str, Any] | None = None, **kwargs: Any
+    ) -> None:
+        # The first node gets what the thread has kept from earlier runs, too.
+        if self._channels and (metadata or {}).get("langgraph_node", START) != START:
+            channels, self._channels, first = self._channels, (), self.recorded.inputs[0]
+            if isinstance(state := for_recording(_as_state(inputs)), dict) and isinstance(first.state, dict):
+                state = first.state | {name: value for name, value in state.items() if name in channels}
+                self.recorded.inputs[0] = first.model_copy(update={"state": state})
+
+    @override
+    def on_chat_model_start(
+        self,
+        serialized: object,
+        messages: list[list[BaseMessage]],
+        *,
+        run_id: UUID,
+        metadata: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        node, provider = ((metadata or {}).get(name, "") for name in ("langgraph_node", "ls_provider"))
+        self._models[run_id] = ModelCall(node=node, after=new_messages(map(vars, messages[0])), provider=provider)
+
+    @override
+    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
+        if call := self._models.pop(run_id, None):
+            answer = for_recording(kept_answer(cast("Any", response.generations[0][0]).message))
+            self.recorded.model_calls.append(call.model_copy(update={"answer": answer}))
+
+    @override
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if call := self._models.pop(run_id, None):
+            self.recorded.model_calls.append(call.model_copy(update={"error": RecordedError.of(error)}))
+
+    @override
+    def on_tool_start(
+        self,
+        serialized: dict[str, Any],
+        input_str: str,
+        *,
+        run_id: UUID,
+        metadata: dict[str, Any] | None = None,
+        inputs: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        if DECLARED not in (metadata := metadata or {}):
+            call = ToolCall(tool=serialized["name"], args=for_recording(input_str if inputs is None else inputs))
+            self._undeclared[run_id] = metadata.get(_TASK, ""), call
+
+    @override
+    def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
+        if run_id not in self._undeclared:
+            return
+        _, call = self._undeclared.pop(run_id)
+        if isinstance(output, ToolMessage):
+            message = {"content": vars(output)["content"], "artifact": output.artifact, "status": output.status}
+            self._add(call.model_copy(update={"message": for_recording(message)}))
+        elif isinstance(output, Command):
+            self.recorded.part_of_graph.append(call.tool)
+        else:
+            self._add(call.model_copy(update={"result": _kept(AnyResults(Any), output)}))
+
+    @override
+    def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if run_id in self._undeclared:
+            self._add(self._undeclared.pop(run_id)[1], None, error)
+
+    def _add(self, call: ToolCall, step: StepContext | None = None, error: BaseException | None = None) -> None:
+        """Of a step's attempts only the last is kept, since a replay need not wait for retries."""
+        if isinstance(error, GraphBubbleUp):
+            return
+        call, calls = call.model_copy(update={"error": error and RecordedError.of(error)}), self.recorded.tool_calls
+        if step and (earlier := self._attempts.get(step.step_key)):
+            calls.remove(earlier)
+        self._attempts |= {step.step_key: call} if step else {}
+        calls.append(call)
+
+
+@dataclass(frozen=True)
+class _Watched(Invocation):
+    recorder: Recorder
+
+    @override
+    def run(self, step: StepContext | None) -> object:
+        with self.recorder.attempt(self, step) as returned:
+            if not returned:
+                returned.append(super().run(step))
+        return returned[0]
+
+    @override
+    async def arun(self, step: StepContext | None) -> object:
+        if not is_async(self.tool.wrapped):
+            return await super().arun(step)
+        with self.recorder.attempt(self, step) as returned:
+            if not returned:
+                returned.append(await super().arun(step))
+        return returned[0]
+
+
+def read_runs(store: "BaseCheckpointSaver[Any]", saga_id: str) -> RecordedRuns:
+    """All recorded runs of a saga. It blocks."""
+    whole = RecordedRuns()
+    for saved in reversed([*store.list({"configurable": {"thread_id": f"{RECORDING}{saga_id}"}})]):
+        for name, entries in RecordedRuns.model_validate_json(saved.checkpoint["channel_values"]["run"]):
+            getattr(whole, name).extend(entries)
+    return whole
+
+
+def for_recording(value: object) -> JsonValue:
+    """Any value as JSON, with its secrets masked."""
+    return map_texts(masked_json(as_json(value)), lambda text: masked_refusal(well_formed(text)))
+
+
+def new_messages(prompt: Iterable[Mapping[str, Any]]) -> tuple[NewMessage, ...]:
+    """The messages of a prompt, given by their fields, that follow the last answer of a model; without instructions."""
+    new: list[NewMessage] = []
+    for message in prompt:
+        if message["type"].lower().startswith("ai"):
+            new.clear()
+        elif message["type"] != "system":
+            content, call = for_recording(message["content"]), message.get("tool_call_id") or ""
+            text = content if isinstance(content, str) else json.dumps(content, ensure_ascii=False)
+            new.append(NewMessage(text=text, tool=(call and message.get("name")) or "", call=call))
+    return tuple(new)
+
+
+def kept_answer(answer: BaseMessage) -> JsonObject:
+    """What a graph reads of a model's answer. Of the provider's metadata, that is why the answer has ended."""
+    kept = {name: value for name, value in vars(answer).items() if name in _ANSWER and value}
+    metadata: dict[str, Any] = vars(answer)["response_metadata"]
+    finish = {name: metadata[name] for name in _FINISH if name in metadata}
+    return cast("JsonObject", as_json(kept | ({"response_metadata": finish} if finish else {})))
+
+
+def results_of(invocation: Invocation) -> AnyResults:
+    """Keeps all of what a tool returns, even if its saga records only a part."""
+    return AnyResults(result_type(hints_of(code_of(invocation.tool.wrapped)).get("return", Any)))
+
+
+def _kept(results: AnyResults, value: object) -> JsonObject:
+    whole: dict[str, Any] = results.record(value).model_dump(mode="json")
+    exact = whole.pop(EXACT_VALUE, None)
+    shown = cast("JsonObject", for_recording(whole))
+    # The exact form is encoded, so a secret in it can't be masked.
+    has_secret = shown != whole or any("Secret" in name for name in (exact or ())[2:])
+    return shown if has_secret or not exact else shown | {EXACT_VALUE: exact}
+
+
+def _as_state(state: object) -> object:
+    """A state with its messages in the short form that LangGraph accepts."""
+    values = cast("dict[str, Any]", state) if isinstance(state, dict) else getattr(state, "__dict__", None)
+    if values is None or not isinstance(messages := values.get("messages"), list):
+        return cast("object", state)
+    short = [
+        {name: value for name, value in vars(message).items() if value and "metadata" not in name}
+        | {"content": vars(message)["content"]}
+        if isinstance(message, BaseMessage)
+        else message
+        for message in cast("list[object]", messages)
+    ]
+    return values | {"messages": short}

@@ -1,0 +1,164 @@
+"""Pairs the ids and times in a recording with those that tools generate now, so that recorded answers stay usable."""
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+from langchain_core.messages import AIMessage
+from pydantic import JsonValue
+
+from countermand.saga.model.types import JsonObject
+
+_TOKEN = re.compile(r"""([^\s"'`\\,;()\[\]{}<>#=*?&!:][^\s"'`\\,;()\[\]{}<>#=*?&!]*(?<![.:]))""")
+_AFTER_KEY = re.compile(r"""["'\\]* ?[:=]""")
+_WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
+_MONEY = re.compile(r"[$€£¥].*|-?\d{1,8}\.\d\d")
+
+
+def _words(text: str) -> frozenset[str]:
+    return frozenset(text.split())
+
+
+_FACTS = _words(
+    "amount balance cents cost count days eur fee gbp guests items nights price qty quantity seats stock sum tax total "
+    "units usd error exit outcome state status"
+)
+"""A value beside one of these words is a quantity or an outcome, so a change of it is a real one."""
+
+_GENERATED = _words("at created date expires id ids ref reference slug time timestamp token updated uuid")
+_CODES = _words("code confirmation key locator no number pnr")
+"""These may also name a plain word, as in ``"code": "declined"``."""
+
+_SHORT = 2
+"""A value of this length may be equal to another by chance."""
+
+
+class _Token(NamedTuple):
+    """A value in a text, and the words of its key and of its neighbours."""
+
+    text: str
+    words: frozenset[str]
+
+
+class _Pair(NamedTuple):
+    """What a recorded value is now, and the words of its tool and its key."""
+
+    current: str
+    words: frozenset[str]
+
+
+class Replacements:
+    """What the generated values of one recorded conversation are in the current one.
+
+    Args:
+        volatile: A regular expression for other texts that change from run to run, such as today's date.
+    """
+
+    def __init__(self, volatile: str = "") -> None:
+        self._volatile = re.compile(volatile or r"(?!)")
+        self._volatile_pairs: dict[str, str] = {}
+        self._pairs: dict[str, list[_Pair]] = {}
+        self._given: set[str] = set()
+
+    def learn(self, recorded: JsonValue, current: JsonValue, tool: str = "") -> bool:
+        """Pair the values of two results of a tool; returns whether they differ in nothing else."""
+        old, new = (_TOKEN.split(text) for text in self._without_volatile(recorded, current))
+        is_same = len(old) == len(new) and old[-1] == new[-1]
+        for place, (token, now) in enumerate(zip(_tokens(old), new[1::2], strict=False)):
+            if old[2 * place] != new[2 * place]:
+                return False
+            if token.text == now and not (token.words & _GENERATED and token.text.isdecimal()):
+                continue
+            if token.text == now or (token.text not in self._given and _is_generated(token, now)):
+                # Rows of two tables may have the same id, of which only one has changed.
+                self._pairs.setdefault(token.text, []).append(_Pair(now, token.words | _words_of(tool)))
+            else:
+                is_same = False
+        return is_same
+
+    def is_same(self, recorded: JsonValue, current: JsonValue) -> bool:
+        """Whether a value that no tool has returned differs only by known pairs and in volatile texts."""
+        old, new = self._without_volatile(recorded, current)
+        shared = {*_TOKEN.findall(old)} & {*_TOKEN.findall(new)}
+        self._given |= {text for text in shared if len(text) > _SHORT} - self._pairs.keys()
+        return new in {old, self._volatile.sub("…", _text(self.apply(recorded)))}
+
+    def in_answer(self, answer: JsonObject) -> AIMessage:
+        """A model's recorded answer with the current values. The ids of its calls stay as they are."""
+        current: dict[str, Any] = {"content": "", **answer}
+        current |= {name: self.apply(answer[name]) for name in ("content", "additional_kwargs") if name in answer}
+        calls = [call | {"args": self.apply(call["args"])} for call in current.get("tool_calls", ())]
+        return AIMessage.model_validate(current | {"tool_calls": calls})
+
+    def apply(self, value: JsonValue, key: str = "") -> JsonValue:
+        """A recorded value with the current ids and times."""
+        match value:
+            case dict():
+                return {name: self.apply(inner, name) for name, inner in value.items()}
+            case list():
+                return [self.apply(item, key) for item in value]
+            case str():
+                text = self._volatile.sub(lambda found: self._volatile_pairs.get(found[0], found[0]), value)
+                parts = _TOKEN.split(text)
+                parts[1::2] = map(self._current, _tokens(parts, key))
+                return "".join(parts)
+            case int() | float() if not isinstance(value, bool):
+                text = str(self.apply(str(value), key))
+                return json.loads(text) if re.fullmatch(r"-?(0|[1-9]\d*)(\.\d+)?", text) else value
+            case _:
+                return value
+
+    def _current(self, token: _Token) -> str:
+        pairs = self._pairs.get(token.text)
+        if not pairs or not token.text.isdecimal():
+            return pairs[-1].current if pairs else token.text
+        kind = token.words - _GENERATED - _CODES
+        named = [pair for pair in pairs if pair.words & kind]
+        # A digit is more often a quantity than an id.
+        is_id = named or token.words & (_GENERATED | _CODES) or len(token.text) > 1
+        return (named or pairs)[-1].current if is_id and not token.words & _FACTS else token.text
+
+    def _without_volatile(self, recorded: JsonValue, current: JsonValue) -> tuple[str, str]:
+        old, new = _text(recorded), _text(current)
+        found = zip(self._volatile.finditer(old), self._volatile.finditer(new), strict=False)
+        self._volatile_pairs |= {then[0]: now[0] for then, now in found}
+        return self._volatile.sub("…", old), self._volatile.sub("…", new)
+
+
+def _text(value: JsonValue) -> str:
+    """Not JSON, whose escapes would hide texts from the patterns."""
+    match value:
+        case dict():
+            return "{" + ", ".join(f"{name}: {_text(inner)}" for name, inner in sorted(value.items())) + "}"
+        case list():
+            return "[" + ", ".join(map(_text, value)) + "]"
+        case _:
+            return value if isinstance(value, str) else json.dumps(value)
+
+
+def _tokens(parts: Sequence[str], key: str = "") -> Iterator[_Token]:
+    """The tokens of a split text, in which they alternate with their separators."""
+    for place in range(1, len(parts), 2):
+        text, before, after = parts[place], parts[place - 1], parts[place + 1]
+        neighbours = [*parts[max(place - 2, 0) : place - 1] * (before in {" ", " #"})]
+        neighbours += parts[place + 2 : place + 3] * (after == " ")
+        yield _Token(text, _words_of(" ".join([key, *(word for word in neighbours if word.isalpha())])))
+        key = text if _AFTER_KEY.match(after) else key
+
+
+def _words_of(names: str) -> frozenset[str]:
+    return frozenset(word.lower() for word in _WORD.findall(names))
+
+
+def _is_generated(token: _Token, now: str) -> bool:
+    both = (token.text, now)
+    if token.words & _FACTS and not token.words & _GENERATED:
+        return False
+    if any(_MONEY.fullmatch(text) or text.lower() in {"true", "false", "null", "none"} for text in both):
+        return False
+    if token.words & _GENERATED or any(character.isdigit() for character in token.text + now):
+        return True
+    are_words = [len(_WORD.findall(text)) == 1 for text in both]
+    is_code = bool(token.words & _CODES) and len(token.text) == len(now) and not any(text.islower() for text in both)
+    return is_code or (len(token.text) == len(now) and (token.text + now).isalpha() and not any(are_words))

@@ -1,0 +1,102 @@
+"""``countermand check``: run a conversation once for each fault at each write."""
+
+import asyncio
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Annotated, cast
+
+from cyclopts import Parameter
+
+from countermand.agents.serving.state import context_for
+from countermand.agents.team.loading import load_tools
+from countermand.application.front_door import Countermand
+from countermand.cli.options.graphs import choose_application
+from countermand.cli.options.sagas import checked_id, imported, local_user
+from countermand.cli.terminal.console import (
+    ERROR,
+    USAGE,
+    CommandError,
+    Json,
+    print_json,
+    print_progress,
+    stderr,
+    stdout,
+)
+from countermand.saga.model.plan import Plan
+from countermand.saga.model.types import Principal
+from countermand.settings import Settings
+from countermand.testing.checking import CheckFailed, Trial, acheck
+from countermand.testing.faults import Fault
+
+_WARNING = "Your tools will really run, many times. Irreversible effects stay, and so may those of any gap."
+
+
+async def check(
+    graph: Annotated[
+        str | None, Parameter(help="Your graph: app:agent, or its name in langgraph.json. Default: the only one there.")
+    ] = None,
+    /,
+    *,
+    message: Annotated[
+        list[str] | None, Parameter(name=["--message", "-m"], help="A message of the user; can be repeated.")
+    ] = None,
+    plan: Annotated[
+        Path | None, Parameter(help="Instead of a graph: a Plan as JSON, with the tools of COUNTERMAND_TOOLS.")
+    ] = None,
+    state: Annotated[
+        str | None,
+        Parameter(help="MODULE:FUNCTION that returns what is in effect at your providers. Default: ask the probes."),
+    ] = None,
+    stage: Annotated[str | None, Parameter(help="MODULE:FUNCTION that prepares the providers before each run.")] = None,
+    fault: Annotated[list[Fault] | None, Parameter(help="Inject only this fault; can be repeated.")] = None,
+    user: Annotated[str | None, Parameter(help="The user_id of the graph's context. Default: your account.")] = None,
+    yes: Annotated[bool, Parameter(name=["--yes", "-y"], help="Don't ask before the tools run.")] = False,
+    json_output: Json = False,
+) -> int:
+    """Check a conversation; returns the exit code."""
+    if bool(message) == bool(plan) or (plan and graph):
+        raise CommandError("pass a graph and what its user says, with -m TEXT; or only --plan FILE", USAGE)
+    if plan is not None:
+        sagas, steps = Countermand(load_tools(Settings().tools), name="check"), await asyncio.to_thread(plan.read_bytes)
+        run = partial(acheck, sagas, partial(sagas.arun_plan, Plan.model_validate_json(steps)))
+    else:
+        sagas, loaded, name = choose_application(graph or "langgraph.json")
+        if loaded is None:
+            raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
+        context = context_for(loaded, Principal(user=checked_id("--user", user or local_user())))
+        run = partial(acheck, graph or "langgraph.json", *(message or ()), context=context)
+    functions = _function("--state", state), _function("--stage", stage)
+    if not yes:
+        await asyncio.to_thread(_confirm)
+    try:
+        report = await run(state=functions[0], stage=functions[1], faults=fault or [*Fault], progress=_show)
+    except CheckFailed as failed:
+        report = failed.report
+    if json_output:
+        print_json({"passed": report.passed, **report.model_dump(mode="json")})
+    else:
+        for line in str(report).splitlines():
+            stdout().print(line, soft_wrap=True)
+        if state is None:
+            stdout().print("Probes see only the effects with a step's key. To see all, pass --state.", soft_wrap=True)
+    return 0 if report.passed else ERROR
+
+
+def _function(option: str, name: str | None) -> Callable[[], object] | None:
+    if name is not None and not callable(imported(option, name)):
+        raise CommandError(f"{option}: {name} is not a function", USAGE)
+    return None if name is None else cast("Callable[[], object]", imported(option, name))
+
+
+def _confirm() -> None:
+    if not sys.stdin.isatty():
+        raise CommandError(f"{_WARNING} Connect them to a test system, and pass --yes", USAGE)
+    stderr().print(f"{_WARNING}\nAre they connected to a test system? [y/N] ", end="", soft_wrap=True)
+    if sys.stdin.readline().strip().lower() not in {"y", "yes"}:
+        raise CommandError("nothing was run", USAGE)
+
+
+def _show(trial: Trial) -> None:
+    print_progress(f"{trial.step}, {trial.fault}: {'gap' if trial.fix else 'ok'}")

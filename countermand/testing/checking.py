@@ -1,0 +1,417 @@
+"""``check``: run a conversation once for each fault at each write, and judge by what remains at the providers."""
+
+import asyncio
+import inspect
+import json
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain, combinations, groupby
+from typing import Any, cast
+
+from temporalio.client import Client, WorkflowFailureError
+from typing_extensions import override
+
+from countermand.agents.calls.caller import blocking
+from countermand.agents.calls.langgraph_internals import Graph
+from countermand.agents.calls.notices import describe_call
+from countermand.agents.calls.recorder import RunInput
+from countermand.application.front_door import Countermand
+from countermand.saga.model.errors import CountermandError
+from countermand.saga.model.masking import masked
+from countermand.saga.model.reports import Residual, ResidualStatus, SagaReport, SagaState
+from countermand.saga.model.types import Frozen
+from countermand.saga.model.wording import as_one_line, counted
+from countermand.saga.recovery.revoke import NotRevocable
+from countermand.testing.faults import Fault, FaultInjector, FaultPoint, State, Write, differing
+from countermand.testing.playing import Conversation, RecordedAnswers, application_of, final_report, playing
+
+_AT_A_WRITE = [fault for fault in Fault if fault not in {Fault.NONE, Fault.OTHER_CUSTOMERS}]
+_SHOWN = 60
+"""Characters of what remains that the table shows."""
+
+_FIXES = {
+    "key": "{}: take an idempotency_key, send it to the provider, and undo by 'key'; or declare probe=",
+    "probe": "{}: declare probe=, so that a lost answer needs no person",
+    "pivot": "{}: declare outbox=True, or call it last: nothing is rolled back after it",
+    "undo": "{}: repair undo=, which does not remove the call's effect; an undo by key needs that key to be sent",
+    "others": "{}: its undo changes what its call did not: find the effect by 'key' or by 'result'",
+    "unseen": "{}: nothing shows its effect, so its undo is not verified: declare probe=, or pass a state that has it",
+    "elsewhere": "{}: no other process can undo it: declare it at a module's top level, or list it in Countermand()",
+    "outside": "something besides the steps has an effect: declare the tool that has it as compensable",
+    Fault.LOST_ANSWER: "{}: its undo or probe misses a call without a result: send the idempotency_key to the provider",
+    Fault.LATE_REQUEST: "{}: a call can land after its undo: remove rejects_late_calls=True, for a second check",
+    Fault.KILL: "{}: its undo needs what only the calling process has: declare record=, or list it in undo_context=",
+    Fault.FAILING_UNDO: "{}: its undo is not repeatable: make a second undo of the same call do nothing",
+    Fault.REPEATED_REQUEST: "{}: send the idempotency_key to the provider, or declare Guarantees(idempotent=False)",
+}
+
+
+class Trial(Frozen):
+    """One run of ``check``.
+
+    Attributes:
+        step: The write that has got the fault, or ``all``.
+        fault: What went wrong.
+        remains: How the providers' state differs afterwards, and the effects that the saga left to a person.
+        verified: Whether each effect was seen to come and go; None if there was none to undo.
+        fix: What would close the gap; empty if there is none.
+
+    Example::
+
+        gaps = [(trial.step, trial.fault, trial.fix) for trial in report.trials if trial.fix]
+    """
+
+    step: str
+    fault: Fault
+    remains: tuple[str, ...] = ()
+    verified: bool | None = None
+    fix: str = ""
+
+
+class CheckReport(Frozen):
+    """The result of ``check``; its text is a table.
+
+    Attributes:
+        trials: The runs, in order.
+        undeclared: The tools that ran outside the saga, and are not listed as reads.
+
+    Example::
+
+        print(check(agent, "A flight to Oslo", state=airline.bookings))
+    """
+
+    trials: tuple[Trial, ...]
+    undeclared: tuple[str, ...] = ()
+
+    @property
+    def passed(self) -> bool:
+        """Whether no gap was found."""
+        return not (self.undeclared or any(trial.fix for trial in self.trials))
+
+    @override
+    def __str__(self) -> str:
+        fixes = [*dict.fromkeys(trial.fix for trial in self.trials if trial.fix)]
+        rows = [("step", "fault", "undo verified", "gap", "remains")]
+        for trial in self.trials:
+            remains, gap = "; ".join(trial.remains) or "nothing", f"[{fixes.index(trial.fix) + 1}]" if trial.fix else ""
+            verified = {True: "yes", False: "no", None: "-"}[trial.verified]
+            rows.append((trial.step, trial.fault, verified, gap, remains[:_SHOWN] + "…" * (len(remains) > _SHOWN)))
+        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+        lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+        lines += ["", *(f"[{number}] {fix}" for number, fix in enumerate(fixes, start=1))]
+        if self.undeclared:
+            names = ", ".join(self.undeclared)
+            lines.append(f"Undeclared tools ran: {names}. Declare each, or list it in wrap(reads=[...]).")
+        gaps = len(fixes) + len(self.undeclared)
+        return "\n".join([*lines, f"{counted(gaps, 'gap') if gaps else 'No gap'} in {counted(len(rows) - 1, 'run')}."])
+
+
+class CheckFailed(AssertionError):
+    """``check`` has found a gap. Its text is the table of the ``report``.
+
+    Example::
+
+        with pytest.raises(CheckFailed) as failed:
+            check(agent, "A flight to Oslo", state=airline.bookings)
+    """
+
+    def __init__(self, report: CheckReport) -> None:
+        super().__init__(f"\n{report}")
+        self.report = report
+
+
+async def acheck(
+    subject: Graph | Countermand | str,
+    /,
+    *messages: object,
+    state: Callable[[], object] | None = None,
+    stage: Callable[[], object] | None = None,
+    faults: Collection[Fault] = tuple(Fault),
+    context: object = None,
+    progress: Callable[[Trial], None] = lambda _: None,
+) -> CheckReport:
+    """Run a conversation once for each fault at each write, and check that nothing remains. The tools really run.
+
+    The model is asked in the first run, and its answers are then replayed. Each run has its own servers, approves all
+    calls, and revokes what it has committed. ``check`` is the same for sync code.
+
+    Args:
+        subject: A wrapped graph, or its name as ``--graph`` takes it; or a ``Countermand``, to check other code.
+        messages: The user's messages, or whole inputs of the graph as JSON values. A text also answers an interrupt.
+            For a ``Countermand``: functions, sync or async, that run a transaction, a plan or a team's turn.
+        state: Returns what is in effect at the providers, such as their rows by id, without logs and cancelled rows.
+            By default the tools' ``list_effects`` and probes are asked, which see only the effects with a step's key.
+        stage: Prepares the providers before each run.
+        faults: The faults to inject.
+        context: The graph's runtime context.
+        progress: Gets each run when it has ended.
+
+    Raises:
+        CheckFailed: There is a gap.
+        CountermandError: Without a fault, the conversation makes no write, or does not commit.
+
+    Example::
+
+        def test_nothing_remains():
+            check(app.agent, "A flight and a hotel in Oslo", state=agency.bookings)
+    """
+    if not messages or isinstance(subject, Countermand) != all(map(callable, messages)):
+        raise TypeError("pass a graph and its messages, or a Countermand and functions that use it")
+    if isinstance(subject, Countermand):
+        sagas, graph = subject, None
+    else:
+        sagas, graph = application_of(subject, takes_messages=any(isinstance(text, str) for text in messages))
+    checker = _Checker(sagas, graph, messages, context, state, stage)
+    trials: list[Trial] = []
+    async for trial in checker.trials(faults):
+        trials.append(trial)
+        progress(trial)
+    report = CheckReport(trials=tuple(trials), undeclared=tuple(sorted(checker.undeclared)))
+    if not report.passed:
+        raise CheckFailed(report)
+    return report
+
+
+check = blocking(acheck)
+
+
+@dataclass
+class _Run:
+    """The sagas and the providers' state of one trial."""
+
+    sagas: Countermand
+    client: Client
+    injector: FaultInjector
+    before: State
+    reports: dict[str, SagaReport] = field(default_factory=dict[str, SagaReport])
+
+    async def end_sagas(self) -> list[str]:
+        """Wait for the sagas that are new, and return their ids. One that was left open is rolled back."""
+        new = [*dict.fromkeys(w.call.saga_id for w in self.injector.writes if w.call.saga_id not in self.reports)]
+        for saga_id in new:
+            saga = self.client.get_workflow_handle(saga_id)
+            if (await final_report(self.client, saga_id, self._patience())).state is SagaState.OPEN:
+                await saga.cancel(reason="the conversation has left it open")
+            with suppress(WorkflowFailureError):
+                await saga.result()
+            self.reports[saga_id] = await final_report(self.client, saga_id, self._patience())
+        return new
+
+    async def revoke(self, saga_ids: Sequence[str]) -> None:
+        self.injector.keep_tools()
+        for saga_id in reversed(saga_ids):
+            if self.reports[saga_id].state is SagaState.COMMITTED:
+                with suppress(NotRevocable):  # It has only irreversible steps.
+                    report = await self.sagas.arevoke(saga_id, by="check", reason="the check's run has ended")
+                    self.reports[saga_id] = await final_report(self.client, report, self._patience())
+
+    def left(self) -> list[tuple[Write, Residual]]:
+        """The effects that the sagas have left to a person, newest first."""
+        residuals = {residual.key: residual for report in self.reports.values() for residual in report.residuals}
+        return [
+            (write, residual)
+            for write in reversed(self.injector.writes)
+            if (residual := residuals.get(write.call.step_key))
+            and not (write.is_irreversible and residual.status is ResidualStatus.IN_EFFECT)
+        ]
+
+    def _patience(self) -> float:
+        return max(write.tool.late_window.total_seconds() for write in self.injector.writes)
+
+
+@dataclass
+class _Checker:
+    """Makes the runs of one check.
+
+    Attributes:
+        broken: The tools whose undo fails without any fault, which is then the reason for their other gaps.
+        unseen: The tools whose effects the state does not show.
+    """
+
+    sagas: Countermand
+    graph: Graph | None
+    messages: Sequence[Any]
+    context: object
+    state: Callable[[], object] | None
+    stage: Callable[[], object] | None
+    answers: RecordedAnswers = field(default_factory=RecordedAnswers)
+    undeclared: set[str] = field(default_factory=set[str])
+    broken: set[str] = field(default_factory=set[str])
+    unseen: set[str] = field(default_factory=set[str])
+
+    async def trials(self, faults: Collection[Fault]) -> AsyncGenerator[Trial]:
+        self.answers.is_recording = True
+        async with self._running(FaultPoint(Fault.NONE)) as run:
+            saga_ids, why_not = await self._converse(run)
+            self.answers.is_recording = False
+            await run.revoke(saga_ids)
+            if why_not or not saga_ids:
+                why_not = why_not or "it has made no call of a declared tool with an effect"
+                raise CountermandError(f"without a fault, the conversation must commit: {why_not}")
+            first, writes = await self._judge("all", run), run.injector.writes
+        yield first
+        for step, point in _points(writes):
+            if point.fault in faults:
+                yield await self._with_fault(step, point)
+        if Fault.OTHER_CUSTOMERS in faults:
+            yield await self._beside_others()
+
+    async def _with_fault(self, step: str, point: FaultPoint) -> Trial:
+        async with self._running(point) as run:
+            saga_ids, why_not = await self._converse(run)
+            await run.revoke(saga_ids)
+            if run.injector.target is None:
+                fix = "a run did not get as far as the first: reset the providers before each, with stage="
+                return Trial(step=step, fault=point.fault, remains=(f"not reached: {why_not}",), fix=fix)
+            return await self._judge(step, run)
+
+    async def _beside_others(self) -> Trial:
+        """It is no gap if the conversation can't commit three times, as when it takes the only seat."""
+        async with self._running(FaultPoint(Fault.OTHER_CUSTOMERS)) as run:
+            customers: list[list[str]] = []
+            states = [run.before]
+            for _ in range(3):
+                saga_ids, why_not = await self._converse(run)
+                customers.append(saga_ids)
+                states.append(await run.injector.state())
+                if why_not or not saga_ids:
+                    await run.revoke([*run.reports])
+                    why_not = f"not tried, since it can't be repeated: {why_not or 'it makes no call'}"
+                    return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=(why_not,))
+            own = [*map(differing, states, states[1:])]
+            # A value that all have changed can only be restored in reverse order.
+            revoked = 2 if any(one & other for one, other in combinations(own, 2)) else 1
+            await run.revoke(customers[revoked])
+            after = await run.injector.state()
+            await run.revoke([*run.reports])
+            if harmed := differing(states[-1], after) - own[revoked]:
+                undone = [write for write in run.injector.writes if write.undo_changed & harmed]
+                fix = _FIXES["others"].format(undone[0].tool.name) if undone else _FIXES["outside"]
+                remains = _shown(harmed, states[-1], after)
+                return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=remains, verified=False, fix=fix)
+            return await self._judge("all", run)
+
+    @asynccontextmanager
+    async def _running(self, point: FaultPoint) -> AsyncGenerator[_Run]:
+        loop = asyncio.get_running_loop()
+
+        async def read_state() -> object:
+            # On the caller's loop, to which the function's connections may belong.
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(_result_of(self.state), loop))
+
+        injector = FaultInjector(point, lambda: self.sagas.activities, self.state and read_state, self.answers.stop)
+        await _result_of(self.stage)
+        async with playing(self.sagas, injector, self.answers) as client:
+            try:
+                yield _Run(self.sagas, client, injector, await injector.state())
+            except Exception:
+                await injector.clean_up()
+                raise
+            await injector.clean_up()
+
+    async def _converse(self, run: _Run) -> tuple[list[str], str]:
+        """The ids of the conversation's sagas, and why not all have committed."""
+        self.answers.clear()
+        conversation, why_not = self.graph and Conversation(self.graph, self.context), ""
+        try:
+            if conversation:
+                await conversation.play([*map(_as_input, self.messages)])
+            for function in () if conversation else self.messages:
+                await _result_of(partial(asyncio.to_thread, function))
+                if run.injector.target and not run.injector.target.is_irreversible:
+                    break
+        except Exception as error:  # noqa: BLE001 - most faults end in one
+            why_not = f"{type(error).__name__}: {as_one_line(error)}"
+        saga_ids = await run.end_sagas()
+        for transaction in conversation.transactions if conversation else ():
+            self.undeclared |= transaction.ledger.undeclared
+        for cause in filter(None, (run.reports[saga_id].cause for saga_id in saga_ids)):
+            self.undeclared |= {*cause.undeclared}
+            why_not = why_not or cause.message
+        return saga_ids, why_not
+
+    async def _judge(self, step: str, run: _Run) -> Trial:
+        injector, after, left = run.injector, await run.injector.state(), run.left()
+        final = {path for write in injector.writes if write.is_irreversible for path in write.changed}
+        changed = differing(run.before, after) - final
+        remains = [f"step {write.call.step_no} is {residual.status.replace('_', ' ')}" for write, residual in left]
+        remains += _shown(changed, run.before, after) or [f"twice: {path}" for path in injector.doubled]
+        made = [write for write in injector.writes if write.result is not None and not write.is_irreversible]
+        if injector.point.fault is Fault.NONE:
+            failed = [write for write, _ in left] + [write for write in made if write.changed & changed]
+            self.broken = {write.tool.name for write in failed}
+            # In other runs, a call may rightly change nothing: it comes after its undo, or repeats another's.
+            self.unseen = {write.tool.name for write in made if not (write.changed or write.undo_changed)}
+        unverified = [_FIXES["unseen"].format(write.tool.name) for write in made if write.tool.name in self.unseen]
+        verified = not (remains or unverified) if made else None
+        fix = next(chain(self._fixes(run, changed), unverified), "")
+        return Trial(step=step, fault=injector.point.fault, remains=tuple(remains), verified=verified, fix=fix)
+
+    def _fixes(self, run: _Run, changed: set[str]) -> Iterator[str]:
+        """What would close the gaps of a run; the most direct cause is first."""
+        injector = run.injector
+        if injector.doubled:
+            yield _FIXES[Fault.REPEATED_REQUEST].format(injector.point.tool)
+        yield from map(_FIXES["elsewhere"].format, injector.unknown_elsewhere)
+        for write, residual in run.left():
+            if residual.status is ResidualStatus.IN_DOUBT:
+                yield _FIXES["probe" if write.is_irreversible else "key"].format(write.tool.name)
+            elif residual.status is ResidualStatus.IN_EFFECT:
+                yield from (_FIXES["pivot"].format(each.tool.name) for each in injector.writes if each.is_irreversible)
+            yield f"{self._undo_fix(write, injector)} ({residual.message.partition(': ')[2] or residual.message})"
+        for write in reversed(injector.writes):
+            if write.undo_changed & changed - {path for each in injector.writes for path in each.changed}:
+                yield _FIXES["others"].format(write.tool.name)
+            if write.changed & changed:
+                yield self._undo_fix(write, injector)
+        if changed:
+            yield _FIXES["outside"]
+
+    def _undo_fix(self, write: Write, injector: FaultInjector) -> str:
+        name, fault = write.tool.name, injector.point.fault
+        is_hit = name not in self.broken and (write is injector.target or fault is Fault.KILL)
+        return _FIXES[fault if is_hit and fault in _FIXES else "undo"].format(name)
+
+
+def _points(writes: Sequence[Write]) -> Iterator[tuple[str, FaultPoint]]:
+    """The faults that can happen at each write, with its description."""
+    for _, of_saga in groupby(enumerate(writes, start=1), lambda numbered: numbered[1].call.saga_id):
+        pivoted = False
+        for number, write in of_saga:
+            tool, faults = write.tool, _AT_A_WRITE
+            if write.is_irreversible:
+                # A queued call is sent after the commit, when a refusal can undo nothing.
+                faults = [Fault.LOST_ANSWER, Fault.REPEATED_REQUEST]
+                faults = faults if tool.outbox else [Fault.REFUSAL, *faults]
+            for fault in [Fault.REFUSAL] if pivoted and not write.is_irreversible else faults:
+                if fault is not Fault.REPEATED_REQUEST or tool.idempotent:
+                    yield (
+                        f"{number} {describe_call(tool.name, write.args)}",
+                        FaultPoint(fault, tool.name, write.earlier),
+                    )
+            pivoted |= write.is_irreversible
+
+
+def _as_input(message: object) -> RunInput:
+    if isinstance(message, str):
+        return RunInput(state={"messages": [{"role": "user", "content": message}]}, resume=(message,))
+    return RunInput.model_construct(state=cast("Any", message))
+
+
+def _shown(paths: Collection[str], before: State, after: State) -> tuple[str, ...]:
+    def value(state: State, path: str) -> str:
+        return json.dumps(state[path], ensure_ascii=False).strip('"') if path in state else "gone"
+
+    return tuple(
+        masked(f"{path} is {value(after, path)}" + (f", was {value(before, path)}" if path in before else ""))
+        for path in sorted(paths)
+    )
+
+
+async def _result_of(function: Callable[[], object] | None) -> object:
+    result = function and function()
+    while inspect.isawaitable(result):
+        result = await cast("Awaitable[object]", result)
+    return result

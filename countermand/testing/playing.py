@@ -1,0 +1,263 @@
+"""What ``check`` and ``replay_bundle`` share: a graph on a thread of its own, and a model's recorded answers.
+
+The answers come from LangChain's cache of model calls, its public way to answer for any chat model.
+"""
+
+import asyncio
+import json
+import threading
+import uuid
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass, field, replace
+from typing import Any, cast
+
+from langchain_core.caches import BaseCache
+from langchain_core.globals import get_llm_cache, set_llm_cache
+from langchain_core.outputs import ChatGeneration, Generation
+from langchain_core.runnables import RunnableConfig, ensure_config
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.types import Command, StateSnapshot
+from temporalio import activity
+from temporalio.client import Client
+from temporalio.common import RawValue
+from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
+from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
+from typing_extensions import override
+
+from countermand.agents.calls.langgraph_internals import Graph
+from countermand.agents.calls.recorder import ModelCall, RecordedError, Recorder, RunInput, kept_answer, new_messages
+from countermand.agents.calls.transaction import Terms, Transaction
+from countermand.agents.graphs.wrap import Wrapping, wrap, wrapping_of
+from countermand.agents.models.generated_values import Replacements
+from countermand.agents.serving.entrypoints import as_chat_graph
+from countermand.application.front_door import Countermand
+from countermand.application.loading import load_application
+from countermand.saga.model.errors import CountermandError, ToolError
+from countermand.saga.model.reports import SagaReport
+from countermand.saga.model.types import Frozen, JsonObject, Principal
+from countermand.saga.recovery.residuals import settled
+from countermand.saga.recovery.sagas import read_saga
+from countermand.testing.isolation import isolated
+from countermand.testing.waiting import DEADLINE
+
+_UNDO_ATTEMPTS = 3
+"""An undo that fails this often has failed. A real saga would retry it for hours."""
+
+
+class NotRecorded(Exception):
+    """The graph has made a call to which the recording has no answer."""
+
+
+class RecordedAnswers(BaseCache):
+    """Gives each recorded answer once, with the ids and times that the graph's tools return now.
+
+    Attributes:
+        calls: The recorded calls; while ``is_recording``, the real model's are added.
+        asked: How many calls it has got.
+        missing: The first call to which it had no answer, in words.
+    """
+
+    def __init__(self, calls: Iterable[ModelCall] = (), volatile: str = "") -> None:
+        self.calls, self.is_recording, self.asked, self.missing = [*calls], False, 0, ""
+        self._volatile, self._lock = volatile, threading.Lock()
+        self.clear()
+
+    @override
+    def clear(self, **kwargs: Any) -> None:
+        """Start the conversation again."""
+        self.replacements, self._unused = Replacements(self._volatile), [*self.calls]
+
+    def stop(self) -> None:
+        """Give no more answers, since they would refer to results that the graph has not got."""
+        self._unused = []
+
+    @override
+    def lookup(self, prompt: str, llm_string: str) -> Sequence[Generation] | None:
+        if self.is_recording:
+            return None
+        now = _call_of(prompt)
+        with self._lock:
+            self.asked += 1
+            if not self._unused:
+                last = now.after[-1].text if now.after else ""
+                self.missing = self.missing or f"model call {self.asked} is not recorded; it follows {last[:200]!r}"
+                raise NotRecorded(self.missing)
+            self._unused.remove(then := min(self._unused, key=lambda call: self._distance(call, now)))
+            for old, new in zip(then.after, now.after, strict=False):
+                self.replacements.learn(old.text, new.text, old.tool)
+            if then.error is not None:
+                raise error_of(then.error)
+            return [ChatGeneration(message=self.replacements.in_answer(then.answer or {}))]
+
+    @override
+    def update(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:
+        answer = kept_answer(cast("ChatGeneration", return_val[0]).message)
+        self.calls.append(_call_of(prompt).model_copy(update={"answer": answer}))
+
+    def _distance(self, then: ModelCall, now: ModelCall) -> tuple[bool, ...]:
+        """Parallel nodes call their models in any order. Of equally distant calls, the first is taken."""
+        old, new = ("\n".join(message.text for message in call.after) for call in (then, now))
+        other_calls = [message.call for message in then.after] != [message.call for message in now.after]
+        return other_calls, then.node != now.node, old != new and not Replacements(self._volatile).learn(old, new)
+
+
+def _call_of(prompt: str) -> ModelCall:
+    after = new_messages(message["kwargs"] for message in json.loads(prompt))
+    return ModelCall(node=ensure_config().get("metadata", {}).get("langgraph_node", ""), after=after)
+
+
+def error_of(recorded: RecordedError) -> Exception:
+    """An exception that the same ``except`` clauses catch. Only its class is looked up; nothing is imported."""
+    classes: list[type[Exception]] = [Exception]
+    for known in classes:
+        classes += known.__subclasses__()
+    found = next((known for known in classes if f"{known.__module__}.{known.__qualname__}" == recorded.type), Exception)
+    if issubclass(found, ToolError):
+        return found(recorded.message)
+    # A constructor may need objects that were not recorded, such as a response.
+    members = {"__init__": Exception.__init__, "__str__": Exception.__str__, "__module__": __name__}
+    try:
+        error: Exception = type(recorded.type.rpartition(".")[2], (found,), members)(recorded.message)
+    except TypeError:
+        error = type(recorded.type.rpartition(".")[2], (Exception,), members)(recorded.message)
+    error.__cause__ = TimeoutError("as in the recorded run") if recorded.unanswered else None
+    return error
+
+
+def application_of(graph: Graph | str, *, takes_messages: bool) -> tuple[Countermand, Graph]:
+    """A graph, or the one with a name that ``--graph`` takes, wrapped, with its application."""
+    sagas = None
+    if isinstance(graph, str):
+        sagas, loaded, name = load_application(graph)
+        if loaded is None:
+            raise CountermandError(f"{name} is a Countermand: name a graph, as in app:agent")
+        graph = loaded
+    graph = graph if wrapping_of(graph) else (sagas or Countermand(name="test")).wrap(graph)
+    wrapping = cast("Wrapping", wrapping_of(graph))
+    graph = as_chat_graph(graph) if takes_messages else graph
+    return cast("Countermand", wrapping.application), graph if wrapping_of(graph) else wrap(graph, wrapping)
+
+
+@dataclass
+class Conversation:
+    """Runs of a wrapped graph on a new thread in memory.
+
+    Attributes:
+        approves: Decides about a call that needs an approval, given its tool and its arguments.
+        transactions: Those of its runs.
+    """
+
+    graph: Graph
+    context: object = None
+    recorder: Recorder | None = None
+    principal: Principal | None = None
+    approves: Callable[[str, JsonObject], bool] = lambda _tool, _args: True
+    transactions: list[Transaction] = field(default_factory=list[Transaction])
+
+    async def play(self, inputs: Sequence[RunInput]) -> None:
+        """Run the graph with each input, and answer its interrupts. Raises what a run raises."""
+        own, left = cast("Wrapping", wrapping_of(self.graph)), deque(inputs)
+        terms = replace(own.terms, principal=self.principal or own.terms.principal)
+        wrapping = replace(own, terms=terms, on_rollback="raise", begin=self._begin)
+        graph: Any = self.graph.copy({"checkpointer": InMemorySaver(), "cache": None})
+        config: RunnableConfig = {"configurable": {"thread_id": uuid.uuid4().hex, **inputs[0].configurable}}
+        decided: list[object] = []
+        while given := self._next_input(await graph.aget_state(config), left, decided):
+            await graph.ainvoke(*given, config, context=self.context, _wrapping=wrapping)
+
+    def _begin(self, terms: Terms) -> Transaction:
+        transaction = cast("Wrapping", wrapping_of(self.graph)).begin(terms)
+        transaction.recorder = self.recorder
+        self.transactions.append(transaction)
+        return transaction
+
+    def _next_input(self, thread: StateSnapshot, left: deque[RunInput], decided: list[object]) -> list[object]:
+        """Empty if the conversation is over."""
+        questions = {question.id: question.value for question in thread.interrupts}
+        approvals = {id_: asked for id_, asked in questions.items() if "action_requests" in _keys(asked)}
+        if questions and left and left[0].resume and (left[0].state is None or not approvals):
+            return [Command(resume=dict(zip(questions, left.popleft().resume, strict=False)))]
+        if approvals:
+            if approvals in decided:
+                raise CountermandError("a call needs another person's approval: test with Policy(four_eyes=False)")
+            decided.append(approvals)
+            return [Command(resume={id_: self._decisions(asked) for id_, asked in approvals.items()})]
+        # A run that was only continued, as after a change of workers, has ended already.
+        while left and left[0].state is None and not thread.next:
+            left.popleft()
+        return [left.popleft().state] if left else []
+
+    def _decisions(self, asked: Any) -> object:  # noqa: ANN401 - an interrupt's value
+        verdicts = (self.approves(action["name"], action["args"]) for action in asked["action_requests"])
+        return {"decisions": [{"type": "approve" if verdict else "reject"} for verdict in verdicts]}
+
+
+def _keys(value: object) -> Iterable[object]:
+    return cast("dict[object, object]", value) if isinstance(value, dict) else ()
+
+
+class ToolInterceptor(Interceptor):
+    """Lets a subclass run, change or answer the activities of an application."""
+
+    async def around(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
+        """Run an activity. An undo that keeps failing is not retried."""
+        try:
+            return await inner.execute_activity(given)
+        except Exception as error:
+            if ":undo" in activity.info().activity_id and activity.info().attempt >= _UNDO_ATTEMPTS:
+                raise failure(error.message if isinstance(error, ApplicationError) else repr(error)) from None
+            raise
+
+    @override
+    def intercept_activity(self, next: ActivityInboundInterceptor) -> ActivityInboundInterceptor:
+        return _Inbound(next, self)
+
+
+class _Inbound(ActivityInboundInterceptor):
+    def __init__(self, inner: ActivityInboundInterceptor, outer: ToolInterceptor) -> None:
+        super().__init__(inner)
+        self._outer = outer
+
+    @override
+    async def execute_activity(self, input: ExecuteActivityInput) -> object:
+        return await self._outer.around(input, self.next)
+
+
+def input_of(given: ExecuteActivityInput, kind: type[Frozen]) -> Any:  # noqa: ANN401 - a ``kind``
+    """The input of an activity. Those of an application's tools are dynamic, and get it undecoded."""
+    match given.args[0]:
+        case [RawValue(payload)]:
+            return activity.payload_converter().from_payload(payload, kind)
+        case decoded:
+            return decoded
+
+
+def failure(message: str, kind: str = "ToolUnavailable", *, final: bool = True) -> ApplicationError:
+    """The failure of an activity, which its worker does not log."""
+    return ApplicationError(message, type=kind, non_retryable=final, category=ApplicationErrorCategory.BENIGN)
+
+
+@asynccontextmanager
+async def playing(sagas: Countermand, interceptor: Interceptor, answers: BaseCache | None) -> AsyncGenerator[Client]:
+    """The client of an application that is ``isolated``, while all chat models of the process ask ``answers`` first."""
+    stack = ExitStack()
+    try:
+        await asyncio.to_thread(stack.enter_context, isolated(sagas))
+        sagas.interceptors.append(interceptor)
+        stack.callback(sagas.interceptors.remove, interceptor)
+        stack.callback(set_llm_cache, get_llm_cache())
+        set_llm_cache(answers)
+        async with sagas:
+            yield await sagas.client()
+    finally:
+        await asyncio.to_thread(stack.close)
+
+
+async def final_report(client: Client, report: SagaReport | str, patience: float = 0) -> SagaReport:
+    """A saga's report once its rollback has ended, or at the latest ``patience`` seconds after the usual deadline."""
+    report = (await read_saga(client, report)).as_report() if isinstance(report, str) else report
+    with suppress(TimeoutError):
+        return await asyncio.wait_for(settled(client, report), DEADLINE + patience)
+    return report

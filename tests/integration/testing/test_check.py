@@ -1,0 +1,288 @@
+# ruff: noqa: ANN401 - options are passed on as they are
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownMemberType=false
+"""``check`` finds each fault that is planted in a small agent, and none once it is repaired."""
+
+import json
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from datetime import timedelta
+from itertools import count
+from typing import Any, cast
+
+import pytest
+from langchain.agents import create_agent
+from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
+from langchain_core.runnables import Runnable
+from langchain_core.tools import BaseTool, tool
+
+from countermand import Countermand, CountermandError, Guarantees, SagaTool, compensable, irreversible, read_only
+from countermand.testing import CheckFailed, CheckReport, Fault, OfflineModel, Recording, check
+
+FENCED = Guarantees(idempotent=True, rejects_late_calls=True)
+SOON = timedelta(milliseconds=1)
+REGION = ContextVar("region", default="none")
+
+
+@dataclass
+class Agency:
+    """Rows get numbers that are never used again. A request with a known key has no effect."""
+
+    rows: dict[int, str] = field(default_factory=dict[int, str])
+    keys: dict[str, int | None] = field(default_factory=dict[str, int | None])
+    seats: int = 99
+    numbers: "count[int]" = field(default_factory=lambda: count(41))
+    asked: int = 0
+
+    def book(self, item: str, key: str | None = None) -> int | None:
+        if key in self.keys:
+            return self.keys[key]
+        self.rows[number := next(self.numbers)] = item
+        self.keys |= {key: number} if key else {}
+        return number
+
+    def cancel(self, key: str) -> None:
+        self.rows.pop(self.keys.get(key) or 0, None)
+        self.keys[key] = None
+
+    def state(self) -> object:
+        return {"rows": self.rows, "seats": self.seats}
+
+
+class Model(OfflineModel):
+    """Calls each offered tool once, and gives it the last result as its item."""
+
+    agency: Any
+
+    def answer(self, messages: list[BaseMessage]) -> AIMessage:
+        self.agency.asked += 1
+        results = [message.text for message in messages if isinstance(message, ToolMessage)]
+        names = [offer["function"]["name"] for offer in self.offered][len(results) :]
+        args = {"item": f"for {results[-1]}" if results else "flight"}
+        return AIMessage("", tool_calls=[{"name": name, "args": args, "id": name} for name in names[:1]])
+
+
+def booking(agency: Agency, *, sends_key: bool = True, name: str = "book", **declared: Any) -> BaseTool:
+    @tool(name)
+    def book(item: str, idempotency_key: str) -> int | None:
+        """Book an item."""
+        return agency.book(item, idempotency_key if sends_key else None)
+
+    return compensable(**{"undo": agency.cancel, "guarantees": FENCED, **declared})(book)
+
+
+def undo_does_nothing(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    def forget(key: str) -> None:
+        agency.keys[key] = None
+
+    return [booking(agency, undo=agency.cancel if repaired else forget)]
+
+
+def undo_takes_the_newest_row(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    def cancel(key: str) -> None:
+        if own := agency.keys.get(key):
+            del agency.rows[own if repaired else max(agency.rows)]
+        agency.keys[key] = None
+
+    return [booking(agency, undo=cancel)]
+
+
+def undo_is_not_repeatable(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    @tool
+    def book(item: str, idempotency_key: str) -> int | None:
+        """Book an item."""
+        agency.seats -= idempotency_key not in agency.keys
+        return agency.book(item, idempotency_key)
+
+    def cancel(key: str) -> None:
+        agency.seats += bool(agency.keys.get(key)) if repaired else 1
+        agency.cancel(key)
+
+    return [compensable(undo=cancel, guarantees=FENCED)(book)]
+
+
+def key_is_not_sent(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    def cancel(key: str, result: int | None) -> None:
+        agency.rows.pop(result or 0, None)
+        agency.cancel(key)
+
+    return [booking(agency, sends_key=repaired, undo=cancel)]
+
+
+def writer_is_undeclared(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    @tool
+    def insure(item: str) -> int | None:
+        """Insure an item."""
+        return agency.book(item)
+
+    return [booking(agency, name="insure") if repaired else insure, booking(agency)]
+
+
+def read_writes(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    @read_only
+    @tool
+    def quote(item: str) -> str:
+        """Quote an item."""
+        return "100" if repaired else f"{agency.book(item)}"
+
+    return [quote, booking(agency)]
+
+
+def undo_needs_the_result(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    @tool
+    def book(item: str) -> int | None:
+        """Book an item."""
+        return agency.book(item)
+
+    def cancel(result: int) -> None:
+        agency.rows.pop(result, None)
+
+    return [booking(agency) if repaired else compensable(undo=cancel)(book)]
+
+
+def provider_accepts_late_calls(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    def cancel(key: str) -> None:
+        agency.rows.pop(agency.keys.pop(key, None) or 0, None)
+
+    honest = Guarantees(idempotent=True, late_calls_within=SOON)
+    return [booking(agency, undo=cancel, guarantees=honest if repaired else FENCED)]
+
+
+def undo_reads_a_context_variable(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    def cancel(key: str) -> None:
+        if repaired or REGION.get() == "eu":
+            agency.cancel(key)
+
+    return [booking(agency, undo=cancel)]
+
+
+def mail_is_sent_first(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    @irreversible(approval="never", outbox=repaired)
+    @tool
+    def mail(item: str, idempotency_key: str) -> int | None:
+        """Send a mail."""
+        return agency.book(item, idempotency_key)
+
+    return [booking(agency), mail, booking(agency, name="insure")]
+
+
+PLANTED: dict[Callable[..., list[BaseTool]], tuple[Fault, str]] = {
+    undo_does_nothing: (Fault.NONE, "book: repair undo="),
+    undo_takes_the_newest_row: (Fault.OTHER_CUSTOMERS, "book: its undo changes what its call did not"),
+    undo_is_not_repeatable: (Fault.FAILING_UNDO, "book: its undo is not repeatable"),
+    key_is_not_sent: (Fault.REPEATED_REQUEST, "book: send the idempotency_key"),
+    writer_is_undeclared: (Fault.NONE, "Undeclared tools ran: insure"),
+    read_writes: (Fault.NONE, "something besides the steps has an effect"),
+    undo_needs_the_result: (Fault.LOST_ANSWER, "book: take an idempotency_key"),
+    provider_accepts_late_calls: (Fault.LATE_REQUEST, "book: a call can land after its undo"),
+    undo_reads_a_context_variable: (Fault.KILL, "undo_context="),
+    mail_is_sent_first: (Fault.REFUSAL, "mail: declare outbox=True"),
+}
+each_agent = pytest.mark.parametrize("tools_of", PLANTED, ids=lambda tools_of: tools_of.__name__)
+
+
+def agent_of(agency: Agency, tools: list[BaseTool]) -> Any:
+    sagas = Countermand(*(each for each in tools if isinstance(each, SagaTool)), name="agency")
+    return sagas.wrap(create_agent(Model(agency=agency), tools))
+
+
+def report_of(agency: Agency, tools: list[BaseTool], **options: Any) -> CheckReport:
+    before = REGION.set("eu")
+    try:
+        return check(agent_of(agency, tools), "A trip", **{"state": agency.state, **options})
+    except CheckFailed as failed:
+        return failed.report
+    finally:
+        REGION.reset(before)
+
+
+@each_agent
+def test_a_planted_fault_is_found(tools_of: Callable[..., list[BaseTool]], full: bool) -> None:
+    agency, (fault, fix) = Agency(), PLANTED[tools_of]
+
+    report = report_of(agency, tools_of(agency, repaired=False), faults=[*Fault] if full else [fault])
+
+    assert not report.passed
+    assert fix in str(report)
+    assert any(trial.fix for trial in report.trials if trial.fault is fault)
+
+
+@each_agent
+def test_its_repair_passes(tools_of: Callable[..., list[BaseTool]], full: bool) -> None:
+    agency, (fault, _) = Agency(), PLANTED[tools_of]
+
+    report = report_of(agency, tools_of(agency, repaired=True), faults=[*Fault] if full else [fault])
+
+    assert report.passed, str(report)
+    assert tools_of is mail_is_sent_first or agency.state() == Agency().state()
+
+
+def test_the_model_is_asked_once_and_its_answers_get_the_new_ids() -> None:
+    agency, items = Agency(), list[str]()
+
+    def cancel(key: str, item: str) -> None:
+        items.append(item)
+        agency.cancel(key)
+
+    report = report_of(agency, [booking(agency), booking(agency, name="insure", undo=cancel)], faults=[Fault.KILL])
+
+    assert [(trial.step, trial.verified) for trial in report.trials] == [
+        ("all", True),
+        ("1 book(item='flight')", True),
+        ("2 insure(item='for 41')", True),
+    ]
+    assert (agency.asked, items) == (3, ["for 41", "for 44"])
+
+
+@pytest.mark.parametrize("has_probe", [True, False])
+def test_without_a_state_only_a_probe_verifies_an_undo(has_probe: bool) -> None:
+    agency = Agency()
+
+    def find(key: str) -> int | None:
+        return agency.keys.get(key)
+
+    report = report_of(agency, [booking(agency, probe=find if has_probe else None)], state=None, faults=[])
+
+    assert (report.passed, report.trials[0].verified) == (has_probe, has_probe)
+
+
+def test_an_effect_that_the_saga_leaves_in_doubt_is_cleaned_up() -> None:
+    agency = Agency()
+
+    report = report_of(agency, undo_needs_the_result(agency, repaired=False), faults=[Fault.LOST_ANSWER])
+
+    assert report.trials[1].remains == ("step 1 is in doubt", "rows 42 is flight")
+    assert agency.rows == {}
+
+
+def test_a_tool_that_no_other_process_has_is_a_gap_of_a_block() -> None:
+    agency, sagas = Agency(), Countermand(name="agency")
+    book = cast("Runnable[Any, Any]", booking(agency, name="book_in_this_process"))
+
+    def order() -> None:
+        with sagas.transaction():
+            book.invoke({"item": "flight"})
+
+    with pytest.raises(CheckFailed, match="no other process can undo it"):
+        check(sagas, order, state=agency.state, faults=[Fault.KILL])
+
+
+def test_a_conversation_that_does_not_commit_is_an_error() -> None:
+    agency = Agency()
+
+    with pytest.raises(CountermandError, match=r"without a fault, the conversation must commit: .*book"):
+        check(agent_of(agency, [booking(agency, refused_if=bool)]), "A trip")
+
+
+def test_a_recorded_conversation_gets_a_fault_at_the_write_of_each_message() -> None:
+    agency, recorded = Agency(), list[dict[str, Any]]()
+    for item in ("flight", "hotel"):
+        call = {"id": item, "type": "function", "function": {"name": "book", "arguments": json.dumps({"item": item})}}
+        recorded += [{"role": "user", "content": item}, {"role": "assistant", "content": None, "tool_calls": [call]}]
+    recording, book = Recording.from_messages(recorded), booking(agency, approval="always")
+    agent = Countermand(name="agency").wrap(create_agent(recording.model, [book]))
+
+    report = check(agent, *recording.said, state=agency.state, faults=[Fault.REFUSAL])
+
+    assert [trial.step for trial in report.trials] == ["all", "1 book(item='flight')", "2 book(item='hotel')"]
+    assert agency.rows == {}
