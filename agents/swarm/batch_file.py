@@ -1,16 +1,15 @@
 """Reading a batch file: one request per line or row, all checked before the first one runs."""
 
+import codecs
 import csv
 import hashlib
 import json
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
-from itertools import dropwhile
 from pathlib import PurePath
-from typing import TYPE_CHECKING, Annotated, BinaryIO, cast
+from typing import Annotated, BinaryIO, cast
 
 from pydantic import Field, StringConstraints, ValidationError, create_model
 from pydantic_core import ErrorDetails
@@ -26,9 +25,6 @@ from countermand.saga.model.errors import CountermandError
 from countermand.saga.model.masking import masked
 from countermand.saga.model.types import ID_PATTERN, Frozen
 
-if TYPE_CHECKING:
-    from _csv import Reader
-
 MAX_LINES = 100_000
 MAX_LINE_BYTES = 65_536
 MAX_FILE_BYTES = 64_000_000
@@ -40,7 +36,18 @@ MAX_QUOTED = 60
 _LINE_END = re.compile(r"\r\n|\r|\n")
 _RECODE = "save it as UTF-8 text, or pass --encoding"
 _DELIMITERS = ",;\t"
-_PLACEHOLDER = re.compile(r"\{([^{}]*)\}")
+_PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
+_FIRST_ROW = re.compile(r'(?: *[\r\n])*+((?:"[^"]*"|[^"\r\n])*+)')
+_DECLARED_DELIMITER = re.compile(r'"?sep=([^"\r\n])"?(?=[\r\n])')
+_LOST_VALUE = re.compile(r"#(N/A|REF!|VALUE!|DIV/0!|NAME\?|NUM!|NULL!)|\d([.,]\d+)?E\+\d\d")
+"""What a spreadsheet exports for a formula that has failed, and for a long number whose digits it has dropped."""
+
+_MARKS = {
+    codecs.BOM_UTF8: "utf-8",
+    codecs.BOM_UTF32_LE: "utf-32",  # It begins like the next.
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
+}
 
 
 class BatchInvalid(CountermandError):
@@ -91,17 +98,20 @@ def read_batch(source: BinaryIO, pack: Pack, *, name: str, encoding: str = "utf-
         source: The file.
         pack: Has the models that a line may name, and perhaps a record with the fields of a line.
         name: The file's name.
-        encoding: Its encoding.
+        encoding: Its encoding, unless it begins with a byte order mark.
         prompt: Makes a request of any fields, as in ``Refund order {order_id}``. Only ``id`` keeps its own meaning.
 
     Raises:
-        BatchInvalid: The file is empty, binary, too large, or has no lines; or its CSV header or quotes are wrong.
+        BatchInvalid: The file is empty, binary, too large, or has no lines; or its CSV rows are unclear.
     """
     raw = source.read(MAX_FILE_BYTES + 1)
     if len(raw) > MAX_FILE_BYTES:
         raise BatchInvalid(f"{name}: larger than {MAX_FILE_BYTES:,} bytes: split it into several batches")
     if prompt is not None and not _PLACEHOLDER.search(prompt):
         raise BatchInvalid(f"{name}: the prompt would be the same for all lines: name a field, as in {{order_id}}")
+    if prompt is not None and re.search("[{}]", _PLACEHOLDER.sub("", prompt)):
+        raise BatchInvalid(f"{name}: a brace in the prompt is out of place: write each field as in {{order_id}}")
+    encoding = next((marked for mark, marked in _MARKS.items() if raw.startswith(mark)), encoding)
     try:
         # Bytes that can't be decoded become surrogates, so that one broken line does not hide the others.
         text = raw.decode(encoding, "surrogateescape").removeprefix("\ufeff")
@@ -110,11 +120,11 @@ def read_batch(source: BinaryIO, pack: Pack, *, name: str, encoding: str = "utf-
     if (nul := text.find("\0")) >= 0:
         number = len(_LINE_END.findall(text[:nul])) + 1
         raise BatchInvalid(f"{name}:{number}: there is a NUL byte, so it is binary or UTF-16: {_RECODE}")
-    parser, lines = _Parser(pack, prompt), _LINE_END.split(text)
+    parser = _Parser(pack, prompt)
     if _is_csv(name, text):
-        parser.parse_csv(lines, name)
+        parser.parse_csv(text, name)
     else:
-        parser.parse_jsonl(lines, name)
+        parser.parse_jsonl(_LINE_END.split(text), name)
     return parser.batch(name)
 
 
@@ -122,7 +132,7 @@ def _is_csv(name: str, text: str) -> bool:
     suffix = PurePath(name).suffix.lower()
     if suffix in {".jsonl", ".ndjson", ".json"}:
         return False
-    return suffix == ".csv" or not text.lstrip().startswith(("{", "["))
+    return suffix in {".csv", ".tsv"} or not text.lstrip().startswith(("{", "["))
 
 
 class _Parser:
@@ -130,6 +140,7 @@ class _Parser:
 
     def __init__(self, pack: Pack, prompt: str | None) -> None:
         self._prompt = prompt
+        self._in_prompt = [_field_name(field) for field in _PLACEHOLDER.findall(prompt or "")]
         self._record_line = _record_line(pack.batch_record) if pack.batch_record else _TextLine
         self._fields = tuple(dict.fromkeys(("id", "text", *self._record_line.model_fields)))
         self._check_model = lru_cache(maxsize=256)(partial(_check_model, models=pack.models))
@@ -159,20 +170,47 @@ class _Parser:
             except InvalidJsonLine as error:
                 self._refuse(number, "line", str(error))
 
-    def parse_csv(self, lines: Sequence[str], name: str) -> None:
-        rows = _rows(lines, name)
-        columns = next(rows, (0, list[str]()))[1]
-        header = _header(columns, name, None if self._prompt else self._fields)
+    def parse_csv(self, text: str, name: str) -> None:
+        rows = _rows(text, name)
+        if (first := next(rows, None)) is None:
+            return
+        header = self._header(first[1], f"{name}:{first[0]}")
+        used = {"id", *self._in_prompt} if self._prompt else {*header}
         for number, row in rows:
+            if len(row) < len(header):
+                raise BatchInvalid(
+                    f"{name}:{number}: the row has {len(row)} of {len(header)} cells, so it may be the rest of the "
+                    "one above: add its empty cells, or quote the cell that has a line break"
+                )
             if not self._is_readable(number, ",".join(row)):
                 continue
-            if len(row) != len(header):
+            record = {key: cell for key, cell in zip(header, row, strict=False) if key in used and key and cell}
+            if len(row) > len(header):
                 self._refuse(number, "line", f"it has {len(row)} cells, but the header has {len(header)}")
             elif any(cell.strip() and not key for key, cell in zip(header, row, strict=True)):
                 self._refuse(number, "line", "it has a value in a column without a name")
-            elif any(cell.strip() for cell in row):
-                record: Record = {key: cell for key, cell in zip(header, row, strict=True) if key and cell}
-                self._parse_line(number, record, strict=False)
+            elif [*map(_field_name, row)] == header:
+                self._refuse(number, "line", "it repeats the header, as after joining files: remove it")
+            elif lost := next((key for key, cell in record.items() if _LOST_VALUE.fullmatch(cell.strip())), None):
+                self._refuse(number, lost, f"the spreadsheet has lost this value, and written {record[lost]}")
+            else:
+                self._parse_line(number, {**record}, strict=False)
+
+    def _header(self, row: list[str], place: str) -> list[str]:
+        """The names of the columns. Spreadsheets export empty columns without a name."""
+        header = [*map(_field_name, row)]
+        for field in self._in_prompt:
+            if field not in header:
+                raise BatchInvalid(f"{place}: the header has no column {field!r}: it is {', '.join(header)[:200]!r}")
+        for cell, count in Counter(filter(None, header)).items():
+            if not self._prompt and cell not in self._fields:
+                raise BatchInvalid(
+                    f"{place}: unknown field {cell[:80]!r} in the header: use {', '.join(self._fields)}, "
+                    "or 'countermand swarm run --prompt'"
+                )
+            if count > 1:
+                raise BatchInvalid(f"{place}: the header has the field {cell[:80]!r} twice")
+        return header
 
     def _is_readable(self, number: int, line: str) -> bool:
         """Refuse a line that could not be decoded, or is too long."""
@@ -188,13 +226,16 @@ class _Parser:
 
     def _with_prompt(self, number: int, record: Record, prompt: str) -> Record | None:
         """The line that a prompt makes of a record; None if a value is missing, which could change its meaning."""
-        values = {field.strip().lower(): value for field, value in record.items()}
-        for field in _PLACEHOLDER.findall(prompt):
-            value = values.get(field.strip().lower())
+        values = {_field_name(field): value for field, value in record.items()}
+        if len(values) < len(record):
+            self._refuse(number, "line", "the names of two fields differ only in case or spaces: rename one")
+            return None
+        for field in self._in_prompt:
+            value = values.get(field)
             if isinstance(value, dict | list | None) or not str(value).strip():
                 self._refuse(number, field, "the prompt needs a single value for this field")
                 return None
-        text = _PLACEHOLDER.sub(lambda field: str(values[field[1].strip().lower()]).strip(), prompt)
+        text = _PLACEHOLDER.sub(lambda field: str(values[_field_name(field[1])]).strip(), prompt)
         return {"text": text, **({"id": str(values["id"])} if values.get("id") is not None else {})}
 
     def _parse_line(self, number: int, given: Record, *, strict: bool) -> None:
@@ -266,51 +307,39 @@ def _id_of(text: str, occurrence: int) -> str:
     return text_id if occurrence == 1 else f"{text_id}.{occurrence}"
 
 
-def _rows(lines: Sequence[str], name: str) -> Iterator[tuple[int, list[str]]]:
+def _field_name(text: str) -> str:
+    return " ".join(text.split()).lower()
+
+
+def _rows(text: str, name: str) -> Iterator[tuple[int, list[str]]]:
     """The rows of a CSV file (RFC 4180) that are not blank, each with the number of its first line.
 
     Raises:
         BatchInvalid: A quote is out of place. Nobody can tell then which of the later lines are requests.
     """
-    reader, read = _reader(lines, _delimiter_of(lines, name)), 0
+    declared = _DECLARED_DELIMITER.match(text)
+    delimiter = declared[1] if declared else _delimiter_of(text, name)
+    lines, read = _LINE_END.split(text[declared.end() :] if declared else text), 0
+    reader = csv.reader((f"{line}\n" for line in lines), delimiter=delimiter, strict=True)
     try:
         for row in reader:
             number, source, read = read + 1, "".join(lines[read : reader.line_num]), reader.line_num
             if source.count('"') % 2:
                 raise BatchInvalid(f"{name}:{number}: a quote is within a cell: quote the whole cell, and double it")
-            if source.strip():
+            if any(cell.strip() for cell in row):
                 yield number, row
     except csv.Error as error:
         raise BatchInvalid(f"{name}:{read + 1}: not CSV ({error}): check the quotes of this row") from None
 
 
-def _reader(lines: Iterable[str], delimiter: str) -> "Reader":
-    return csv.reader((f"{line}\n" for line in lines), delimiter=delimiter, strict=True)
-
-
-def _delimiter_of(lines: Sequence[str], name: str) -> str:
+def _delimiter_of(text: str, name: str) -> str:
     """The one character that divides the header; a comma if it has a single column."""
-    dividing: list[str] = []
-    for delimiter in _DELIMITERS:
-        with suppress(csv.Error):
-            header = next(_reader(dropwhile(lambda line: not line.strip(), lines), delimiter), ())
-            dividing += [delimiter] * (len(header) > 1)
-    if len(dividing) > 1:
-        raise BatchInvalid(f"{name}: the header has both {dividing[0]!r} and {dividing[1]!r}: rename that column")
-    return dividing[0] if dividing else ","
-
-
-def _header(row: list[str], name: str, fields: tuple[str, ...] | None) -> list[str]:
-    """The names of the columns. Spreadsheets export empty columns without a name."""
-    header = [cell.strip().lower() for cell in row]
-    for cell in filter(None, header):
-        if fields is not None and cell not in fields:
-            raise BatchInvalid(
-                f"{name}: unknown field {cell[:80]!r} in the header: use {', '.join(fields)}, or pass --prompt"
-            )
-        if header.count(cell) > 1:
-            raise BatchInvalid(f"{name}: the header has the field {cell[:80]!r} twice")
-    return header
+    header = _FIRST_ROW.match(text)
+    unquoted = "".join(header[1].split('"')[::2]) if header else ""
+    first, *others = [delimiter for delimiter in _DELIMITERS if delimiter in unquoted] or [","]
+    if others:
+        raise BatchInvalid(f"{name}: the header has both {first!r} and {others[0]!r}: rename or quote that column")
+    return first
 
 
 def _explain(error: ErrorDetails, record: Record, fields: tuple[str, ...]) -> str:

@@ -59,11 +59,17 @@ def choose_application(name: str) -> "tuple[Countermand, ChatGraph | None, str]"
 
 
 def choose_responder(
-    graph: str | None, team: str | None = None, model: str | None = None, *, leave_to_workers: bool = False
+    graph: str | None,
+    team: str | None = None,
+    model: str | None = None,
+    *,
+    leave_to_workers: bool = False,
+    private: bool = False,
 ) -> Responder:
     """Check a team and its model, or serve a graph until the process exits. Raises ``CountermandError``.
 
-    With ``leave_to_workers``, it serves the graph only on embedded servers, whose own workers don't have it.
+    With ``leave_to_workers``, it serves the graph only on embedded servers, whose own workers don't have it. With
+    ``private``, it serves the graph on servers of its own, so that it continues none of the application's work.
     """
     graph = graph or default_graph(team, model)
     if graph is None:
@@ -79,6 +85,10 @@ def choose_responder(
         raise CommandError(f"--graph {graph} is a Countermand: name a graph, as in app:agent", USAGE)
     if leave_to_workers and not sagas.settings.embedded:
         return Responder(sagas.settings, sagas.tools, sagas.task_queue, sagas.describe(loaded, name=name), "")
+    if private:
+        from countermand.testing.isolation import isolated  # noqa: PLC0415 - it loads the worker
+
+        at_exit.enter_context(isolated(sagas))
     at_exit.callback(sagas.close)
     print_progress(f"Starting {name} …")
     return Responder(sagas.settings, sagas.tools, sagas.task_queue, sagas.serve(loaded, name=name), "")

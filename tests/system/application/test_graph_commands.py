@@ -70,6 +70,13 @@ async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(
     assert (stopped.code, booked(tmp_path)) == (128 + signal.SIGINT, ["flight"])
     assert "run this command again" in stopped.err
 
+    (tmp_path / "more.csv").write_text("what;who\n" + "taxi;Ada\n" * 7)
+    planned = await commands.run("swarm", "run", "more.csv", "--prompt", "{what}", "--dry-run", "--json")
+    *sample, summary = map(json.loads, planned.out.splitlines())
+    assert [(line["number"], line["plan"][0]["tool"]) for line in sample] == [(2, "book"), (5, "book"), (8, "book")]
+    # Nor has it continued the batch that was stopped.
+    assert (planned.code, summary["requests"], booked(tmp_path)) == (0, 7, ["flight"])
+
     assert ((await commands.run("swarm", "run", "stopped.csv")).code, booked(tmp_path)) == (0, ["flight", "hotel"])
 
 

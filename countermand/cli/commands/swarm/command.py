@@ -22,6 +22,7 @@ from countermand.agents.swarm.report import Failures, read_failures, read_line, 
 from countermand.agents.swarm.state import MAX_CONCURRENCY, StopAfter, SwarmState, SwarmStatus
 from countermand.agents.swarm.status import read_start_state
 from countermand.agents.team.packs import Pack
+from countermand.cli.commands.swarm.dry_run import plan_sample
 from countermand.cli.commands.swarm.progress import SwarmProgress, failure_line, status_line
 from countermand.cli.commands.swarm.report_files import as_csv, as_html
 from countermand.cli.options.graphs import GraphChoice, choose_responder, default_graph
@@ -77,6 +78,9 @@ async def run(
         bool, Parameter(help="Run lines again that another batch of the same file name already committed.")
     ] = False,
     strict: Annotated[bool, Parameter(help="Run nothing if any line is invalid.")] = False,
+    dry_run: Annotated[
+        bool, Parameter(help="Only plan a sample, with the real model and simulated effects, and estimate the cost.")
+    ] = False,
     model: Annotated[str | None, Parameter(help="The model for lines that name none.")] = None,
     team: TeamChoice = None,
     graph: GraphChoice = None,
@@ -89,7 +93,8 @@ async def run(
     if not 1 <= concurrency <= MAX_CONCURRENCY:
         raise CommandError(f"--concurrency {concurrency}: use 1 to {MAX_CONCURRENCY}", USAGE)
     stop_after = _stop_after(stop_after_failures)
-    settings, tools, task_queue, agents, chosen = choose_responder(graph, team, model)
+    responder = choose_responder(graph, team, model, private=dry_run)
+    settings, tools, task_queue, agents, chosen = responder
     # A large batch takes half a minute to check, and as long to store; in a pipe, rich prints nothing.
     with stderr().status(Text(one_line(f"checking {file}"))):
         read = _read(file, tools, encoding, prompt)
@@ -99,6 +104,8 @@ async def run(
     _report_invalid(file, read.bad, as_json=json_output)
     if read.bad and (strict or not read.lines):
         raise _nothing_done(file, read.bad)
+    if dry_run:
+        return worst([await plan_sample(responder, read.lines, as_json=json_output), *([USAGE] if read.bad else [])])
     name = checked_id("--batch", batch or default_batch_id(file, read.lines))
     swarms.check_batch_id(name)
     ref, _ = split_into_pages(name, read.lines)

@@ -19,7 +19,7 @@ export function upload() {
       null,
       h("strong", null, "New batch"),
       h("small", null, "JSON lines or CSV, one order a line. The file is checked before anything runs."),
-      h("input", { type: "file", accept: ".jsonl,.ndjson,.json,.csv", onchange: choose }),
+      h("input", { type: "file", accept: ".jsonl,.ndjson,.json,.csv,.tsv", onchange: choose }),
     ),
     chosen && (chosen.invalid ? problems(chosen) : preview(chosen)),
   );

@@ -133,7 +133,7 @@ def test_a_bad_line_is_reported_and_the_next_one_is_read(content: str | bytes, f
 
 
 def test_bad_csv_rows_are_reported_and_the_others_are_read() -> None:
-    rows = [b"id,text", b"a,an order,more", b"b", b"c,caf\xe9", b"d,an order", b"e," + b"x" * 70_000, b"f,"]
+    rows = [b"id,text", b"a,an order,more", b"ID,Text", b"c,caf\xe9", b"d,an order", b"e," + b"x" * 70_000, b"f,"]
     batch = read(b"\n".join(rows), "orders.csv")
     assert [(one.number, one.id) for one in batch.lines] == [(5, "d")]
     assert {bad.number: bad.field for bad in batch.bad} == {2: "line", 3: "line", 4: "line", 6: "line", 7: "hostname"}
@@ -147,27 +147,61 @@ def test_a_cell_with_line_breaks_is_one_request() -> None:
     ]
 
 
+CELLS = st.text(" ,;\t\"'\n\r\\{}aé€")
+
+
 @given(
-    st.lists(st.text(" ,;\"'\n\r\\aé", min_size=1).filter(str.strip), min_size=1, max_size=5),
-    st.sampled_from([["text"], ["id", "text"], ["text", "", ""]]),
+    st.lists(st.tuples(CELLS, CELLS), min_size=1, max_size=5),
+    st.sampled_from([["a"], ["a", "b"], ["b", "a", "", ""], ["", "a"], ["a", 'x, y; "z"']]),
     st.sampled_from(",;\t"),
     st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
     st.sampled_from(["utf-8", "utf-8-sig", "cp1252", "utf-16"]),
+    st.booleans(),
 )
-def test_any_table_gives_exactly_its_rows(
-    texts: list[str], header: list[str], delimiter: str, quoting: Literal[0, 1], encoding: str
+def test_any_table_gives_exactly_its_rows(  # noqa: PLR0917 - generated
+    cells: list[tuple[str, str]], header: list[str], delimiter: str, quoting: Literal[0, 1], encoding: str, sep: bool
 ) -> None:
-    rows = [[{"id": str(no), "text": text}.get(column, "") for column in header] for no, text in enumerate(texts)]
+    # A single column does not show its delimiter; the next test has that case.
+    declared = f"sep={delimiter}\r\n" if sep or (len(header) == 1 and delimiter != ",") else ""
+    rows = [[f"<{a}>" if column == "a" else b if column else "" for column in header] for a, b in cells]
     csv.writer(table := io.StringIO(), delimiter=delimiter, quoting=quoting).writerows([header, *rows])
 
-    batch = read(table.getvalue().encode(encoding), "orders.csv", encoding=encoding)
+    batch = read((declared + table.getvalue()).encode(encoding), "orders.csv", encoding=encoding, prompt="Do {a}")
 
-    # A single column does not show its delimiter, so that an unquoted comma looks like a second cell.
-    unclear = [text for text in texts if header == ["text"] and delimiter != "," and "," in text]
-    wanted = [re.sub(r"\r\n?", "\n", text).strip() for text in texts]
-    got = [one.text for one in batch.lines]
-    assert got == wanted if not batch.bad else (unclear and set(got) <= set(wanted))
-    assert len(got) + len(batch.bad) == len(texts)
+    assert ([one.text for one in batch.lines], batch.bad) == (
+        [re.sub(r"\r\n?", "\n", f"Do <{a}>") for a, _ in cells],
+        (),
+    )
+
+
+@given(st.lists(CELLS.filter(lambda cell: cell.replace(",", "").strip()), min_size=1, max_size=5), st.sampled_from(";\t"))
+def test_a_single_column_gives_no_part_of_a_row(texts: list[str], delimiter: str) -> None:
+    csv.writer(table := io.StringIO(), delimiter=delimiter).writerows([["text"], *([text] for text in texts)])
+
+    batch = read(table.getvalue(), "orders.csv")
+
+    assert {one.text for one in batch.lines} <= {re.sub(r"\r\n?", "\n", text).strip() for text in texts}
+    assert len(batch.lines) + len(batch.bad) == len(texts)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "Order No\tName\r\n17\tZoë\r\n".encode("utf-16"),
+        "\ufeffOrder No\tName\r\n17\tZoë\r\n".encode("utf-16-be"),
+        "Order No,Name\n17,Zoë".encode("utf-8-sig"),
+        "sep=|\nOrder No|Name|Sum, EUR\n17|Zoë|#N/A\n".encode("cp1252"),
+        ';;\n;"Order\nNo";Name\n;17;Zoë\n;;\n'.encode("cp1252"),
+    ],
+)
+def test_the_exports_of_spreadsheets_are_read_and_a_byte_order_mark_decides(content: bytes) -> None:
+    batch = read(content, "export.txt", encoding="cp1252", prompt="Refund {order no} to {name}")
+    assert ([one.text for one in batch.lines], batch.bad) == (["Refund 17 to Zoë"], ())
+
+
+def test_a_value_that_the_spreadsheet_has_lost_is_refused() -> None:
+    batch = read("order;note\n#N/A;\n1,23457E+15;\n#17;\n", "refunds.csv", prompt="Refund {order}")
+    assert ([one.text for one in batch.lines], bad_fields(batch)) == (["Refund #17"], [(2, "order"), (3, "order")])
 
 
 def test_a_prompt_makes_requests_of_any_columns() -> None:
@@ -176,10 +210,17 @@ def test_a_prompt_makes_requests_of_any_columns() -> None:
     assert [(one.id, one.text, one.model) for one in batch.lines] == [("a", "Refund order 17 of a Golf {id}", None)]
     assert bad_fields(batch) == [(3, "order no"), (4, "line")]
     assert read('{"order": 7, "text": "x"}', prompt="Refund {order}").lines[0].text == "Refund 7"
+    assert bad_fields(read('{"order": 7, "Order": 8}', prompt="Refund {order}")) == [(1, "line")]
 
 
 @pytest.mark.parametrize(
-    ("options", "reason"), [({"prompt": "Refund it"}, "the same for all lines"), ({"encoding": "utf-9"}, "utf-9")]
+    ("options", "reason"),
+    [
+        ({"prompt": "Refund it"}, "the same for all lines"),
+        ({"prompt": "Refund {text} for {amount"}, "a brace in the prompt"),
+        ({"prompt": "Refund {order}"}, "orders.csv:1: the header has no column 'order': it is 'text'"),
+        ({"encoding": "utf-9"}, "utf-9"),
+    ],
 )
 def test_an_invalid_option_is_refused(options: dict[str, str], reason: str) -> None:
     with pytest.raises(BatchInvalid, match=reason):
@@ -193,13 +234,15 @@ def test_an_invalid_option_is_refused(options: dict[str, str], reason: str) -> N
         (b"\xef\xbb\xbf \n\n", "orders.csv", "empty"),
         (b"\x7fELF\x00\x01", "orders.jsonl", "orders.jsonl:1: there is a NUL byte, so it is binary or UTF-16"),
         (b'{"text": "a"}\r\n{"text": "\x00"}', "orders.jsonl", "orders.jsonl:2: there is a NUL byte"),
-        ("id,text\n".encode("utf-16"), "orders.csv", "binary or UTF-16: save it as UTF-8 text"),
+        ("id,text\n".encode("utf-16-le"), "orders.csv", "binary or UTF-16: save it as UTF-8 text"),
         (b"id,text\n", "orders.csv", "empty"),
         (b'[\n{"text": "a"}\n]\n', "orders.json", "the JSON spans several lines"),
         (b"id,colour\na,red\n", "orders.csv", "unknown field 'colour' in the header"),
         (b"id;text,model\n", "orders.csv", "the header has both ',' and ';'"),
         (b'id,text\na,x\nb,"an order\nc,an order\n', "orders.csv", "orders.csv:3: not CSV"),
         (b'text\n "Do NOT:\nOrder a lamp\n"\n', "orders.csv", "orders.csv:2: a quote is within a cell"),
+        (b"id,text\n1,Order a lamp\nunless it is red\n", "orders.csv", "orders.csv:3: the row has 1 of 2 cells"),
+        (b"Order a lamp\nOrder a desk\n", "orders.csv", "orders.csv:1: unknown field 'order a lamp'"),
         (b"id,text,id\na,b,c\n", "orders.csv", "'id' twice"),
         (
             b"id,text\n" + b"".join(b"%d,x\n" % n for n in range(MAX_LINES + 1)),
