@@ -280,6 +280,9 @@ class GraphTurn(ApplicationSaga):
 
     async def _wait_for(self, waits: Waits) -> JsonObject:
         """Wait until another run can get further, and return the answers for it."""
+        if waits.questions and self._turns.current.dry_run:
+            self._give_up("the graph asks a person, and a dry run waits for no answer")
+            return {}
         if waits.questions:
             asked = {key: [*map(self._put_to_inbox, questions)] for key, questions in waits.questions.items()}
             return {key: await self._answer_to(waits.questions[key], decisions) for key, decisions in asked.items()}

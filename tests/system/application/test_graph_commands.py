@@ -80,6 +80,15 @@ async def test_the_same_command_finishes_the_lines_that_ctrl_c_has_stopped(
     assert ((await commands.run("swarm", "run", "stopped.csv")).code, booked(tmp_path)) == (0, ["flight", "hotel"])
 
 
+async def test_a_dry_run_estimates_nothing_from_a_line_that_would_wait(commands: Commands, tmp_path: Path) -> None:
+    (tmp_path / "trips.csv").write_text("text\nflight more\n")
+
+    planned = await commands.run("swarm", "run", "trips.csv", "--dry-run")
+
+    assert "a dry run waits for no answer" in planned.out
+    assert (planned.code, "No estimate" in planned.out, booked(tmp_path)) == (3, True, [])
+
+
 async def test_a_retry_finds_the_graph_of_the_project(commands: Commands, tmp_path: Path) -> None:
     (tmp_path / "trips.csv").write_text("text\nflight car\n")
     batch = uuid.uuid4().hex

@@ -36,14 +36,14 @@ async def plan_sample(responder: Responder, lines: Sequence[Line], *, as_json: b
             _show(line, results[-1], as_json=as_json)
     code = worst([exit_code_of(result.saga.state) for result in results])
     # A run that has failed has stopped early, and so has cost too little.
-    costs = estimate(results, len(lines)) if code == COMMITTED else None
+    costs = _estimate(results, len(lines)) if code == COMMITTED else None
     if as_json:
         print_json({"requests": len(lines), "planned": len(results), "estimate": costs})
     elif costs is None:
-        stdout().print(f"{counted(len(lines), 'request')}. There is no estimate: a sample has failed.", NOTHING_DONE)
+        stdout().print(f"{counted(len(lines), 'request')}. No estimate: a sample has failed.\n{NOTHING_DONE}")
     else:
         basis = f"{counted(len(lines), 'request')}. If they cost on average as much as the {len(results)} above:"
-        parts = (one_line(f"  {name}: {cost}") for name, cost in costs.items())
+        parts = ("  " + one_line(f"{name}: {cost}") for name, cost in costs.items())
         stdout().print(basis, *parts, NOTHING_DONE, sep="\n", soft_wrap=True)
     return code
 
@@ -62,7 +62,7 @@ def _show(line: Line, result: TurnResult, *, as_json: bool) -> None:
         stdout().print(one_line(f"no step: {result.text}"), soft_wrap=True)
 
 
-def estimate(sample: Sequence[TurnResult], requests: int) -> dict[str, str]:
+def _estimate(sample: Sequence[TurnResult], requests: int) -> dict[str, str]:
     """In words, what each model and the steps would cost if all requests were like the sample."""
     factor, models, prices = Decimal(requests) / len(sample), dict[str, Usage](), Counter[str]()
     for result in sample:

@@ -174,7 +174,9 @@ def test_any_table_gives_exactly_its_rows(  # noqa: PLR0917 - generated
     )
 
 
-@given(st.lists(CELLS.filter(lambda cell: cell.replace(",", "").strip()), min_size=1, max_size=5), st.sampled_from(";\t"))
+@given(
+    st.lists(CELLS.filter(lambda cell: cell.replace(",", "").strip()), min_size=1, max_size=5), st.sampled_from(";\t")
+)
 def test_a_single_column_gives_no_part_of_a_row(texts: list[str], delimiter: str) -> None:
     csv.writer(table := io.StringIO(), delimiter=delimiter).writerows([["text"], *([text] for text in texts)])
 
