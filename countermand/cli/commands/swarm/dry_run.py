@@ -14,6 +14,7 @@ from countermand.cli.terminal.console import COMMITTED, exit_code_of, print_json
 from countermand.cli.terminal.escaping import one_line
 from countermand.runtime.approver import options_of
 from countermand.saga.model.money import in_major_units
+from countermand.saga.model.types import JsonObject
 from countermand.saga.model.usage import Usage
 from countermand.saga.model.wording import counted
 
@@ -62,7 +63,7 @@ def _show(line: Line, result: TurnResult, *, as_json: bool) -> None:
         stdout().print(one_line(f"no step: {result.text}"), soft_wrap=True)
 
 
-def _estimate(sample: Sequence[TurnResult], requests: int) -> dict[str, str]:
+def _estimate(sample: Sequence[TurnResult], requests: int) -> JsonObject:
     """In words, what each model and the steps would cost if all requests were like the sample."""
     factor, models, prices = Decimal(requests) / len(sample), dict[str, Usage](), Counter[str]()
     for result in sample:
