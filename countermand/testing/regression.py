@@ -437,7 +437,9 @@ class _RecordedProviders(ToolInterceptor):
         if step and step["undo"]:
             undo: UndoInput = input_of(given, UndoInput)
             if not player.is_real(undo.tool):
-                if (then := player.step_of(undo.tool, undo.args, undo.call.step_no)).undo == "failed":
+                then = player.step_of(undo.tool, undo.args, undo.call.step_no)
+                # Only the provider could say whether an undo finds a call without its result.
+                if then.undo == "failed" or (then.undo == "none" and undo.result is None):
                     raise failure(f"as in the recorded run: {then.message}")
                 yield UndoOutput(effective=then.undo != "nothing to undo")
         elif step:

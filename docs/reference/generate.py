@@ -13,7 +13,7 @@ PACKAGES = (
     *(f"countermand.tools.providers.{name}" for name in ("stripe", "aws", "mail")),
 )
 
-FIRST = ("Countermand", "compensable", "irreversible", "Guarantees", "SagaRolledBack", "SagaReport", "prove_rollback")
+FIRST = ("Countermand", "compensable", "irreversible", "Guarantees", "SagaRolledBack", "SagaReport", "check")
 
 OPAQUE = {
     "GraphTurn",

@@ -48,4 +48,4 @@ def test_the_tutorial_works_to_its_end() -> None:
                 assert part in " ".join(ran.stdout.split()), ran
             outputs += bool(shown)
 
-    assert outputs == 4
+    assert outputs == 7

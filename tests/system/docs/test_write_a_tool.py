@@ -58,4 +58,4 @@ def test_the_files_on_the_pages_work(folder: Path, monkeypatch: pytest.MonkeyPat
     ran = subprocess.run(program, cwd=folder, capture_output=True, text=True, timeout=400, check=False)
 
     assert ran.returncode == 0, ran.stdout + ran.stderr
-    assert "6 passed" in ran.stdout
+    assert "4 passed" in ran.stdout

@@ -1,0 +1,246 @@
+# ruff: noqa: ANN401 - graphs and their options have no common type
+# pyright: reportUnknownVariableType=false, reportUnknownArgumentType=false, reportUnknownMemberType=false, reportMissingTypeStubs=false
+"""A recorded saga of a graph is a test: it touches nothing, and fails at the first step that differs."""
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+from langchain.agents import create_agent
+from langchain_core.messages import AIMessage, BaseMessage, ToolMessage
+from langchain_core.runnables import RunnableConfig
+from langchain_core.tools import BaseTool, tool
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.types import Command, interrupt
+from temporalio.client import Client
+
+from countermand import (
+    Cost,
+    Countermand,
+    Limit,
+    Limits,
+    Money,
+    Policy,
+    SagaRolledBack,
+    compensable,
+    irreversible,
+    read_only,
+)
+from countermand.agents.calls.recorder import read_runs
+from countermand.runtime.audit_log import open_checkpoints
+from countermand.testing import OfflineModel, replay_bundle
+from countermand.testing.regression import make_bundle, source_of_test
+from tests.support.own_graphs import settings_for
+
+THREAD: RunnableConfig = {"configurable": {"thread_id": "1"}}
+KEY = "sk-live_abcdefghijklmnop1234"
+
+
+class SoldOut(Exception):
+    def __init__(self, item: str, *, left: int) -> None:
+        super().__init__(f"{left} of {item}")
+
+
+@dataclass
+class Shop:
+    """Its log has every call of a model, a tool or an undo."""
+
+    log: list[str] = field(default_factory=list[str])
+    numbers: "count[int]" = field(default_factory=lambda: count(41))
+
+    def tools(self, refusals: tuple[type[Exception], ...] = (SoldOut,)) -> list[BaseTool]:
+        @tool
+        def search(item: str) -> str:
+            """Search."""
+            self.log.append("search")
+            return f"found {item}; api_key={KEY}"
+
+        @read_only
+        async def quote(item: str) -> tuple[str, int]:
+            self.log.append("quote")
+            return item, 100
+
+        def price() -> Money:
+            self.log.append("price")
+            return Money(amount=100, currency="eur")
+
+        @compensable(undo=lambda result: self.log.append(f"undo {result['id']}"), refusals=refusals, cost=Cost(price))
+        def book(item: str) -> dict[str, int]:
+            self.log.append(f"book {item}")
+            if item == "car":
+                raise SoldOut(item, left=0)
+            return {"id": next(self.numbers)}
+
+        @irreversible(outbox=True, cost="free")
+        def mail(item: str) -> None:
+            self.log.append(f"mail {item}")
+
+        return [search, quote, book, mail]
+
+
+class Model(OfflineModel):
+    """Makes the calls of the last message, as in ``book:flight+book:hotel mail:last``; ``last`` is the last result."""
+
+    shop: Any
+
+    def answer(self, messages: list[BaseMessage]) -> AIMessage:
+        self.shop.log.append("model")
+        asked = max(place for place, message in enumerate(messages) if message.type == "human")
+        done = sum(message.type == "ai" for message in messages[asked:])
+        calls = [
+            call.split(":") for group in messages[asked].text.split()[done : done + 1] for call in group.split("+")
+        ]
+        last = messages[-1].text if isinstance(messages[-1], ToolMessage) else ""
+        made = [{"name": name, "args": {"item": item.replace("last", last)}} for name, item in calls]
+        return AIMessage(
+            "Done." * (not calls), tool_calls=[c | {"id": f"{len(messages)}-{n}"} for n, c in enumerate(made)]
+        )
+
+
+@pytest.fixture
+async def sagas(temporal_local: Client, tmp_path: Path) -> AsyncIterator[Countermand]:
+    settings = settings_for(temporal_local, tmp_path).model_copy(update={"record_runs": True})
+    async with Countermand(name=tmp_path.name[-40:], settings=settings) as sagas:
+        yield sagas
+
+
+@pytest.fixture
+def shop() -> Shop:
+    return Shop()
+
+
+async def saved(sagas: Countermand, saga_id: str) -> Path:
+    with closing(open_checkpoints(sagas.settings)) as store:
+        bundle = await make_bundle(await sagas.client(), saga_id, read_runs(store, saga_id))
+    bundle.save(path := sagas.settings.state_folder / "test_it.json")
+    path.with_suffix(".py").write_text(source_of_test(bundle, "app:agent", path))
+    return path
+
+
+async def recorded(sagas: Countermand, graph: Any, *inputs: Any) -> Path:
+    """The bundle of the last input's saga."""
+    for given in inputs:
+        with suppress(SagaRolledBack, KeyError):
+            await graph.ainvoke({"messages": [given]} if isinstance(given, str) else given, THREAD)
+    report = await sagas.athread_report(graph, THREAD)
+    assert report is not None
+    return await saved(sagas, report.id)
+
+
+def agent_of(sagas: Countermand, shop: Shop, **options: Any) -> Any:
+    agent = create_agent(Model(shop=shop), shop.tools(**options), checkpointer=InMemorySaver())
+    return sagas.wrap(agent, policy=Policy(limits=Limits(saga=Limit(money=Money(amount=1_000, currency="eur")))))
+
+
+def graph_of(sagas: Countermand, node: Callable[..., Any]) -> Any:
+    return sagas.wrap(StateGraph(MessagesState).add_node("work", node).add_edge(START, "work").compile(InMemorySaver()))
+
+
+async def test_a_replay_calls_no_model_no_tool_and_no_undo(sagas: Countermand, shop: Shop) -> None:
+    agent = agent_of(sagas, shop)
+    path = await recorded(sagas, agent, "hello:there", "search:a quote:a book:flight+book:hotel book:car")
+    assert {"search", "quote", "price", "undo 41", "undo 42"} <= {*shop.log}
+    shop.log.clear()
+
+    replay_bundle(agent, path)
+
+    assert shop.log == []
+    assert "hello:there" in path.read_text()
+    assert KEY not in path.read_text()
+
+
+async def test_real_tools_get_their_own_ids_after_an_approval(sagas: Countermand, shop: Shop) -> None:
+    agent, approve = agent_of(sagas, shop), Command(resume={"decisions": [{"type": "approve"}]})
+    path = await recorded(sagas, agent, "book:flight mail:last", approve)
+    shop.log.clear()
+
+    replay_bundle(agent, path)
+    replay_bundle(agent, path, real=["*"])
+
+    assert [line for line in shop.log if line != "price"] == ["book flight", 'mail {"id": 42}']
+
+
+async def test_a_served_turn_is_replayed_without_its_worker(sagas: Countermand, shop: Shop) -> None:
+    agent = agent_of(sagas, shop)
+    turn = await sagas.chat(sagas.serve(agent, name="shop")).asay("book:flight book:car")
+    path = await saved(sagas, turn.saga.id)
+    shop.log.clear()
+
+    replay_bundle(agent, path)
+
+    assert (turn.saga.state, shop.log) == ("compensated", [])
+
+
+async def test_an_incident_fails_its_test_until_it_is_repaired(sagas: Countermand, shop: Shop) -> None:
+    broken, repaired = agent_of(sagas, shop, refusals=()), agent_of(sagas, shop)
+    path = await recorded(sagas, broken, "book:flight book:car")
+    assert 'ending="compensated"' in path.with_suffix(".py").read_text()
+
+    with pytest.raises(AssertionError, match=r"ends as needs_attention .* and not as compensated"):
+        replay_bundle(broken, path, ending="compensated")
+    with pytest.raises(AssertionError, match="model call 3 is not recorded"):
+        replay_bundle(repaired, path, ending="compensated")
+    replay_bundle(repaired, path, ending="compensated", record=True)
+    shop.log.clear()
+    replay_bundle(repaired, path, ending="compensated")
+
+    assert shop.log == []
+    with pytest.raises(AssertionError, match="ends as needs_attention"):
+        replay_bundle(broken, path, ending="compensated")
+
+
+@pytest.mark.parametrize(
+    ("items", "difference"),
+    [
+        (["flight", "hostel"], r'call 2 is not recorded:(?s:.*)-    "item": "hotel"\n\+    "item": "hostel"'),
+        (["hotel", "flight"], r'step 1 differs:(?s:.*)-    "item": "flight"\n\+    "item": "hotel"'),
+        (["flight"], r'step 2 differs:(?s:.*)-    "item": "hotel"'),
+        (["flight", "hotel", "hotel"], r'step 3 differs:(?s:.*)\+    "item": "hotel"'),
+        (["flight", "hotel", "raise"], r'step 1 differs:(?s:.*)-  "undo": "none"\n\+  "undo": "done"'),
+    ],
+)
+async def test_a_difference_is_shown_at_its_step(
+    sagas: Countermand, shop: Shop, items: list[str], difference: str
+) -> None:
+    book, booked = shop.tools()[2], ["flight", "hotel"]
+
+    def work(_state: MessagesState) -> None:
+        interrupt("Go ahead?")
+        for item in booked:
+            book.invoke({"item": {"raise": {}}.get(item, {item: item})[item]})
+
+    graph = graph_of(sagas, work)
+    path = await recorded(sagas, graph, "A trip", Command(resume="yes"))
+    booked[:] = items
+
+    with pytest.raises(AssertionError, match=difference):
+        replay_bundle(graph, path)
+
+
+async def test_a_tool_that_the_bundle_cannot_replace_does_not_run(sagas: Countermand, shop: Shop) -> None:
+    search, _, book, _ = shop.tools()
+
+    def work(_state: MessagesState) -> None:
+        book.invoke({"item": search.invoke({"item": "flight"})[:12]})
+
+    graph = graph_of(sagas, work)
+    path = await recorded(sagas, graph, "A trip")
+    shop.log.clear()
+
+    with pytest.raises(AssertionError, match="the undeclared tool search is not in a ToolNode"):
+        replay_bundle(graph, path)
+    assert shop.log == []
+    replay_bundle(graph, path, real=["search"])
+    assert shop.log == ["search"]
+
+
+async def test_nothing_is_recorded_without_the_setting(temporal_local: Client, tmp_path: Path, shop: Shop) -> None:
+    async with Countermand(name="unrecorded", settings=settings_for(temporal_local, tmp_path)) as sagas:
+        path = await recorded(sagas, agent_of(sagas, shop), "book:flight")
+
+    assert "model_calls" not in path.read_text()
