@@ -141,8 +141,8 @@ def _tokens(parts: Sequence[str], key: str = "") -> Iterator[_Token]:
     """The tokens of a split text, in which they alternate with their separators."""
     for place in range(1, len(parts), 2):
         text, before, after = parts[place], parts[place - 1], parts[place + 1]
-        neighbours = [*parts[max(place - 2, 0) : place - 1] * (before in {" ", " #"})]
-        neighbours += parts[place + 2 : place + 3] * (after == " ")
+        neighbours = [parts[place - 2]] if place > 1 and before in {" ", " #"} else []
+        neighbours += parts[place + 2 : place + 3] if after == " " else []
         yield _Token(text, _words_of(" ".join([key, *(word for word in neighbours if word.isalpha())])))
         key = text if _AFTER_KEY.match(after) else key
 

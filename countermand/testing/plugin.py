@@ -77,8 +77,9 @@ def sagas(request: pytest.FixtureRequest, _offline_models: None) -> "Generator[C
     from countermand.application.front_door import Countermand
     from countermand.testing.isolation import isolated
 
-    values: list[object] = [*vars(request.module).values()]
-    values += [inner for value in values if isinstance(value, ModuleType) for inner in vars(value).values()]
+    values: list[object] = [*vars(cast("Any", request).module).values()]
+    modules: list[Any] = [value for value in values if isinstance(value, ModuleType)]
+    values += [inner for module in modules for inner in vars(module).values()]
     values += [wrapping.application for wrapping in map(wrapping_of, values) if wrapping]
     found = {value for value in values if isinstance(value, Countermand)}
     if len(found) > 1:

@@ -318,7 +318,8 @@ class _Player(Recorder):
     @contextmanager
     def standing_in(self, graph: Graph) -> Generator[None]:
         """Replace the undeclared tools of the graph's tool nodes for a while."""
-        graphs: list[Any] = [graph, *dict(graph.get_subgraphs(recurse=True)).values()]
+        root: Any = graph
+        graphs: list[Any] = [root, *dict(root.get_subgraphs(recurse=True)).values()]
         nodes = [node.bound for each in graphs for node in getattr(each, "nodes", {}).values()]
         with ExitStack() as stack:
             for tools in (node.tools_by_name for node in nodes if isinstance(node, ToolNode)):

@@ -16,6 +16,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from datetime import timedelta
 from functools import cache
 from pathlib import Path
+from typing import Any
 
 from temporalio.api.operatorservice.v1 import AddSearchAttributesRequest
 from temporalio.api.workflowservice.v1 import RegisterNamespaceRequest
@@ -77,7 +78,7 @@ async def _register(client: Client, namespace: str) -> None:
     request = RegisterNamespaceRequest(namespace=namespace)
     request.workflow_execution_retention_period.FromTimedelta(RETENTION_AT_LEAST)
     await client.workflow_service.register_namespace(request)
-    attributes = {key.name: key.indexed_value_type for key in SEARCH_ATTRIBUTES}
+    attributes: dict[str, Any] = {key.name: key.indexed_value_type for key in SEARCH_ATTRIBUTES}
     await client.operator_service.add_search_attributes(
         AddSearchAttributesRequest(namespace=namespace, search_attributes=attributes)
     )

@@ -33,7 +33,7 @@ async def record(
         Path | None,
         Parameter(name=["--output", "-o"], help="The file to write. Default: SAGA_ID.json, or test_SAGA_ID.py."),
     ] = None,
-    pytest: Annotated[bool, Parameter(help="Write a test, and beside it the readable bundle that it replays.")] = False,
+    pytest: Annotated[bool, Parameter(help="Write a test, and the readable bundle that it replays.")] = False,
     graph: GraphChoice = None,
     json_output: Json = False,
 ) -> int:

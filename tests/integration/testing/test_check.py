@@ -68,7 +68,8 @@ def booking(agency: Agency, *, sends_key: bool = True, name: str = "book", **dec
         """Book an item."""
         return agency.book(item, idempotency_key if sends_key else None)
 
-    return compensable(**{"undo": agency.cancel, "guarantees": FENCED, **declared})(book)
+    options: dict[str, Any] = {"undo": agency.cancel, "guarantees": FENCED, **declared}
+    return compensable(**options)(book)
 
 
 def undo_does_nothing(agency: Agency, *, repaired: bool) -> list[BaseTool]:
@@ -188,8 +189,9 @@ def agent_of(agency: Agency, tools: list[BaseTool]) -> Any:
 
 def report_of(agency: Agency, tools: list[BaseTool], **options: Any) -> CheckReport:
     before = REGION.set("eu")
+    options.setdefault("state", agency.state)
     try:
-        return check(agent_of(agency, tools), "A trip", **{"state": agency.state, **options})
+        return check(agent_of(agency, tools), "A trip", **options)
     except CheckFailed as failed:
         return failed.report
     finally:

@@ -134,7 +134,10 @@ async def test_isolated_works_in_a_running_loop_and_restores_the_settings(
 ) -> None:
     held: list[str] = []
 
-    @compensable(undo=lambda result: held.remove(result))  # noqa: PLW0108 - an undo gets its arguments by name
+    def release(result: str) -> None:
+        held.remove(result)
+
+    @compensable(undo=release)
     async def hold_seat(seat: str) -> str:
         """Hold a seat."""
         held.append(seat)

@@ -69,7 +69,10 @@ class Shop:
             self.log.append("price")
             return Money(amount=100, currency="eur")
 
-        @compensable(undo=lambda result: self.log.append(f"undo {result['id']}"), refusals=refusals, cost=Cost(price))
+        def cancel(result: dict[str, int]) -> None:
+            self.log.append(f"undo {result['id']}")
+
+        @compensable(undo=cancel, refusals=refusals, cost=Cost(price))
         def book(item: str) -> dict[str, int]:
             self.log.append(f"book {item}")
             if item == "car":
