@@ -6,6 +6,7 @@ it as it does a conversation. Secrets are masked first.
 
 import json
 import logging
+import re
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
@@ -27,7 +28,7 @@ from countermand.agents.calls.langgraph_internals import Graph, names_interrupts
 from countermand.agents.calls.ledger import Position
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.ijson import map_texts, well_formed
-from countermand.saga.model.masking import masked_json, masked_refusal
+from countermand.saga.model.masking import SECRET, masked_for_log, masked_json, masked_refusal
 from countermand.saga.model.pending import Failed, Pending
 from countermand.saga.model.types import Frozen, JsonObject, StepContext
 from countermand.saga.model.values import EXACT_VALUE
@@ -42,6 +43,7 @@ RECORDING = "recording/"
 """Precedes a saga's id in the name of the thread that keeps its runs."""
 
 _TASK = "langgraph_checkpoint_ns"
+_CREDENTIAL = re.compile(r"(?i)token|key|authorization|cookie|credential")
 _ANSWER = {"id", "content", "tool_calls", "invalid_tool_calls", "additional_kwargs", "usage_metadata"}
 _FINISH = ("finish_reason", "stop_reason", "done_reason", "stopReason", "status", "model_provider", "output_version")
 
@@ -125,6 +127,10 @@ class Recorder(BaseCallbackHandler):
 
     def begin(self, graph: Graph, given: object, config: RunnableConfig, context: object) -> None:
         """Note the arguments of a run."""
+        with _never_failing():
+            self._begin(graph, given, config, context)
+
+    def _begin(self, graph: Graph, given: object, config: RunnableConfig, context: object) -> None:
         resume = cast("Any", given).resume if isinstance(given, Command) else None
         answers: list[object] = [*resume.values()] if resume and names_interrupts(cast("object", given)) else [resume]
         settings = {
@@ -133,19 +139,18 @@ class Recorder(BaseCallbackHandler):
             if isinstance(value, str | int | float) and not name.startswith(("__", "checkpoint_", "idempotency_key"))
         }
         state = cast("Any", given).update if isinstance(given, Command) else given
-        run = {"state": _as_state(state), "resume": [] if resume is None else answers, "configurable": settings}
-        self.recorded.inputs.append(RunInput.model_validate(for_recording(run | {"context": context})))
+        run = {"state": _as_state(state), "resume": [] if resume is None else answers}
+        given_to_nodes = {"configurable": _without_credentials(settings), "context": _without_credentials(context)}
+        self.recorded.inputs.append(RunInput.model_validate(for_recording(run | given_to_nodes)))
         self._channels = graph.channels if len(self.recorded.inputs) == 1 and isinstance(given, dict) else ()
 
     async def save(self, store: "BaseCheckpointSaver[Any] | None", saga_id: str) -> None:
-        """Store the run. A failure is only logged, since the saga has ended."""
+        """Store the run."""
         config: RunnableConfig = {"configurable": {"thread_id": f"{RECORDING}{saga_id}", "checkpoint_ns": ""}}
-        try:
+        with _never_failing():
             self._checkpoint["channel_values"] = {"run": self.recorded.model_dump_json()}
             if store is not None:
                 await store.aput(config, self._checkpoint, {}, {})
-        except Exception as error:  # noqa: BLE001 - see above
-            logging.getLogger("countermand").warning("the run of saga %s was not recorded: %r", saga_id, error)
 
     def watch(self, invocation: Invocation, position: Position) -> Invocation:  # noqa: ARG002 - a replay needs it
         """The call of a declared tool in the task at a position, with its code run through ``attempt``."""
@@ -159,16 +164,24 @@ class Recorder(BaseCallbackHandler):
     def attempt(self, invocation: Invocation, step: StepContext | None) -> Generator[list[object]]:
         """Around a declared tool's code, which runs and adds its result to the list unless that has one already."""
         returned: list[object] = []
-        call = ToolCall(tool=invocation.tool.name, args=for_recording(invocation.chosen))
         try:
             yield returned
         except Exception as error:
-            self._add(call, step, error)
+            self._add_attempt(invocation, step, None, error)
             raise
         if isinstance(result := returned[0], Failed):
-            self._add(call, step, ToolRefused(result.reason))
+            self._add_attempt(invocation, step, None, ToolRefused(result.reason))
         elif not isinstance(result, Pending):  # Its step has the final result.
-            self._add(call.model_copy(update={"result": _kept(results_of(invocation), result)}), step)
+            self._add_attempt(invocation, step, result, None)
+
+    def _add_attempt(
+        self, invocation: Invocation, step: StepContext | None, result: object, error: Exception | None
+    ) -> None:
+        with _never_failing():
+            kept = None if error else _kept(results_of(invocation), result)
+            self._add(
+                ToolCall(tool=invocation.tool.name, args=for_recording(invocation.chosen), result=kept), step, error
+            )
 
     @override
     def on_chain_start(
@@ -308,6 +321,27 @@ def kept_answer(answer: BaseMessage) -> JsonObject:
 def results_of(invocation: Invocation) -> AnyResults:
     """Keeps all of what a tool returns, even if its saga records only a part."""
     return AnyResults(result_type(hints_of(code_of(invocation.tool.wrapped)).get("return", Any)))
+
+
+@contextmanager
+def _never_failing() -> Generator[None]:
+    """A recording must not change how its run ends. A replay names the call that is missing."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - see above
+        logging.getLogger("countermand").warning("a part of a run was not recorded: %s", masked_for_log(repr(error)))
+
+
+def _without_credentials(value: object) -> JsonValue:
+    """Applications pass their clients' credentials to nodes, under more names than a tool's fields have."""
+    match plain := as_json(value):
+        case dict():
+            return {
+                name: SECRET if isinstance(inner, str) and _CREDENTIAL.search(name) else _without_credentials(inner)
+                for name, inner in plain.items()
+            }
+        case _:
+            return plain
 
 
 def _kept(results: AnyResults, value: object) -> JsonObject:

@@ -24,12 +24,11 @@ from countermand.saga.model.reports import Residual, ResidualStatus, SagaReport,
 from countermand.saga.model.types import Frozen
 from countermand.saga.model.wording import as_one_line, counted
 from countermand.saga.recovery.revoke import NotRevocable
+from countermand.saga.recovery.sagas import read_state
 from countermand.testing.faults import Fault, FaultInjector, FaultPoint, State, Write, differing
 from countermand.testing.playing import Conversation, RecordedAnswers, application_of, final_report, playing
 
 _AT_A_WRITE = [fault for fault in Fault if fault not in {Fault.NONE, Fault.OTHER_CUSTOMERS}]
-_SHOWN = 60
-"""Characters of what remains that the table shows."""
 
 _FIXES = {
     "key": "{}: take an idempotency_key, send it to the provider, and undo by 'key'; or declare probe=",
@@ -97,7 +96,7 @@ class CheckReport(Frozen):
         for trial in self.trials:
             remains, gap = "; ".join(trial.remains) or "nothing", f"[{fixes.index(trial.fix) + 1}]" if trial.fix else ""
             verified = {True: "yes", False: "no", None: "-"}[trial.verified]
-            rows.append((trial.step, trial.fault, verified, gap, remains[:_SHOWN] + "…" * (len(remains) > _SHOWN)))
+            rows.append((_cut(trial.step, 36), trial.fault, verified, gap, _cut(remains, 200)))
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
         lines += ["", *(f"[{number}] {fix}" for number, fix in enumerate(fixes, start=1))]
@@ -192,7 +191,7 @@ class _Run:
         new = [*dict.fromkeys(w.call.saga_id for w in self.injector.writes if w.call.saga_id not in self.reports)]
         for saga_id in new:
             saga = self.client.get_workflow_handle(saga_id)
-            if (await final_report(self.client, saga_id, self._patience())).state is SagaState.OPEN:
+            if await read_state(self.client, saga_id) is SagaState.OPEN:
                 await saga.cancel(reason="the conversation has left it open")
             with suppress(WorkflowFailureError):
                 await saga.result()
@@ -392,6 +391,10 @@ def _points(writes: Sequence[Write]) -> Iterator[tuple[str, FaultPoint]]:
                         FaultPoint(fault, tool.name, write.earlier),
                     )
             pivoted |= write.is_irreversible
+
+
+def _cut(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[: length - 1]}…"
 
 
 def _as_input(message: object) -> RunInput:

@@ -118,6 +118,7 @@ class FaultInjector(ToolInterceptor):
         read_state: Callable[[], Awaitable[object]] | None,
         stop_model: Callable[[], None],
     ) -> None:
+        super().__init__()
         self.point, self._activities, self._read_state, self._stop_model = point, activities, read_state, stop_model
         self.writes: list[Write] = []
         self.target: Write | None = None
@@ -224,8 +225,8 @@ class FaultInjector(ToolInterceptor):
         with suppress(Exception):  # A provider may reject a key that it knows.
             await self._deliver(write, run, changed)
         self.doubled = sorted(changed)
-        if not (self._read_state or changed) and write.result != first:
-            # A probe finds only one effect.
+        if not (changed or (self._read_state and write.changed)) and write.result != first:
+            # A probe finds only one effect, and a state may show none.
             self.doubled = [f"a second result: {json.dumps(write.result)}"]
         write.changed, write.result = write.changed | changed, first
 

@@ -7,7 +7,7 @@ import asyncio
 import json
 import threading
 import uuid
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -201,12 +201,17 @@ def _keys(value: object) -> Iterable[object]:
 class ToolInterceptor(Interceptor):
     """Lets a subclass run, change or answer the activities of an application."""
 
+    def __init__(self) -> None:
+        self._failures = Counter[tuple[str | None, str]]()
+
     async def around(self, given: ExecuteActivityInput, inner: ActivityInboundInterceptor) -> object:
         """Run an activity. An undo that keeps failing is not retried."""
         try:
             return await inner.execute_activity(given)
         except Exception as error:
-            if ":undo" in activity.info().activity_id and activity.info().attempt >= _UNDO_ATTEMPTS:
+            # Not by Temporal's count of attempts: the later ones are activities of their own.
+            self._failures[undo := (activity.info().workflow_id, activity.info().activity_id)] += 1
+            if ":undo" in activity.info().activity_id and self._failures[undo] >= _UNDO_ATTEMPTS:
                 raise failure(error.message if isinstance(error, ApplicationError) else repr(error)) from None
             raise
 

@@ -421,6 +421,7 @@ class _RecordedProviders(ToolInterceptor):
     """Answers for what runs on a worker: undos, probes, prices, owners, and queued or typed calls."""
 
     def __init__(self, player: _Player, sagas: Countermand) -> None:
+        super().__init__()
         self._player, self._sagas = player, sagas
 
     @override

@@ -37,7 +37,7 @@ from countermand.testing import OfflineModel, replay_bundle
 from countermand.testing.regression import make_bundle, source_of_test
 from tests.support.own_graphs import settings_for
 
-THREAD: RunnableConfig = {"configurable": {"thread_id": "1"}}
+THREAD: RunnableConfig = {"configurable": {"thread_id": "1", "crm_token": "letmein"}}
 KEY = "sk-live_abcdefghijklmnop1234"
 
 
@@ -154,7 +154,7 @@ async def test_a_replay_calls_no_model_no_tool_and_no_undo(sagas: Countermand, s
 
     assert shop.log == []
     assert "hello:there" in path.read_text()
-    assert KEY not in path.read_text()
+    assert [secret for secret in (KEY, "letmein") if secret in path.read_text()] == []
 
 
 async def test_real_tools_get_their_own_ids_after_an_approval(sagas: Countermand, shop: Shop) -> None:

@@ -11,6 +11,7 @@
 Source: https://docs.stripe.com/api/errors and https://docs.stripe.com/error-low-level.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
@@ -107,11 +108,12 @@ def client() -> stripe.StripeClient:
     account = current_account()
     if not account.api_key:
         raise ToolRefused("no Stripe account: set STRIPE_API_KEY in the worker's environment")
-    return _client(account.api_key.get_secret_value(), account.api_base)
+    return _client(account.api_key.get_secret_value(), account.api_base, asyncio.get_running_loop())
 
 
 @lru_cache(maxsize=8)
-def _client(api_key: str, api_base: str) -> stripe.StripeClient:
+def _client(api_key: str, api_base: str, _loop: asyncio.AbstractEventLoop) -> stripe.StripeClient:
+    """One for each event loop, to which its connections belong."""
     return stripe.StripeClient(
         api_key,
         base_addresses={"api": api_base},
