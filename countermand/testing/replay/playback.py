@@ -1,8 +1,6 @@
 """Play back the recorded responses of the model, and the recorded failures of tools, in a new run."""
 
 import asyncio
-import json
-import re
 from collections import defaultdict
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -14,10 +12,11 @@ from temporalio.api.enums.v1 import EventType
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import WorkflowHistory
 from temporalio.contrib.pydantic import pydantic_data_converter
-from temporalio.exceptions import ApplicationError, ApplicationErrorCategory
+from temporalio.exceptions import ApplicationError
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor
 from typing_extensions import override
 
+from countermand.agents.models.generated_values import Replacements
 from countermand.agents.turn.team_turn import RUN_CALLS, Calls, Results
 from countermand.agents.turn.workflow import RUN_GRAPH, RunInput, RunOutput
 from countermand.saga.driven.messages import EndRequest
@@ -25,10 +24,9 @@ from countermand.saga.execution.activities import heartbeats
 from countermand.saga.history.steps import decode, failure_message, recorded_steps, scheduled_event_id
 from countermand.saga.model.activity_inputs import REFUSED, StepInput, UndoInput
 from countermand.saga.model.idempotency_keys import without_execution
-from countermand.saga.model.ijson import map_texts
 from countermand.saga.model.reports import CauseKind, Compensation
 from countermand.saga.model.types import Frozen
-from countermand.testing.replay.differences import differences
+from countermand.testing.playing import failure
 
 _LANDED = b'"answer":"landed"'
 _RESULTS: Any = Results | None
@@ -119,9 +117,9 @@ async def _add(recording: Recording, start: HistoryEvent, end: HistoryEvent) -> 
 async def _end_of(end: HistoryEvent) -> ActivityEnd:
     match end.event_type:
         case EventType.EVENT_TYPE_ACTIVITY_TASK_FAILED:
-            failure = end.activity_task_failed_event_attributes.failure
-            kind = failure.application_failure_info.type or "Failure"
-            return ActivityEnd(failure=(kind, await failure_message(pydantic_data_converter, failure)))
+            error = end.activity_task_failed_event_attributes.failure
+            kind = error.application_failure_info.type or "Failure"
+            return ActivityEnd(failure=(kind, await failure_message(pydantic_data_converter, error)))
         case EventType.EVENT_TYPE_ACTIVITY_TASK_TIMED_OUT:
             return ActivityEnd(failure=("TimedOut", "timed out, as in the recorded run"))
         case EventType.EVENT_TYPE_ACTIVITY_TASK_CANCELED:
@@ -169,22 +167,18 @@ class _PlaybackInbound(ActivityInboundInterceptor):
             # The undo stays pending, as recorded, and is not retried during this run.
             raise ApplicationError(end.failure[1], type=end.failure[0], next_retry_delay=timedelta(days=1))
         if end.failure is not None:
-            raise _failure(*end.failure)
+            raise failure(end.failure[1], end.failure[0])
         async with heartbeats():
             # Wait for the cancel, which arrives with a heartbeat.
             return await asyncio.Event().wait()
 
 
-def _failure(kind: str, message: str) -> ApplicationError:
-    return ApplicationError(message, type=kind, non_retryable=True, category=ApplicationErrorCategory.BENIGN)
-
-
 async def _play_team(recording: Recording, run: RunInput) -> RunOutput:
     """In place of a team's run, send its recorded calls, with the ids and times that the tools return now."""
     saga = activity.client().get_workflow_handle(activity.info().workflow_id or "")
-    agent, last, renamed = run.turn.team.entry.name, run.turn.text, dict[str, str]()
+    agent, last, replacements = run.turn.team.entry.name, run.turn.text, Replacements()
     for no, asked in recording.asked.items():
-        calls = tuple(call | {"args": _renamed(call["args"], renamed)} for call in asked.calls)
+        calls = tuple(call | {"args": replacements.apply(call["args"])} for call in asked.calls)
         sent = asked.model_copy(update={"calls": calls, "client": run.client})
         now: Results | None = await saga.execute_update(RUN_CALLS, sent, result_type=_RESULTS)
         if now is None:
@@ -193,9 +187,7 @@ async def _play_team(recording: Recording, run: RunInput) -> RunOutput:
         if then is None or _outcomes(then) != _outcomes(now):
             break
         for old, new in zip(then.messages, now.messages, strict=True):
-            for _, was, is_now in differences(_json(old.text), _json(new.text)):
-                if was and isinstance(was, str) and isinstance(is_now, str):
-                    renamed[was] = is_now
+            replacements.learn(old.text, new.text, old.name or "")
     else:
         if recording.output is not None:
             return recording.output
@@ -206,19 +198,6 @@ async def _play_team(recording: Recording, run: RunInput) -> RunOutput:
 def _outcomes(results: Results) -> object:
     """What identifies the model's next request; generated ids don't."""
     return results.agent, [(message.name, getattr(message, "status", None)) for message in results.messages]
-
-
-def _renamed(args: JsonValue, renamed: dict[str, str]) -> JsonValue:
-    # In one pass, since a new id may equal another recorded one.
-    recorded = re.compile("|".join(map(re.escape, sorted(renamed, key=len, reverse=True))))
-    return map_texts(args, lambda text: recorded.sub(lambda found: renamed[found[0]], text)) if renamed else args
-
-
-def _json(text: str) -> JsonValue:
-    try:
-        return json.loads(text)
-    except ValueError:
-        return text
 
 
 async def _tool_call(event: HistoryEvent) -> tuple[str, str] | None:

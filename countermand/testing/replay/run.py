@@ -13,6 +13,7 @@ from temporalio.exceptions import ApplicationError
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput, Interceptor, Worker
 from typing_extensions import override
 
+from countermand.agents.models.generated_values import Replacements
 from countermand.runtime.plugin import CountermandPlugin
 from countermand.saga.history.steps import RecordedStep, recorded_steps
 from countermand.saga.model.activity_inputs import REFUSED, StepInput, UndoInput
@@ -157,7 +158,7 @@ def _queues(history: WorkflowHistory) -> tuple[str, set[str]]:
 
 def _compare(recorded: list[RecordedStep], current: list[RecordedStep]) -> list[str]:
     """How the steps differ. Ids that a result generated again are matched with the recorded ones from then on."""
-    renamed: dict[str, JsonValue] = {}
+    replacements = Replacements()
     changes: list[str] = []
     for old, new in zip_longest(recorded, current):
         if old is None or new is None:
@@ -168,10 +169,9 @@ def _compare(recorded: list[RecordedStep], current: list[RecordedStep]) -> list[
         changes += [
             f"step {old.no} ({old.tool}): {field} was {was}, is {is_now}"
             for field, was, is_now in differences(_comparable(old), _comparable(new))
-            if not (isinstance(was, str) and renamed.get(was) == is_now)
+            if not replacements.is_same(was, is_now)
         ]
-        generated = differences(old.result, new.result)
-        renamed |= {was: is_now for _, was, is_now in generated if isinstance(was, str)}
+        replacements.learn(old.result, new.result, old.tool)
     return changes
 
 
