@@ -15,7 +15,7 @@ BYTECODE := $(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests|basedpyri
 # Tests start hundreds of programs, which start a fifth faster from compiled modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup chat chat-real web test test-all test-live test-system system-programs unit coverage simulate crash shapes proofs bundles bench lint types contracts docs fmt pins clean
+.PHONY: help setup chat chat-real web test test-all test-compose test-live test-system system-programs unit coverage simulate crash shapes proofs bundles bench lint types contracts docs fmt pins clean
 
 help: ## show this list
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 17
@@ -87,6 +87,9 @@ test-system: system-programs ## the system tier: browser, PostgreSQL, TLS, kille
 	$(BIN)/python -m pytest -n 3 --dist loadgroup --no-loadscope-reorder --timeout 600 tests/system
 
 test-all: system-programs test test-system ## the tests of all three tiers
+
+test-compose: $(DEV) ## compose.yaml with a user's graph, through rollouts, outages and a restore (needs Docker)
+	$(BIN)/python -m pytest -v --exitfirst --durations 0 --durations-min 1 --timeout 1200 tests/compose/scenarios.py
 
 test-live: $(DEV) ## an order and a failing order by a real model: MODEL=ollama:qwen3, or openai:NAME with OPENAI_BASE_URL
 	COUNTERMAND_MODEL=$(or $(MODEL),$(error name a model, as in: make test-live MODEL=ollama:qwen3)) \

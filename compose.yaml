@@ -1,5 +1,5 @@
-# Countermand on one machine: Temporal on PostgreSQL, Redis, workers and the page. See docs/guides/deploy.md.
-name: countermand
+# Your application on one machine: Temporal on PostgreSQL, Redis, two workers and the page.
+# In its folder, run deploy/init.py, which sets the variables and creates the secrets. See docs/guides/deploy.md.
 
 x-service: &service
   restart: unless-stopped
@@ -9,41 +9,32 @@ x-service: &service
   pids_limit: 500
   cpus: 1
   mem_limit: 512m
+  logging: {driver: local, options: {max-size: 20m, max-file: "5"}}
+  stop_grace_period: 30s
+
+x-job: &job
+  # The attempts take half a minute or more. After the last one, "up" fails and names the job.
+  restart: on-failure:8
 
 x-countermand: &countermand
   <<: *service
-  image: ${COUNTERMAND_IMAGE:-countermand:latest}
-  environment: &environment
+  # The service "setup" builds it.
+  image: ${COMPOSE_PROJECT_NAME}:latest
+  pull_policy: never
+  env_file:
+    - path: ${APPLICATION:?run deploy/init.py in the folder of your application, and Compose in the folder it creates}/.env
+      required: false
+  environment:
+    COUNTERMAND_GRAPH: ${GRAPH:-}
     COUNTERMAND_TEMPORAL_HOST: temporal:7233
+    COUNTERMAND_NAMESPACE: production-transactions
     COUNTERMAND_SECRETS_FOLDER: /run/secrets
-    # For traces, start the profile "observe" with OTEL_EXPORTER_OTLP_ENDPOINT=http://traces:4318.
-    OTEL_EXPORTER_OTLP_ENDPOINT: ${OTEL_EXPORTER_OTLP_ENDPOINT:-}
+    # Empty, so that the secrets apply, and not the servers of a developer's .env.
+    COUNTERMAND_AUDIT_DATABASE: ""
+    COUNTERMAND_AUDIT_SALTS: ""
+    COUNTERMAND_REDIS_URL: ""
+    COUNTERMAND_STATE_FOLDER: /var/lib/countermand
   tmpfs: [/tmp]
-
-x-worker: &worker
-  <<: *countermand
-  depends_on:
-    setup: {condition: service_completed_successfully}
-    redis: {condition: service_healthy}
-  secrets:
-    - COUNTERMAND_AUDIT_DATABASE
-    - COUNTERMAND_AUDIT_KEY
-    - COUNTERMAND_AUDIT_SALTS
-    - COUNTERMAND_PAYLOAD_KEY
-    - COUNTERMAND_REDIS_URL
-    - COUNTERMAND_WORLD_URL
-  # The published heads of the audit log, which prove that nothing was removed from the database.
-  volumes: ["countermand:/var/lib/countermand"]
-  mem_limit: 1g
-  # COUNTERMAND_DRAIN_SECONDS for running calls, and 20 s to exit.
-  stop_grace_period: 40s
-  healthcheck:
-    # It does not check Temporal: to restart all workers would not help if Temporal is down.
-    test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9464/metrics', timeout=5)"]
-    interval: 30s
-    timeout: 10s
-    start_period: 60s
-    start_interval: 2s
 
 services:
   postgresql:
@@ -51,8 +42,9 @@ services:
     image: postgres:16
     user: postgres
     environment:
-      POSTGRES_PASSWORD_FILE: /run/secrets/postgres_password
-    secrets: [postgres_password, temporal_password, audit_password]
+      # A random password that is stored nowhere: the superuser connects only inside the container.
+      POSTGRES_PASSWORD_FILE: /proc/sys/kernel/random/uuid
+    secrets: [temporal_password, COUNTERMAND_AUDIT_DATABASE]
     volumes:
       - postgresql:/var/lib/postgresql/data
       - ./deploy/postgresql.sql:/docker-entrypoint-initdb.d/countermand.sql:ro
@@ -80,9 +72,8 @@ services:
       start_interval: 1s
 
   temporal-schema:
-    <<: *service
+    <<: [*job, *service]
     image: temporalio/admin-tools:1.32.2
-    restart: on-failure
     depends_on:
       postgresql: {condition: service_healthy}
     secrets: [temporal_password]
@@ -109,6 +100,8 @@ services:
       POSTGRES_SEEDS: postgresql
       POSTGRES_USER: temporal
       BIND_ON_IP: 0.0.0.0
+      # The first start fixes it for good. The sagas of one shard wait for each other, and the default is only 4.
+      NUM_HISTORY_SHARDS: "128"
       DYNAMIC_CONFIG_FILE_PATH: /etc/temporal/countermand.yaml
     secrets: [temporal_password]
     command:
@@ -117,7 +110,6 @@ services:
       - export POSTGRES_PWD="$$(cat /run/secrets/temporal_password)"; exec /etc/temporal/entrypoint.sh
     volumes: ["./deploy/temporal.yaml:/etc/temporal/countermand.yaml:ro"]
     tmpfs: [/tmp]
-    ports: ["127.0.0.1:7233:7233"]
     cpus: 2
     mem_limit: 2g
     healthcheck:
@@ -127,9 +119,8 @@ services:
       start_interval: 1s
 
   temporal-namespace:
-    <<: *service
+    <<: [*job, *service]
     image: temporalio/admin-tools:1.32.2
-    restart: on-failure
     depends_on:
       temporal: {condition: service_healthy}
     environment:
@@ -141,42 +132,49 @@ services:
       # Create first: the server denies for a second that a namespace exists if it was described before.
       - temporal operator namespace create --retention 7d -n "$$TEMPORAL_NAMESPACE" || temporal operator namespace describe
 
-  temporal-ui:
-    <<: *service
-    image: temporalio/ui:2.57.0
-    read_only: false # it writes its configuration when it starts
-    depends_on:
-      temporal: {condition: service_healthy}
-    environment:
-      TEMPORAL_ADDRESS: temporal:7233
-      TEMPORAL_DEFAULT_NAMESPACE: production-transactions
-    ports: ["127.0.0.1:8233:8080"]
-
   setup:
-    <<: *countermand
-    # The only service that builds, and under a fixed name: "--build" never overwrites COUNTERMAND_IMAGE.
-    image: countermand:latest
-    build: {context: ., dockerfile: deploy/Dockerfile}
+    <<: [*job, *countermand]
+    build:
+      context: .
+      dockerfile: deploy/Dockerfile
+      additional_contexts: {application: "${APPLICATION}"}
+      args: {PYTHON: "${PYTHON_VERSION:-3.11}"}
     command: [setup]
-    restart: on-failure
     depends_on:
       temporal-namespace: {condition: service_completed_successfully}
-    secrets: [COUNTERMAND_PAYLOAD_KEY]
+    secrets: [COUNTERMAND_AUDIT_KEY, COUNTERMAND_PAYLOAD_KEY]
+    volumes: ["countermand:/var/lib/countermand"]
 
   worker:
-    <<: *worker
-    command: [worker, --queues, chats, --metrics, "0.0.0.0:9464"]
+    <<: *countermand
+    command: [worker, --metrics, "0.0.0.0:9464"]
     deploy: {replicas: 2}
-
-  swarm-worker:
-    <<: *worker
-    command: [worker, --queues, swarms, --metrics, "0.0.0.0:9464"]
-    cpu_shares: 256 # a quarter of a worker's, so that batches don't slow down chats
+    depends_on:
+      setup: {condition: service_completed_successfully}
+      redis: {condition: service_healthy}
+    secrets:
+      - COUNTERMAND_AUDIT_DATABASE
+      - COUNTERMAND_AUDIT_KEY
+      - COUNTERMAND_AUDIT_SALTS
+      - COUNTERMAND_PAYLOAD_KEY
+      - COUNTERMAND_REDIS_URL
+    # The published heads of the audit log, which prove that nothing was removed from the database.
+    volumes: ["countermand:/var/lib/countermand"]
+    mem_limit: 1g
+    # COUNTERMAND_DRAIN_SECONDS for running calls, and 20 s to exit.
+    stop_grace_period: 40s
+    healthcheck:
+      # It does not check Temporal: to restart all workers would not help if Temporal is down.
+      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:9464/metrics', timeout=5)"]
+      interval: 30s
+      timeout: 10s
+      start_period: 60s
+      start_interval: 2s
 
   # The page, its API and callbacks, and AG-UI.
   web:
     <<: *countermand
-    command: [web, --host, 0.0.0.0, --port, "8720", --url, "${WEB_URL:-http://localhost:8720}", --users, /run/secrets/users, --json]
+    command: [web, --host, 0.0.0.0, --port, "8720", --url, "${WEB_URL:-http://localhost:${WEB_PORT}}", --users, /run/secrets/users, --json]
     depends_on:
       worker: {condition: service_healthy}
     secrets:
@@ -185,10 +183,10 @@ services:
       - COUNTERMAND_PAYLOAD_KEY
       - COUNTERMAND_REDIS_URL
       - COUNTERMAND_SESSION_KEY
-      - COUNTERMAND_WORLD_URL
     # For the public keys of the audit log.
     volumes: ["countermand:/var/lib/countermand:ro"]
-    ports: ["127.0.0.1:8720:8720"]
+    ports: ["127.0.0.1:${WEB_PORT}:8720"]
+    mem_limit: 1g # it imports the graph
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8720/api/login', timeout=5)"]
       interval: 30s
@@ -198,6 +196,7 @@ services:
 
   mcp:
     <<: *countermand
+    profiles: [mcp]
     command: [cache, serve, --transport, http, --host, 0.0.0.0, --port, "8710", --json]
     depends_on:
       setup: {condition: service_completed_successfully}
@@ -211,25 +210,24 @@ services:
       start_period: 60s
       start_interval: 2s
 
-  world:
-    <<: *countermand
-    profiles: [demo]
-    command: [world, serve, --host, 0.0.0.0, --port, "8700", --db, /var/lib/countermand/world.db]
-    secrets: [COUNTERMAND_WORLD_TOKEN]
-    volumes: ["world:/var/lib/countermand"]
-    healthcheck:
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8700/healthz', timeout=5)"]
-      interval: 30s
-      timeout: 10s
-      start_period: 60s
-      start_interval: 2s
+  temporal-ui:
+    <<: *service
+    image: temporalio/ui:2.57.0
+    profiles: [observe]
+    read_only: false # it writes its configuration when it starts
+    depends_on:
+      temporal: {condition: service_healthy}
+    environment:
+      TEMPORAL_ADDRESS: temporal:7233
+      TEMPORAL_DEFAULT_NAMESPACE: production-transactions
+    ports: ["127.0.0.1:8233:8080"]
 
   codec:
     <<: *countermand
     profiles: [observe]
     command: [codec, --host, 0.0.0.0, --port, "8740", --ui, "http://localhost:8233"]
     environment:
-      <<: *environment
+      COUNTERMAND_SECRETS_FOLDER: /run/secrets
       COUNTERMAND_STATE_FOLDER: /tmp/countermand
     secrets: [COUNTERMAND_CODEC_TOKEN, COUNTERMAND_PAYLOAD_KEY]
     ports: ["127.0.0.1:8740:8740"]
@@ -275,23 +273,18 @@ volumes:
   grafana:
   postgresql:
   prometheus:
-  world:
 
-# Created by deploy/make_secrets.py.
 secrets:
-  postgres_password: {file: secrets/postgres_password}
-  temporal_password: {file: secrets/temporal_password}
-  audit_password: {file: secrets/audit_password}
-  grafana_password: {file: secrets/grafana_password}
-  users: {file: secrets/users}
-  redis_acl: {file: secrets/redis_acl}
-  COUNTERMAND_AUDIT_DATABASE: {file: secrets/COUNTERMAND_AUDIT_DATABASE}
-  COUNTERMAND_AUDIT_KEY: {file: secrets/COUNTERMAND_AUDIT_KEY}
-  COUNTERMAND_AUDIT_SALTS: {file: secrets/COUNTERMAND_AUDIT_SALTS}
-  COUNTERMAND_CODEC_TOKEN: {file: secrets/COUNTERMAND_CODEC_TOKEN}
-  COUNTERMAND_PAYLOAD_KEY: {file: secrets/COUNTERMAND_PAYLOAD_KEY}
-  COUNTERMAND_REDIS_URL: {file: secrets/COUNTERMAND_REDIS_URL}
-  COUNTERMAND_SESSION_KEY: {file: secrets/COUNTERMAND_SESSION_KEY}
-  COUNTERMAND_TOKEN: {file: secrets/COUNTERMAND_TOKEN}
-  COUNTERMAND_WORLD_TOKEN: {file: secrets/COUNTERMAND_WORLD_TOKEN}
-  COUNTERMAND_WORLD_URL: {file: secrets/COUNTERMAND_WORLD_URL}
+  temporal_password: {file: "${APPLICATION}/countermand-deploy/secrets/temporal_password"}
+  redis_acl: {file: "${APPLICATION}/countermand-deploy/secrets/redis_acl"}
+  users: {file: "${APPLICATION}/countermand-deploy/secrets/users"}
+  COUNTERMAND_AUDIT_DATABASE: {file: "${APPLICATION}/countermand-deploy/secrets/COUNTERMAND_AUDIT_DATABASE"}
+  COUNTERMAND_AUDIT_KEY: {file: "${APPLICATION}/countermand-deploy/secrets/COUNTERMAND_AUDIT_KEY"}
+  COUNTERMAND_AUDIT_SALTS: {file: "${APPLICATION}/countermand-deploy/secrets/COUNTERMAND_AUDIT_SALTS"}
+  COUNTERMAND_PAYLOAD_KEY: {file: "${APPLICATION}/countermand-deploy/secrets/COUNTERMAND_PAYLOAD_KEY"}
+  COUNTERMAND_REDIS_URL: {file: "${APPLICATION}/countermand-deploy/secrets/COUNTERMAND_REDIS_URL"}
+  COUNTERMAND_SESSION_KEY: {file: "${APPLICATION}/countermand-deploy/secrets/COUNTERMAND_SESSION_KEY"}
+  # Only for the profiles.
+  COUNTERMAND_CODEC_TOKEN: {file: "${APPLICATION}/countermand-deploy/secrets/COUNTERMAND_CODEC_TOKEN"}
+  COUNTERMAND_TOKEN: {file: "${APPLICATION}/countermand-deploy/secrets/COUNTERMAND_TOKEN"}
+  grafana_password: {file: "${APPLICATION}/countermand-deploy/secrets/grafana_password"}

@@ -215,6 +215,10 @@ class Settings(BaseSettings):
     model_prices: Annotated[Path, AfterValidator(_absolute)] | None = Field(
         default=None, description="A YAML file of model prices; it overrides the list prices."
     )
+    graph: str = Field(
+        default="",
+        description="The graph that commands serve and take tools from: `app:agent`, or its name in `langgraph.json`.",
+    )
     tools: str = Field(default="", description="Your toolsets and packs as `module:attribute`, comma-separated.")
     sandbox: SandboxName = Field(
         default="vm",

@@ -1,24 +1,36 @@
-# docker build -f deploy/Dockerfile -t countermand .
+# Countermand with your application:
+# docker build -f deploy/Dockerfile --build-context application=YOUR_FOLDER -t YOUR_IMAGE .
+ARG PYTHON=3.11
 
-FROM python:3.11-slim AS build
-WORKDIR /src
-COPY requirements/image.txt requirements/
-RUN python -m venv /opt/countermand \
-    && /opt/countermand/bin/pip install --no-cache-dir --require-hashes -r requirements/image.txt
-COPY . .
-# The build tools are among the requirements. The image runs wheels, not the source tree.
-# The demo answers until you add a toolset of your own, and serves the "world" of compose.yaml.
-RUN /opt/countermand/bin/pip wheel --no-deps --no-build-isolation --wheel-dir /dist . ./examples/order_desk \
-    && /opt/countermand/bin/pip install --no-cache-dir --no-deps /dist/*.whl
-
-FROM python:3.11-slim AS countermand
-RUN useradd --uid 1000 --create-home countermand \
-    && install -d -o countermand -m 700 /var/lib/countermand
-COPY --from=build /opt/countermand /opt/countermand
+FROM python:${PYTHON}-slim AS dependencies
 ENV PATH=/opt/countermand/bin:$PATH \
-    PYTHONUNBUFFERED=1 \
+    PIP_DISABLE_PIP_VERSION_CHECK=1
+COPY requirements/image.txt /opt/
+RUN python -m venv /opt/countermand && pip install --no-cache-dir --require-hashes -r /opt/image.txt
+
+# A stage of its own, so that no layer of the image has the application's secrets.
+FROM dependencies AS sources
+COPY --from=application . /app
+RUN find /app \( -name '.env' -o -name '.env.*' -o -name countermand-deploy -o -name .git -o -name .venv \) \
+    -prune -exec rm -rf {} +
+
+FROM dependencies AS wheel
+COPY . /src
+# The build tools are among the requirements.
+RUN pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir /dist /src
+
+FROM dependencies
+RUN --mount=from=wheel,source=/dist,target=/dist pip install --no-cache-dir --no-deps /dist/*.whl \
+    && useradd --uid 1000 --create-home countermand \
+    && install -d -o countermand -m 700 /var/lib/countermand
+COPY --from=sources --chown=1000 /app /app
+WORKDIR /app
+# Countermand is named again, so that a conflict with the application's versions fails the build.
+RUN --mount=type=cache,target=/root/.cache/pip --mount=source=deploy,target=/deploy \
+    python /deploy/requirements_of.py > /opt/application.txt \
+    && pip install -r /opt/application.txt 'countermand[postgres,web]'
+ENV PYTHONUNBUFFERED=1 \
     COUNTERMAND_STATE_FOLDER=/var/lib/countermand
 USER 1000
-WORKDIR /home/countermand
 ENTRYPOINT ["countermand"]
 CMD ["worker"]

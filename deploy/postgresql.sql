@@ -1,6 +1,6 @@
 -- Runs once, when PostgreSQL starts with an empty volume. Each program can use only its own databases.
 \set temporal_password `cat /run/secrets/temporal_password`
-\set audit_password `cat /run/secrets/audit_password`
+\set audit_password `sed -E 's|.*:([^:]*)@.*|\1|' /run/secrets/COUNTERMAND_AUDIT_DATABASE`
 
 CREATE ROLE temporal LOGIN PASSWORD :'temporal_password';
 CREATE DATABASE temporal OWNER temporal;

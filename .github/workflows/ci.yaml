@@ -28,6 +28,19 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
 
+  compose:
+    name: make test-compose, with the real images
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make test-compose
+
   install:
     name: wheel and sdist on Python ${{ matrix.python }}
     runs-on: ubuntu-latest

@@ -185,7 +185,7 @@ for _place, _help in (
         "setup:setup",
         """Prepare your own Temporal server: create the search attributes and the janitor's schedule.
 
-        The command can be repeated safely.
+        It also trusts the first COUNTERMAND_AUDIT_KEY. The command can be repeated safely.
 
         Example: COUNTERMAND_TEMPORAL_HOST=localhost:7233 countermand setup
         """,

@@ -1,5 +1,5 @@
 # kubectl apply -k deploy/kubernetes
 namespace: countermand
-resources: [settings.yaml, setup.yaml, worker.yaml, web.yaml, mcp.yaml]
+resources: [settings.yaml, worker.yaml, web.yaml] # optional: mcp.yaml
 images:
-  - {name: countermand, newName: registry.example/countermand, newTag: "0.2.0"} # your image
+  - {name: countermand, newName: registry.example/shop, newTag: "1"} # the image with your application

@@ -18,8 +18,11 @@ spec:
       metadata: &queue
         endpoint: temporal-frontend.temporal:7233
         namespace: production-transactions
-        taskQueue: agent-saga-queue
+        # For Countermand(name="shop"). Teams use agent-saga-queue and agent-saga-queue-swarm.
+        taskQueue: agent-saga-queue-app-shop
         queueTypes: workflow,activity
         targetQueueSize: "5"
     - type: temporal
-      metadata: {<<: *queue, taskQueue: agent-saga-queue-swarm}
+      metadata: {<<: *queue, taskQueue: agent-saga-queue-app-shop-swarm}
+    - type: temporal
+      metadata: {<<: *queue, taskQueue: agent-saga-queue-app-shop-graph-app.agent}

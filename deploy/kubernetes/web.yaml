@@ -17,11 +17,24 @@ spec:
         runAsUser: 1000
         fsGroup: 1000
         seccompProfile: {type: RuntimeDefault}
+      # Prepares Temporal's namespace, and gives the page the public half of the audit key.
+      initContainers:
+        - name: setup
+          image: countermand
+          args: [setup]
+          envFrom: [{configMapRef: {name: countermand}}]
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: all-secrets, mountPath: /run/secrets/countermand, readOnly: true}
+            - {name: state, mountPath: /var/lib/countermand}
       containers:
         - name: web
           image: countermand
           args: [web, --host, 0.0.0.0, --url, "$(WEB_URL)", --users, /run/secrets/countermand/users, --json]
-          envFrom: [{configMapRef: {name: countermand}}]
+          envFrom: [{configMapRef: {name: countermand}}, {secretRef: {name: application, optional: true}}]
           ports: [{name: web, containerPort: 8720}]
           securityContext:
             allowPrivilegeEscalation: false
@@ -35,9 +48,10 @@ spec:
             tcpSocket: {port: web}
           resources:
             requests: {cpu: 100m, memory: 256Mi}
-            limits: {memory: 512Mi}
+            limits: {memory: 1Gi}
           volumeMounts:
             - {name: secrets, mountPath: /run/secrets/countermand, readOnly: true}
+            - {name: state, mountPath: /var/lib/countermand, readOnly: true}
             - {name: temporary, mountPath: /tmp}
       volumes:
         - name: secrets
@@ -50,6 +64,9 @@ spec:
               - {key: COUNTERMAND_AUDIT_DATABASE, path: COUNTERMAND_AUDIT_DATABASE}
               - {key: COUNTERMAND_SESSION_KEY, path: COUNTERMAND_SESSION_KEY}
               - {key: users, path: users}
+        - name: all-secrets
+          secret: {secretName: countermand, defaultMode: 0440}
+        - {name: state, emptyDir: {}}
         - {name: temporary, emptyDir: {}}
 ---
 apiVersion: v1

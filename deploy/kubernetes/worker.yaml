@@ -30,7 +30,7 @@ spec:
         - name: worker
           image: countermand
           args: [worker, --metrics, "0.0.0.0:9464"]
-          envFrom: [{configMapRef: {name: countermand}}]
+          envFrom: [{configMapRef: {name: countermand}}, {secretRef: {name: application, optional: true}}]
           ports: [{name: metrics, containerPort: 9464}]
           securityContext:
             allowPrivilegeEscalation: false

@@ -4,4 +4,4 @@ scrape_configs:
   - job_name: countermand
     # Docker's DNS returns the address of every replica.
     dns_sd_configs:
-      - {names: [worker, swarm-worker], type: A, port: 9464, refresh_interval: 15s}
+      - {names: [worker], type: A, port: 9464, refresh_interval: 15s}

@@ -58,21 +58,26 @@ class Reconciliation(Frozen):
     sagas: int
     expired: int = Field(default=0, description="Effects that were not compared: their saga's record is gone.")
     unlisted: tuple[str, ...] = Field(default=(), description="Tools that were not compared: they list no effects.")
+    foreign: tuple[str, ...] = Field(default=(), description="Task queues of other applications: not compared.")
     findings: tuple[Finding, ...]
 
 
-async def reconcile(client: Client) -> Reconciliation:
+async def reconcile(client: Client, own_queues: Collection[str] = ()) -> Reconciliation:
     """Compare all effects with all sagas; read-only. Sagas under way are skipped: a later comparison covers them.
 
     Effects are listed before sagas are read, so that the saga of every listed effect is found.
 
+    Args:
+        client: Has the tools.
+        own_queues: If given, a saga on another task queue is left out if this process lacks one of its tools.
+
     Raises:
-        ToolMissing: A saga's history names a tool that this process does not have.
+        ToolMissing: Any other saga's history names a tool that this process does not have.
     """
-    return await _compare(client, [*tools_of(client).values()])
+    return await _compare(client, [*tools_of(client).values()], own_queues)
 
 
-async def _compare(client: Client, known: Collection[AnyTool]) -> Reconciliation:
+async def _compare(client: Client, known: Collection[AnyTool], own_queues: Collection[str]) -> Reconciliation:
     began = datetime.now(UTC)
     tools = tools_of(client)
     async with tools.connected():
@@ -82,6 +87,9 @@ async def _compare(client: Client, known: Collection[AnyTool]) -> Reconciliation
     sagas = await read_recorded_sagas(client, named | await list_saga_ids(client))
     gone = {saga_id for saga_id in named - sagas.keys() if await why_gone(client, saga_id)}
     expired = [effects.pop((tool, key)) for tool, key in [*effects] if _parse_key(key)[0] in gone]
+    others = [saga for saga in sagas.values() if own_queues and saga.task_queue not in own_queues]
+    foreign = {saga.id: sagas.pop(saga.id) for saga in others if not all(tools.find(step.tool) for step in saga.steps)}
+    effects = {(tool, key): effect for (tool, key), effect in effects.items() if _parse_key(key)[0] not in foreign}
     used = {step.tool for saga in sagas.values() for step in saga.steps}
     if unknown := {name for name in used if tools.find(name) is None}:
         # Without these tools their effects can't be listed, and the comparison would be incomplete.
@@ -89,7 +97,7 @@ async def _compare(client: Client, known: Collection[AnyTool]) -> Reconciliation
     unlisted = [tools.named(name) for name in sorted(used - listing.keys())]
     if more := [tool for tool in unlisted if tool.list_effects]:
         # An application's tools are in no list: only its sagas name them.
-        return await _compare(client, [*known, *more])
+        return await _compare(client, [*known, *more], own_queues)
     findings = [
         finding
         for (tool, key), effect in effects.items()
@@ -103,6 +111,7 @@ async def _compare(client: Client, known: Collection[AnyTool]) -> Reconciliation
         sagas=len(sagas),
         expired=len(expired),
         unlisted=tuple(tool.name for tool in unlisted if tool.effect is Effect.COMPENSABLE),
+        foreign=tuple(sorted({saga.task_queue for saga in foreign.values()})),
         findings=tuple(findings),
     )
 

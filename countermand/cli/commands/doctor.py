@@ -1,7 +1,8 @@
 """``countermand doctor``: check the settings, the servers and this machine."""
 
 from countermand.agents.team.loading import load_tools
-from countermand.cli.terminal.console import COMMITTED, ERROR, Json, print_json, print_progress, stdout
+from countermand.cli.options.graphs import choose_application
+from countermand.cli.terminal.console import COMMITTED, ERROR, CommandError, Json, print_json, print_progress, stdout
 from countermand.payloads.encryption import EncryptionError, load_cipher
 from countermand.runtime.doctor.checks import Finding, Status, diagnose, from_message
 from countermand.runtime.doctor.collect import collect
@@ -32,9 +33,12 @@ async def _findings() -> tuple[Finding, ...]:
         settings = Settings()
         load_cipher(settings.state_folder)
         load_tools(settings.tools)
-    except (SettingsInvalid, EncryptionError, ToolDeclarationError) as error:
+        sagas, graph, name = choose_application(settings.graph) if settings.graph else (None, None, "")
+    except (SettingsInvalid, EncryptionError, ToolDeclarationError, CommandError) as error:
         # Without them, nothing else can be checked.
         problems = error.problems if isinstance(error, SettingsInvalid) else (str(error),)
         return tuple(from_message("settings", problem) for problem in problems)
+    # On embedded servers, each command serves the graph itself.
+    served = sagas.describe(graph, name=name).graph if sagas and graph and not settings.embedded else None
     async with use_servers(settings, notify=print_progress) as endpoints:
-        return diagnose(await collect(settings, endpoints))
+        return diagnose(await collect(settings, endpoints, served))

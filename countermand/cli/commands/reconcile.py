@@ -5,7 +5,7 @@ from typing import Annotated
 from cyclopts import Parameter
 from rich.table import Table
 
-from countermand.cli.options.sagas import temporal_client
+from countermand.cli.options.sagas import own_queues, temporal_client
 from countermand.cli.terminal.console import COMMITTED, NEEDS_ATTENTION, Json, print_json, stdout
 from countermand.runtime.approver import options_of
 from countermand.saga.model.money import in_major_units
@@ -25,7 +25,7 @@ async def reconcile(
     """Compare, and repair if asked to; returns the exit code."""
     settings = Settings()
     async with temporal_client() as client:
-        reconciliation = await compare(client)
+        reconciliation = await compare(client, own_queues(settings))
         repairs = None
         if with_repair:
             repairs = await repair(client, reconciliation, task_queue=settings.task_queue, options=options_of(settings))
@@ -41,12 +41,7 @@ def _show(reconciliation: Reconciliation, repairs: Repairs | None) -> None:
     console = stdout()
     differences = counted(len(reconciliation.findings), "difference")
     console.print(f"Compared {reconciliation.effects} effects with {reconciliation.sagas} sagas: {differences}.")
-    if reconciliation.unlisted:
-        console.print(f"Not compared: {', '.join(reconciliation.unlisted)}. Declare Monitoring(list_effects=...).")
-    if reconciliation.expired:
-        console.print(
-            f"Not compared: {counted(reconciliation.expired, 'effect')} whose saga's record has expired or was erased."
-        )
+    _show_omissions(reconciliation)
     if reconciliation.findings:
         table = Table("finding", "tool", "key", "id", "amount", "detail")
         for finding in reconciliation.findings:
@@ -63,3 +58,18 @@ def _show(reconciliation: Reconciliation, repairs: Repairs | None) -> None:
         console.print(f"held for an operator: countermand saga show {saga_id}")
     for key in repairs.by_hand:
         console.print(f"repair manually at the provider: {key}")
+
+
+def _show_omissions(reconciliation: Reconciliation) -> None:
+    console = stdout()
+    if reconciliation.unlisted:
+        console.print(f"Not compared: {', '.join(reconciliation.unlisted)}. Declare Monitoring(list_effects=...).")
+    if reconciliation.foreign:
+        console.print(
+            f"Not compared: the sagas of other applications, on {', '.join(reconciliation.foreign)}. "
+            "Run it for each, with its COUNTERMAND_GRAPH or COUNTERMAND_TOOLS."
+        )
+    if reconciliation.expired:
+        console.print(
+            f"Not compared: {counted(reconciliation.expired, 'effect')} whose saga's record has expired or was erased."
+        )

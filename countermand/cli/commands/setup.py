@@ -1,11 +1,15 @@
 """``countermand setup``: one-time preparation of a Temporal namespace."""
 
+import os
+
 from temporalio.client import Client
 from temporalio.service import RPCError
 
+from countermand._private_files import make_private_folder
 from countermand.cli.terminal.console import USAGE, CommandError, Json, print_json, stderr, stdout
 from countermand.runtime.client import connect
 from countermand.runtime.embedded import use_servers
+from countermand.saga.audit.keys import KEY_VARIABLE, KEYRING_FILE, load_signer, trust
 from countermand.saga.model.types import Frozen, SagaOptions
 from countermand.saga.recovery.janitor_schedule import SWEEP_EVERY, schedule_janitor
 from countermand.saga.recovery.namespace import RETENTION_AT_LEAST, register_search_attributes, retention
@@ -31,6 +35,11 @@ async def setup(*, json_output: Json = False) -> int:
         )
     async with use_servers(settings) as endpoints:
         ready = await _prepare(await connect(endpoints, settings=settings), endpoints.task_queue)
+    keyring = settings.state_folder / KEYRING_FILE
+    if os.environ.get(KEY_VARIABLE) and not keyring.exists():
+        # The page has no signing key, and needs its public half to read records. 'audit trust' adds later keys.
+        make_private_folder(settings.state_folder)
+        trust(keyring, load_signer(settings.state_folder), 0)
     if json_output:
         print_json(ready.model_dump(mode="json"))
         return 0

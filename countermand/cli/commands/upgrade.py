@@ -4,8 +4,9 @@ from typing import Annotated
 
 from cyclopts import App, Parameter
 
+from countermand.agents.swarm.client import queue_of_swarms
 from countermand.cli.options.graphs import ApplicationChoice, choose_application, default_graph
-from countermand.cli.options.sagas import imported, temporal_client
+from countermand.cli.options.sagas import own_queues, temporal_client
 from countermand.cli.terminal.console import COMMITTED, NEEDS_ATTENTION, CommandError, Json, print_json, stdout
 from countermand.runtime.deployment import activate as activate_build
 from countermand.saga.recovery.stranded import StrandedStep, stranded_steps
@@ -54,8 +55,9 @@ async def activate(
     sagas = choose_application(name)[0] if (name := application or default_graph(None, None)) else None
     settings = sagas.settings if sagas else Settings()
     queue = (sagas or settings).task_queue
+    queues = [queue, queue_of_swarms(queue)] if sagas else _applications(settings)
     async with temporal_client(settings, sagas.tools if sagas else None) as client:
-        stranded = [] if force else await stranded_steps(client, [queue] if sagas else _applications(settings))
+        stranded = [] if force else await stranded_steps(client, queues)
         if stranded:
             raise CommandError(
                 f"this build strands {len(stranded)} steps, such as {_line(stranded[0])}: "
@@ -72,9 +74,8 @@ async def activate(
 
 def _applications(settings: Settings) -> list[str]:
     """The task queues of the tools' applications; none if there is also a toolset, which any worker may serve."""
-    named = [imported("COUNTERMAND_TOOLS", name.strip()) for name in settings.tools.split(",") if name.strip()]
-    queues = [getattr(application, "task_queue", "") for application in named]
-    return queues if all(queues) else []
+    queues = own_queues(settings)
+    return [] if settings.task_queue in queues else queues
 
 
 def _line(step: StrandedStep) -> str:

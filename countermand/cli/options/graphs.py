@@ -23,7 +23,7 @@ ApplicationChoice = Annotated[
     str | None,
     Parameter(
         help="A graph (app:agent, or its name in langgraph.json) or a Countermand (app:sagas). "
-        "Default: the graph in langgraph.json, unless COUNTERMAND_TOOLS is set."
+        "Default: COUNTERMAND_GRAPH, or else the graph in langgraph.json, unless COUNTERMAND_TOOLS is set."
     ),
 ]
 GraphChoice = Annotated[
@@ -44,8 +44,11 @@ class Responder(NamedTuple):
 
 
 def default_graph(team: str | None, model: str | None) -> str | None:
-    """The graph of the project in the current folder, unless an option or a setting chooses a team."""
-    return _PROJECT if Path(_PROJECT).is_file() and not (team or model or Settings().tools) else None
+    """The graph of the settings, or of the project in the current folder, unless a team is chosen."""
+    if team or model:
+        return None
+    settings = Settings()
+    return settings.graph or (_PROJECT if Path(_PROJECT).is_file() and not settings.tools else None)
 
 
 def choose_application(name: str) -> "tuple[Countermand, ChatGraph | None, str]":
@@ -89,10 +92,11 @@ def serve_local_undos() -> None:
 
     On a cluster, its workers run them: an operator's copy of the project may be configured for other providers.
     """
-    if not (Settings().embedded and Path(_PROJECT).is_file()):
+    settings = Settings()
+    if not (settings.embedded and (settings.graph or Path(_PROJECT).is_file())):
         return
     # The saga may belong to something else; if not, the command says which worker it waits for.
     with suppress(CountermandError, CommandError):
-        sagas, _, _ = choose_application(_PROJECT)
+        sagas, _, _ = choose_application(settings.graph or _PROJECT)
         if sagas.settings.embedded:
             at_exit.enter_context(sagas)

@@ -9,7 +9,10 @@ from typing import Annotated
 from cyclopts import Parameter
 from temporalio.client import Client
 
+from countermand.agents.swarm.client import queue_of_swarms
 from countermand.agents.team.loading import import_named, load_tools
+from countermand.agents.team.packs import Pack
+from countermand.cli.options.graphs import choose_application
 from countermand.cli.terminal.console import (
     USAGE,
     CommandError,
@@ -30,9 +33,19 @@ SagaId = Annotated[str, Parameter(help="The saga's id, which is also its workflo
 async def temporal_client(settings: Settings | None = None, tools: Toolset | None = None) -> AsyncGenerator[Client]:
     """A client for the configured or embedded servers. Histories refer to tools: by default all packs are loaded."""
     settings = settings or Settings()
-    tools = load_tools(settings.tools) if tools is None else tools
+    if tools is None:
+        tools = load_tools(settings.tools)
+        tools = Pack(tools, choose_application(settings.graph)[0].tools) if settings.graph else tools
     async with use_servers(settings, notify=print_progress) as endpoints:
         yield await connect(endpoints, settings=settings, tools=tools)
+
+
+def own_queues(settings: Settings) -> list[str]:
+    """The task queues on which the sagas of the settings' graph and tools run."""
+    named = [imported("COUNTERMAND_TOOLS", name.strip()) for name in settings.tools.split(",") if name.strip()]
+    named += [choose_application(settings.graph)[0]] if settings.graph else []
+    queues = [getattr(one, "task_queue", settings.task_queue) for one in named] or [settings.task_queue]
+    return [*queues, *map(queue_of_swarms, queues)]
 
 
 def checked_id(option: str, value: str) -> str:

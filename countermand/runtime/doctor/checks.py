@@ -173,6 +173,15 @@ def _redis(facts: Facts) -> Iterator[Finding]:
         yield _ok("redis", observed)
 
 
+def _providers(facts: Facts) -> Iterator[Finding]:
+    if facts.simulator_problem:
+        yield _error(
+            "providers", facts.simulator_problem, "start 'countermand world serve', or set its COUNTERMAND_WORLD_URL"
+        )
+    elif facts.simulator_problem is not None:
+        yield _ok("providers", "the simulated providers respond")
+
+
 def _keys(facts: Facts) -> Iterator[Finding]:
     for path in facts.readable_keys:
         yield _error("keys", f"other users can read {path}", f"chmod 600 '{path}'")
@@ -220,6 +229,7 @@ _CHECKS: tuple[Callable[[Facts], Iterator[Finding]], ...] = (
     _programs,
     _temporal,
     _redis,
+    _providers,
     _encryption,
     _keys,
     _audit,

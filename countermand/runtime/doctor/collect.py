@@ -1,7 +1,7 @@
 """Collects the facts: asks the servers, and looks at this machine."""
 
 import shutil
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from pathlib import Path
 
 from redis.asyncio import RedisCluster
@@ -15,6 +15,7 @@ from temporalio.client import Client, ScheduleActionStartWorkflow
 from temporalio.envconfig import ClientConfigProfile
 
 from countermand.agents.swarm.client import queue_of_swarms
+from countermand.agents.team.definition import ServedGraph
 from countermand.agents.team.loading import load_tools
 from countermand.cache.redis_urls import make_client
 from countermand.payloads.encryption import KEY_FILE, key_id_of, load_cipher
@@ -31,7 +32,7 @@ from countermand.saga.audit.keys import KEY_FILE as AUDIT_KEY_FILE
 from countermand.saga.audit.keys import load_signer
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import SEARCH_ATTRIBUTES
-from countermand.saga.model.errors import TemporalUnreachable
+from countermand.saga.model.errors import CountermandError, TemporalUnreachable
 from countermand.saga.model.serving import tools_of
 from countermand.saga.recovery.backlog import Backlog, read_backlog
 from countermand.saga.recovery.janitor_schedule import JANITOR, clock_ahead, janitor_health
@@ -45,19 +46,20 @@ _OTHERS = 0o077
 _REDIS_TIMEOUT = 2
 
 
-async def collect(settings: Settings, endpoints: Endpoints) -> Facts:
-    """The facts of the configured or embedded servers, and of this machine."""
+async def collect(settings: Settings, endpoints: Endpoints, graph: ServedGraph | None = None) -> Facts:
+    """The facts of the configured or embedded servers, of this machine, and of a graph that workers should serve."""
     cipher = load_cipher(settings.state_folder)
     return Facts(
         embedded=endpoints.embedded,
         programs=_programs(settings) if endpoints.embedded else (),
-        temporal=await _temporal(settings, endpoints),
+        temporal=await _temporal(settings, endpoints, graph),
         redis=await _redis(endpoints.redis_url),
         state_folder=str(settings.state_folder),
         free_bytes=shutil.disk_usage(_existing(settings.state_folder)).free,
         readable_keys=tuple(str(path) for path in _key_files(settings) if path.stat().st_mode & _OTHERS),
         payload_keys=cipher.key_ids if cipher else (),
         audit_problem=_audit_problem(settings),
+        simulator_problem=await _simulator_problem(settings, endpoints),
         unknown_variables=unknown_variables(),
     )
 
@@ -67,7 +69,7 @@ def _programs(settings: Settings) -> tuple[Program, ...]:
     return tuple(program for server in servers if (program := last_used(settings.state_folder, server)))
 
 
-async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts | str:
+async def _temporal(settings: Settings, endpoints: Endpoints, graph: ServedGraph | None) -> TemporalFacts | str:
     try:
         client = await connect(endpoints, settings=settings, tools=load_tools(settings.tools))
     except TemporalUnreachable as error:
@@ -88,7 +90,7 @@ async def _temporal(settings: Settings, endpoints: Endpoints) -> TemporalFacts |
         janitor=await janitor_health(client),
         janitor_key=await _janitor_key(client),
         clock_ahead=await clock_ahead(client),
-        unserved_queues=await _unserved_queues(client, endpoints.task_queue),
+        unserved_queues=await _unserved_queues(client, endpoints.task_queue, graph),
         # The search for stuck workflows needs the search attribute.
         stuck=tuple(workflow.line for workflow in await stuck_workflows(client)) if registered else (),
         backlog=await read_backlog(client) if registered else Backlog(),
@@ -102,12 +104,13 @@ async def _janitor_key(client: Client) -> str:
     return next((key_id_of(argument) for argument in arguments if isinstance(argument, Payload)), "")
 
 
-async def _unserved_queues(client: Client, task_queue: str) -> tuple[str, ...]:
+async def _unserved_queues(client: Client, task_queue: str, graph: ServedGraph | None) -> tuple[str, ...]:
     workflows, activities = TaskQueueType.TASK_QUEUE_TYPE_WORKFLOW, TaskQueueType.TASK_QUEUE_TYPE_ACTIVITY
     swarms = queue_of_swarms(task_queue)
     queues = {
         task_queue: workflows,
         swarms: workflows,
+        **({graph.task_queue: workflows, graph.run_queue: activities} if graph else {}),
         **{queue_of_provider(task_queue, provider): activities for provider in providers_of(tools_of(client).values())},
     }
     unserved: list[str] = []
@@ -137,6 +140,19 @@ async def _redis(url: str) -> RedisFacts | str:
     return RedisFacts(
         url=shown, version=info["redis_version"], memory_limit=info["maxmemory"], policy=info["maxmemory_policy"]
     )
+
+
+async def _simulator_problem(settings: Settings, endpoints: Endpoints) -> str | None:
+    pack = load_tools(settings.tools)
+    simulator = pack.simulator_for(pack.default_team(), endpoints.world_url) if pack.teams else None
+    if simulator is None or settings.graph or not endpoints.world_url:
+        return None
+    try:
+        async with aclosing(simulator):
+            await simulator.read()
+    except CountermandError as error:
+        return str(error).partition(": ")[0]
+    return ""
 
 
 def _key_files(settings: Settings) -> list[Path]:

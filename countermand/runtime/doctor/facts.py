@@ -64,6 +64,7 @@ class Facts(Frozen):
         readable_keys: Key files that other users of the machine can read.
         payload_keys: The ids of the keys with which Temporal and Redis store payloads; the first one encrypts.
         audit_problem: Why a worker on this machine could not write the audit log; empty if it could.
+        simulator_problem: Why simulated providers do not respond; empty if they do, None if there are none.
         unknown_variables: Variables that look like settings, but are not.
     """
 
@@ -76,4 +77,5 @@ class Facts(Frozen):
     readable_keys: tuple[str, ...] = ()
     payload_keys: tuple[str, ...] = ()
     audit_problem: str = ""
+    simulator_problem: str | None = None
     unknown_variables: tuple[str, ...] = ()

@@ -1,18 +1,19 @@
 """Errors as the servers report them: a status and one line."""
 
 from pydantic import ValidationError
+from sqlalchemy.exc import DBAPIError
 from starlette.responses import JSONResponse, Response
 from temporalio.exceptions import TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.errors import AuditError
-from countermand.saga.model.errors import CountermandError, IdempotencyError, unwrapped
+from countermand.saga.model.errors import CountermandError, IdempotencyError, TemporalUnreachable, unwrapped
 from countermand.saga.model.wording import as_one_line
 from countermand.servers.access.quotas import TooManyRequests
 from countermand.servers.access.users import Denied, NotSignedIn
 
-EXPECTED = (CountermandError, TemporalError, ValidationError)
-"""Invalid requests, and errors while Temporal or a worker is unavailable; all others are bugs."""
+EXPECTED = (CountermandError, TemporalError, ValidationError, DBAPIError)
+"""Invalid requests, and errors while Temporal, the database or a worker is unavailable; all others are bugs."""
 
 
 def describe(error: Exception) -> tuple[int, str]:
@@ -22,9 +23,11 @@ def describe(error: Exception) -> tuple[int, str]:
             return cause.status, as_one_line(cause)
         case ValidationError() | IdempotencyError():
             return 422, as_one_line(cause)
-        case AuditError():
+        case AuditError() | DBAPIError():
             # Its text names the database, and quotes its driver.
             return 503, "the records can't be used: an operator finds the reason with 'countermand audit verify'"
+        case TemporalUnreachable():
+            return 503, as_one_line(cause)
         case RPCError():
             return 409 if cause.status is RPCStatusCode.NOT_FOUND else 503, f"Temporal: {as_one_line(cause.message)}"
         case _:

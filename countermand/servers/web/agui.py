@@ -168,7 +168,8 @@ class Run:
 async def _follow(call: Call, ticket: TurnTicket) -> AsyncGenerator[SagaView | str]:
     """Yield the turn's saga whenever it changes, and the words of its answer. The last item is the ended saga."""
     said, announced, session = "", set[str](), ticket.saga_id.rpartition("/")[0]
-    async for change in call.site.topics.follow({"turns": await open_topic(call, f"session:{session}")}):
+    sources = {"turns": await open_topic(call, f"session:{session}")}
+    async for change in call.site.topics.follow(sources, expires=call.user.expires):
         value = json.loads(change.value)
         if change.key == f"words/{ticket.saga_id}":
             # After a reconnection to Redis, the words begin again.

@@ -10,6 +10,7 @@ from countermand.saga.audit.leaf_checks import check_leaf
 from countermand.saga.audit.log import LOG_FILE
 from countermand.saga.audit.reader import Leaf, read_log
 from countermand.saga.model.types import Frozen, JsonObject
+from countermand.servers.access.failures import describe
 from countermand.servers.web.endpoints import OfSaga
 from countermand.servers.web.site import Call, Site
 from countermand.servers.web.views import as_json
@@ -27,7 +28,7 @@ async def receipts(call: Call, given: OfSaga) -> JsonObject:
     try:
         checked = await asyncio.to_thread(_read, call.site, given.saga)
     except AuditError as error:
-        return {"receipts": [], "problem": str(error)}
+        return {"receipts": [], "problem": describe(error)[1]}
     return {"receipts": [as_json(receipt) for receipt in _of_tenant(checked, call.user.tenant)], "problem": ""}
 
 

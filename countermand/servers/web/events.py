@@ -1,7 +1,6 @@
 """The topics that pages follow, each with its rule, as one stream of server-sent events."""
 
 import json
-import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
@@ -14,7 +13,7 @@ from temporalio.client import Client
 from countermand.saga.model.types import Principal
 from countermand.saga.records.lines import Search
 from countermand.servers.access.quotas import TooManyRequests
-from countermand.servers.access.users import NotFound, Permission
+from countermand.servers.access.users import NotFound, NotSignedIn, Permission
 from countermand.servers.web import conversations, faults, inbox, orders, swarms
 from countermand.servers.web.endpoints import OfBatch, OfSaga, Unread
 from countermand.servers.web.live import Source, Table, repeated
@@ -101,10 +100,8 @@ async def stream(call: Call, _given: Unread) -> Response:
 
 
 async def _events(call: Call, sources: Mapping[str, Source]) -> AsyncGenerator[dict[str, str]]:
-    with suppress(TooManyRequests), call.site.door.quotas.stream(call.user):
-        async with aclosing(call.site.topics.follow(sources)) as changes:
+    with suppress(TooManyRequests, NotSignedIn), call.site.door.quotas.stream(call.user):
+        async with aclosing(call.site.topics.follow(sources, expires=call.user.expires)) as changes:
             async for change in changes:
-                if call.user.expires is not None and call.user.expires < time.time():
-                    return
                 head = json.dumps({"topic": change.topic, "key": change.key})
                 yield {"data": f'{head[:-1]},"value":{change.value}}}'}

@@ -3,13 +3,16 @@
 import asyncio
 import json
 import logging
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from pydantic import JsonValue
 
 from countermand.servers.access.failures import EXPECTED, describe
+from countermand.servers.access.users import NotSignedIn
 
 log = logging.getLogger(__name__)
 
@@ -102,6 +105,13 @@ class Source(NamedTuple):
     read: Reader
 
 
+def _seconds_until(expires: float | None) -> float | None:
+    """How long a token is still valid. Raises ``NotSignedIn`` once it is not."""
+    if expires is not None and expires <= time.time():
+        raise NotSignedIn("the token has expired")
+    return expires and expires - time.time()
+
+
 @dataclass
 class _Topic:
     table: Table
@@ -115,8 +125,12 @@ class Topics:
 
     _topics: dict[str, _Topic] = field(default_factory=dict[str, _Topic])
 
-    async def follow(self, sources: Mapping[str, Source]) -> AsyncGenerator[Change]:
-        """Yield every value of some topics, then each value that changes, under the names given to the topics."""
+    async def follow(self, sources: Mapping[str, Source], *, expires: float | None) -> AsyncGenerator[Change]:
+        """Yield every value of some topics, then each value that changes, under the names given to the topics.
+
+        Raises:
+            NotSignedIn: The user's token ``expires``, in seconds since 1970.
+        """
         woken = asyncio.Event()
         topics = {name: self._open(source, woken) for name, source in sources.items()}
         try:
@@ -126,8 +140,10 @@ class Topics:
                 for name, topic in topics.items():
                     changes, seen[name] = topic.table.since(seen[name]), topic.table.version
                     for change in changes:
+                        _seconds_until(expires)
                         yield change._replace(topic=name)
-                await woken.wait()
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(woken.wait(), _seconds_until(expires))
                 await asyncio.sleep(PACE)
         finally:
             for key in {source.key for source in sources.values()}:

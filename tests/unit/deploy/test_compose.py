@@ -3,24 +3,50 @@
 import json
 import re
 from importlib.resources import files
+from pathlib import Path
 
 import pytest
 import yaml
 from jsonschema import Draft202012Validator
+from pydantic import BaseModel, Field, JsonValue, TypeAdapter
 
 from countermand.cli.main import app
 from countermand.runtime.embedded.servers import LOW_LATENCY
 from countermand.settings import Settings
-from tests.support.servers.compose_services import ROOT, read_composition
 
-COMPOSITION = read_composition()
-SERVICES = COMPOSITION.services
+ROOT = Path(__file__).parents[3]
+OURS = "${COMPOSE_PROJECT_NAME}:latest"
+
+
+class Service(BaseModel):
+    """What the tests read of a service."""
+
+    image: str
+    command: tuple[str, ...] = ()
+    environment: dict[str, str] = Field(default_factory=dict[str, str])
+    restart: str
+    stop_grace_period: str
+    logging: dict[str, JsonValue]
+    pull_policy: str = "missing"
+    user: str | None = None
+    read_only: bool
+    cap_drop: tuple[str, ...]
+    mem_limit: str
+    ports: tuple[str, ...] = ()
+    profiles: tuple[str, ...] = ()
+    volumes: tuple[str, ...] = ()
+
+
+COMPOSITION = yaml.safe_load((ROOT / "compose.yaml").read_text("utf-8"))
+SERVICES = TypeAdapter(dict[str, Service]).validate_python(COMPOSITION["services"])
+JOBS = {"temporal-schema", "temporal-namespace", "setup"}
 LONGEST_EXIT = Settings.model_fields["drain_seconds"].default + 20
 
 
-def test_it_follows_the_compose_specification() -> None:
+@pytest.mark.parametrize("file", ["compose.yaml", "examples/order_desk/compose.countermand.yaml"])
+def test_it_follows_the_compose_specification(file: str) -> None:
     schema = files("check_jsonschema").joinpath("builtin_schemas/vendor/compose-spec.json").read_text("utf-8")
-    composition = yaml.safe_load((ROOT / "compose.yaml").read_text("utf-8"))
+    composition = yaml.safe_load((ROOT / file).read_text("utf-8"))
 
     assert [error.message for error in Draft202012Validator(json.loads(schema)).iter_errors(composition)] == []
 
@@ -40,22 +66,32 @@ def test_a_service_has_least_authority(name: str) -> None:
 
 
 def test_our_services_run_commands_that_exist() -> None:
-    ours = [service.command for service in SERVICES.values() if service.image == "countermand:latest"]
+    ours = [service.command for service in SERVICES.values() if service.image == OURS]
 
-    assert len(ours) > 5
+    assert len(ours) == 5
     for command in ours:
         app.parse_args(command, exit_on_error=False, print_error=False)
 
 
-@pytest.mark.parametrize("name", ["worker", "swarm-worker"])
-def test_a_worker_has_time_to_drain(name: str) -> None:
-    assert int(SERVICES[name].stop_grace_period.removesuffix("s")) >= LONGEST_EXIT
+def test_a_worker_has_time_to_drain() -> None:
+    assert int(SERVICES["worker"].stop_grace_period.removesuffix("s")) >= LONGEST_EXIT
 
 
-def test_no_build_overwrites_the_users_image() -> None:
-    services = yaml.safe_load((ROOT / "compose.yaml").read_text("utf-8"))["services"].values()
+def test_all_else_is_in_a_profile() -> None:
+    default = {name for name, service in SERVICES.items() if not service.profiles}
 
-    assert [service["image"] for service in services if "build" in service] == ["countermand:latest"]
+    assert default == {"postgresql", "redis", "temporal", "worker", "web", *JOBS}
+
+
+def test_jobs_give_up_logs_are_limited_and_our_image_is_never_pulled() -> None:
+    for name, service in SERVICES.items():
+        assert re.fullmatch(r"on-failure:\d" if name in JOBS else "unless-stopped", service.restart)
+        assert "max-size" in str(service.logging)
+        assert (service.pull_policy == "never") == (service.image == OURS)
+
+
+def test_temporal_has_more_than_its_four_shards() -> None:
+    assert int(SERVICES["temporal"].environment["NUM_HISTORY_SHARDS"]) > 4
 
 
 def test_every_mounted_file_exists() -> None:

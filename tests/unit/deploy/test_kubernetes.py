@@ -1,17 +1,18 @@
 """The manifests follow the schemas of Kubernetes, run commands that exist, and scale on the workers' queues."""
 
 from collections.abc import Iterator
+from datetime import timedelta
 
 import kubernetes_validate  # pyright: ignore[reportMissingTypeStubs]
 import pytest
 import yaml
 from pydantic import BaseModel, JsonValue, TypeAdapter
 
+from countermand import Countermand
 from countermand.agents.swarm.client import queue_of_swarms
+from countermand.agents.team.definition import ServedGraph
 from countermand.cli.main import app
-from countermand.settings import Settings
-from tests.support.servers.compose_services import ROOT
-from tests.unit.deploy.test_compose import LONGEST_EXIT
+from tests.unit.deploy.test_compose import LONGEST_EXIT, ROOT
 
 FOLDER = ROOT / "deploy" / "kubernetes"
 
@@ -32,8 +33,8 @@ Resource = dict[str, JsonValue]
 
 
 def resources() -> Iterator[Resource]:
-    """The resources that ``kubectl apply -k`` creates."""
-    for file in yaml.safe_load((FOLDER / "kustomization.yaml").read_text("utf-8"))["resources"]:
+    """The resources that ``kubectl apply -k`` creates, and the optional ones."""
+    for file in [*yaml.safe_load((FOLDER / "kustomization.yaml").read_text("utf-8"))["resources"], "mcp.yaml"]:
         yield from yaml.safe_load_all((FOLDER / file).read_text("utf-8"))
 
 
@@ -72,6 +73,10 @@ def test_workers_scale_on_every_queue_that_they_serve() -> None:
     scaling = yaml.safe_load((FOLDER / "scaling.yaml").read_text("utf-8"))
     triggers = TypeAdapter(list[Trigger]).validate_python(scaling["spec"]["triggers"])
 
-    chats = Settings.model_fields["task_queue"].default
-    served = {chats, queue_of_swarms(chats)}
+    chats = Countermand(name="shop").task_queue.removesuffix("-test")
+    served = {
+        chats,
+        queue_of_swarms(chats),
+        ServedGraph(name="app.agent", task_queue=chats, lease=timedelta()).run_queue,
+    }
     assert {trigger.metadata.taskQueue for trigger in triggers} == served

@@ -1,0 +1,128 @@
+"""``make test-compose``: the real compose.yaml with a user's graph, on the engine that ``docker`` reaches.
+
+The scenarios share one stack, and run in this order. Each is judged by the provider's bookings.
+"""
+
+import asyncio
+import json
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx2
+import pytest
+
+from tests.compose.stack import TRIP, Stack, eventually
+from tests.support.servers.redis_servers import free_port
+from tests.unit.deploy.test_compose import ROOT, metrics_of_the_dashboard
+
+UP = "docker compose up --build --wait"
+OUTAGE_SECONDS = 30
+SWARM = 150
+
+
+@pytest.fixture(scope="module")
+def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
+    application = shutil.copytree(Path(__file__).parent / "application", tmp_path_factory.mktemp("user") / "My trips")
+    (application / ".env").write_text("PROVIDER_URL=http://provider:8000\nCOUNTERMAND_REDIS_URL=redis://localhost\n")
+    subprocess.run([sys.executable, ROOT / "deploy" / "init.py"], cwd=application, check=True)
+    stack = Stack(application / "countermand-deploy", free_port(), free_port())
+    try:
+        assert not re.findall(r".*(?:pull access denied|Warning|level=warning).*", stack.shell(UP))
+        yield stack
+    finally:
+        print(stack.shell("docker compose logs --tail 60"))  # noqa: T201 - pytest shows it after a failure
+        stack.shell("docker compose down --volumes --timeout 1; . ./.env; docker rmi $COMPOSE_PROJECT_NAME || true")
+
+
+def test_the_image_has_the_applications_packages_and_none_of_its_secrets(stack: Stack) -> None:
+    files = stack.shell("docker compose exec -T worker python -c 'import humanize, os; print(*os.listdir())'").split()
+
+    assert {"app.py", ".env", "countermand-deploy"} & {*files} == {"app.py"}
+
+
+async def test_an_order_and_a_rollback_through_the_page(stack: Stack) -> None:
+    placed, failed = await stack.order("Oslo"), await stack.order("Nowhere")
+
+    assert (await stack.outcome(placed), await stack.booked("Oslo")) == ("committed", TRIP)
+    assert (await stack.outcome(failed), await stack.booked("Nowhere")) == ("compensated", [])
+    assert len(await stack.calls("Nowhere")) == 2
+    await eventually(lambda: has_receipts(stack, placed))
+    assert "error" not in {finding["status"] for finding in json.loads(stack.countermand("doctor --json"))}
+
+
+async def has_receipts(stack: Stack, saga: str) -> bool:
+    return [receipt["problems"] for receipt in (await stack.api(f"audit/{saga}"))["receipts"]] == [[]]
+
+
+async def test_a_new_image_under_a_swarm_rolls_no_order_back(stack: Stack) -> None:
+    source = stack.folder.parent / "app.py"
+    source.write_text(source.read_text().replace('RELEASE = "first"', 'RELEASE = "second"'))
+    stack.shell("docker compose build")
+    cities = [f"Town{number:03}" for number in range(SWARM)]
+    lines = "\n".join(json.dumps({"text": city}) for city in cities)
+    await stack.api("batches", {"name": "towns.jsonl", "content": lines})
+    await eventually(lambda: stack.calls("Town"))
+
+    stack.shell(UP)
+
+    async def has_ended() -> bool:
+        running = [(await stack.api(f"sagas?state={state}"))["sagas"] for state in ("open", "compensating")]
+        return len({call["city"] for call in await stack.calls("Town")}) == SWARM and not any(running)
+
+    await eventually(has_ended)
+    calls = await stack.calls("Town")
+    assert [call for call in calls if call["cancelled"]] == []
+    assert sorted((call["city"], call["item"]) for call in calls) == [(city, item) for city in cities for item in TRIP]
+    # Some orders were begun by the old image, and finished by the new one.
+    assert len({(call["city"], call["release"]) for call in calls}) > SWARM
+    script = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:9464/metrics').read().decode())"
+    served = stack.shell(f'docker compose exec -T worker python -c "{script}"')
+    assert [name for name in metrics_of_the_dashboard("temporal") if name not in served] == []
+
+
+async def test_an_order_outlives_its_killed_container(stack: Stack) -> None:
+    saga = await stack.order_until_the_hotel("Rome")
+    container = (await stack.calls("Rome"))[-1]["host"]
+
+    stack.shell(f"docker kill {container}")
+    await stack.release("Rome")
+
+    assert (await stack.outcome(saga), await stack.booked("Rome")) == ("committed", TRIP)
+    assert (await stack.calls("Rome"))[-1]["host"] != container
+    stack.shell(f"docker start {container}")
+
+
+async def test_orders_continue_while_redis_is_stopped(stack: Stack) -> None:
+    before = await stack.order_until_the_hotel("Riga")
+
+    stack.shell("docker compose stop redis")
+    outage = asyncio.create_task(asyncio.sleep(OUTAGE_SECONDS))
+    await stack.release("Riga")
+    during = await stack.order("Bern")
+
+    assert (await stack.outcome(before), await stack.booked("Riga")) == ("committed", TRIP)
+    assert (await stack.outcome(during), await stack.booked("Bern")) == ("committed", TRIP)
+    await outage
+    stack.shell("docker compose start redis")
+
+
+async def test_an_order_ends_as_reported_after_postgresql_was_stopped(stack: Stack) -> None:
+    saga = await stack.order_until_the_hotel("Graz")
+
+    stack.shell("docker compose stop postgresql")
+    await stack.release("Graz")
+    refused, _ = await asyncio.gather(stack.request("sagas"), asyncio.sleep(OUTAGE_SECONDS), return_exceptions=True)
+    stack.shell("docker compose start postgresql")
+
+    assert isinstance(refused, httpx2.Response)
+    assert (refused.status_code, "postgresql" in refused.text) == (503, False)
+    # Temporal stops with its database, for as long as a saga's lease: so the order may be rolled back.
+    assert (await stack.outcome(saga), await stack.booked("Graz")) in [("committed", TRIP), ("compensated", [])]
+    assert (await stack.outcome(await stack.order("Linz")), await stack.booked("Linz")) == ("committed", TRIP)
+    await eventually(lambda: has_receipts(stack, saga))
+    stack.countermand("audit verify")
+    assert json.loads(stack.countermand("reconcile --json"))["effects"] == len(await stack.booked(""))
