@@ -103,6 +103,8 @@ async def test_without_the_pack_each_command_names_the_missing_tool_and_changes_
         ran = await sagas.run(*command)
         assert (command, ran.code, ran.err) == (command, 1, f"error: {MISSING}\n")
         assert ran.out == ""
+    elsewhere = await sagas.run("reconcile", COUNTERMAND_TASK_QUEUE="another-application")
+    assert (elsewhere.code, sagas.env.task_queue in elsewhere.out) == (0, True)
     recovered = await sagas.run("recover", "--saga", sagas.terminated, "--json")
     assert (recovered.code, "unknown tool 'spend'" in recovered.out) == (1, True)
     assert custom_pack.paid_keys == before

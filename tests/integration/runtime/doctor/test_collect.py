@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from temporalio.client import Client
 
+from countermand.agents.team.definition import ServedGraph
 from countermand.runtime.doctor.checks import Status, diagnose
 from countermand.runtime.doctor.collect import collect
 from countermand.runtime.embedded import use_servers
@@ -19,10 +20,10 @@ from tests.support.servers.namespaces import new_namespace
 from tests.support.servers.redis_servers import RedisServer, valkey_program
 
 
-async def problems(settings: Settings) -> dict[str, str]:
+async def problems(settings: Settings, graph: ServedGraph | None = None) -> dict[str, str]:
     """What a doctor finds, by check."""
     async with use_servers(settings) as endpoints:
-        findings = diagnose(await collect(settings, endpoints))
+        findings = diagnose(await collect(settings, endpoints, graph))
     return {finding.check: finding.found for finding in findings if finding.status is not Status.OK}
 
 
@@ -34,6 +35,7 @@ async def test_a_new_namespace_lacks_what_setup_and_a_worker_add(temporal_local:
             namespace=client.namespace,
             task_queue=client.namespace,
             redis_url=redis.url,
+            world_url="http://:secret@127.0.0.1:1",
             state_folder=tmp_path,
         )
         (tmp_path / KEY_FILE).touch()
@@ -45,11 +47,14 @@ async def test_a_new_namespace_lacks_what_setup_and_a_worker_add(temporal_local:
         await schedule_janitor(client, SagaOptions(), task_queue=client.namespace)
         async with run_workers(client, task_queue=client.namespace):
             after = await problems(settings)
+            without_graph = await problems(settings, ServedGraph(name="g", task_queue="shop", lease=timedelta(1)))
 
     assert before.keys() == {
-        "search attribute", "retention", "workers", "janitor", "redis", "encryption", "keys", "audit log"
+        "search attribute", "retention", "workers", "janitor", "redis", "providers", "encryption", "keys", "audit log"
     }  # fmt: skip
     assert after.keys() == before.keys() - {"search attribute", "workers", "janitor"}
+    assert after["providers"] == "the simulated providers are unavailable (ConnectError)"
+    assert without_graph["workers"] == "none serves shop, shop-graph-g"
 
 
 async def test_servers_that_do_not_respond_are_findings(tmp_path: Path) -> None:

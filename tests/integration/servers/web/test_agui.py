@@ -1,10 +1,13 @@
 """AG-UI, checked by the protocol's own packages."""
 
+import time
 import uuid
+from dataclasses import replace
 
 import httpx2
 from ag_ui.core import (
     Event,
+    RunErrorEvent,
     RunFinishedEvent,
     RunFinishedInterruptOutcome,
     RunFinishedOutcome,
@@ -67,3 +70,15 @@ async def approve_and_resume(served: Served, session: str) -> None:
     resumed = await run_agent(served, session, {"resume": [answer]})
     assert isinstance(outcome_of(resumed), RunFinishedSuccessOutcome)
     assert "payments.capture" in await served.world.operations()
+
+
+async def test_streams_end_with_their_token_although_nothing_happens(served: Served) -> None:
+    door, soon = served.site.door, {"expires": time.time() + 1}
+    door = replace(door, users={name: user.model_copy(update=soon) for name, user in door.users.items()})
+    async with with_policy(served, Policy(), door) as expiring, httpx2.AsyncClient(headers=HEADERS) as client:
+        live = await client.get(f"{expiring.url}/api/live?topic=approvals")
+        *_, last = await run_agent(expiring, f"agui-{uuid.uuid4().hex[:8]}", say(served.order()))
+
+    assert '"topic": "approvals"' in live.text
+    assert isinstance(last, RunErrorEvent)
+    assert last.message == "the token has expired"
