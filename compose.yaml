@@ -29,9 +29,11 @@ x-countermand: &countermand
     COUNTERMAND_TEMPORAL_HOST: temporal:7233
     COUNTERMAND_NAMESPACE: production-transactions
     COUNTERMAND_SECRETS_FOLDER: /run/secrets
-    # Empty, so that the secrets apply, and not the servers of a developer's .env.
+    # Empty, so that the secrets apply, and not the servers and keys of a developer's .env.
     COUNTERMAND_AUDIT_DATABASE: ""
+    COUNTERMAND_AUDIT_KEY: ""
     COUNTERMAND_AUDIT_SALTS: ""
+    COUNTERMAND_PAYLOAD_KEY: ""
     COUNTERMAND_REDIS_URL: ""
     COUNTERMAND_STATE_FOLDER: /var/lib/countermand
   tmpfs: [/tmp]
@@ -226,6 +228,7 @@ services:
     <<: *countermand
     profiles: [observe]
     command: [codec, --host, 0.0.0.0, --port, "8740", --ui, "http://localhost:8233"]
+    env_file: []
     environment:
       COUNTERMAND_SECRETS_FOLDER: /run/secrets
       COUNTERMAND_STATE_FOLDER: /tmp/countermand

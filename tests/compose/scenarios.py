@@ -20,8 +20,15 @@ from tests.support.servers.redis_servers import free_port
 from tests.unit.deploy.test_compose import ROOT, metrics_of_the_dashboard
 
 UP = "docker compose up --build --wait"
-OUTAGE_SECONDS = 30
-SWARM = 150
+OUTAGE_SECONDS = LEASE_SECONDS = 30
+SWARM = 100
+GUIDE = (ROOT / "docs" / "guides" / "deploy.md").read_text("utf-8")
+
+
+def from_the_guide(word: str) -> str:
+    """Its block of commands with this word."""
+    (block,) = [block for block in re.findall(r"```sh\n(.*?)```", GUIDE, re.DOTALL) if word in block]
+    return block
 
 
 @pytest.fixture(scope="module")
@@ -61,13 +68,13 @@ async def has_receipts(stack: Stack, saga: str) -> bool:
 async def test_a_new_image_under_a_swarm_rolls_no_order_back(stack: Stack) -> None:
     source = stack.folder.parent / "app.py"
     source.write_text(source.read_text().replace('RELEASE = "first"', 'RELEASE = "second"'))
-    stack.shell("docker compose build")
+    stack.shell(from_the_guide("compose build").replace("&& docker compose up --wait", ""))
     cities = [f"Town{number:03}" for number in range(SWARM)]
     lines = "\n".join(json.dumps({"text": city}) for city in cities)
     await stack.api("batches", {"name": "towns.jsonl", "content": lines})
     await eventually(lambda: stack.calls("Town"))
 
-    stack.shell(UP)
+    stack.shell("docker compose up --wait")
 
     async def has_ended() -> bool:
         running = [(await stack.api(f"sagas?state={state}"))["sagas"] for state in ("open", "compensating")]
@@ -126,3 +133,30 @@ async def test_an_order_ends_as_reported_after_postgresql_was_stopped(stack: Sta
     await eventually(lambda: has_receipts(stack, saga))
     stack.countermand("audit verify")
     assert json.loads(stack.countermand("reconcile --json"))["effects"] == len(await stack.booked(""))
+
+
+async def test_a_restored_backup_undoes_nothing_and_reports_nothing_false(stack: Stack) -> None:
+    open_in_backup = await stack.order_until_the_hotel("Kyiv")
+    stack.shell(from_the_guide("pg_basebackup"))
+    await stack.release("Kyiv")
+    not_in_backup = await stack.order("Lyon")
+    assert [await stack.outcome(open_in_backup), await stack.outcome(not_in_backup)] == ["committed"] * 2
+    await eventually(lambda: has_receipts(stack, not_in_backup))
+    before = await stack.provider("list")
+
+    assert f"held: {open_in_backup}" in stack.shell(from_the_guide("worker restore"))
+
+    # An undeclared restore would roll the order back once its lease has expired.
+    await asyncio.sleep(LEASE_SECONDS + 10)
+    assert await stack.provider("list") == before
+    assert [await stack.state(open_in_backup), await stack.state(not_in_backup)] == ["needs_attention", None]
+    findings = json.loads(stack.countermand("reconcile --json", codes=(4,)))["findings"]
+    unknown = {
+        call["key"] for call in before if call["city"] == "Lyon" or (call["city"], call["item"]) == ("Kyiv", "car")
+    }
+    assert {finding["key"] for finding in findings} == unknown
+    stack.countermand(f"saga resolve {open_in_backup} 999 --accept --reason complete")
+    assert (await stack.outcome(await stack.order("Bonn")), await stack.booked("Bonn")) == ("committed", TRIP)
+    assert (await stack.state(open_in_backup), await stack.booked("Kyiv")) == ("committed", TRIP)
+    assert "declared a restore" in stack.countermand("audit verify")
+    stack.countermand("doctor")

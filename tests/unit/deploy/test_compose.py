@@ -61,7 +61,7 @@ def test_a_service_has_least_authority(name: str) -> None:
     assert all(port.startswith("127.0.0.1:") for port in service.ports)
     # The official images of these two start as root by default; all others have a user.
     assert service.user is not None or not service.image.startswith(("postgres:", "redis:"))
-    secret = [variable for variable in service.environment if re.search("PASSWORD|PWD|TOKEN|KEY", variable)]
+    secret = [name for name, value in service.environment.items() if value and re.search("PASSW|PWD|TOKEN|KEY", name)]
     assert [variable for variable in secret if not variable.endswith("_FILE")] == []
 
 
