@@ -6,15 +6,19 @@ Usage: ``python3 deploy/init.py [GRAPH]``, where GRAPH is a name in langgraph.js
 import base64
 import hashlib
 import json
-import os
 import re
 import secrets
 import sys
 from pathlib import Path
 
-COMPOSE = Path(__file__).resolve().parents[1] / "compose.yaml"
+CLONE = Path(__file__).resolve().parents[1]
 FOLDER, ADDITIONS = "countermand-deploy", "compose.countermand.yaml"
 
+# Not COMPOSE_FILE in .env: without a file here, Compose would prefer that of a parent folder.
+_COMPOSE = """\
+include:
+  - path: ["${COUNTERMAND}/compose.yaml", "${APPLICATION}/compose.countermand.yaml"]
+"""
 _NO_ADDITIONS = """\
 # Your additions to Countermand's compose.yaml. Begin the paths of your files with ${APPLICATION}/.
 services: {}
@@ -74,6 +78,7 @@ def main(application: Path, graph: str) -> None:
     # Only the owner can enter the folder. The files are readable, because containers run as other users.
     folder.mkdir(mode=0o700)
     (folder / ".gitignore").write_text("*\n", "utf-8")
+    (folder / "compose.yaml").write_text(_COMPOSE, "utf-8")
     (folder / "secrets").mkdir()
     for name, content in new_secrets().items():
         file = folder / "secrets" / name
@@ -85,7 +90,7 @@ def main(application: Path, graph: str) -> None:
     name = "-".join([*re.findall("[a-z0-9]+", application.name.lower()), secrets.token_hex(2)])
     variables = {
         "COMPOSE_PROJECT_NAME": name,
-        "COMPOSE_FILE": f"{COMPOSE}{os.pathsep}{application / ADDITIONS}",
+        "COUNTERMAND": CLONE,
         "APPLICATION": application,
         "GRAPH": graph,
         "WEB_PORT": 8720,

@@ -35,6 +35,7 @@ def from_the_guide(word: str) -> str:
 def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
     application = shutil.copytree(Path(__file__).parent / "application", tmp_path_factory.mktemp("user") / "My trips")
     (application / ".env").write_text("PROVIDER_URL=http://provider:8000\nCOUNTERMAND_REDIS_URL=redis://localhost\n")
+    (application / "compose.yaml").write_text("services: {their-own: {image: never-started}}")
     subprocess.run([sys.executable, ROOT / "deploy" / "init.py"], cwd=application, check=True)
     stack = Stack(application / "countermand-deploy", free_port(), free_port())
     try:
@@ -126,13 +127,24 @@ async def test_an_order_ends_as_reported_after_postgresql_was_stopped(stack: Sta
     stack.shell("docker compose start postgresql")
 
     assert isinstance(refused, httpx2.Response)
-    assert (refused.status_code, "postgresql" in refused.text) == (503, False)
+    assert refused.status_code == 503
     # Temporal stops with its database, for as long as a saga's lease: so the order may be rolled back.
     assert (await stack.outcome(saga), await stack.booked("Graz")) in [("committed", TRIP), ("compensated", [])]
     assert (await stack.outcome(await stack.order("Linz")), await stack.booked("Linz")) == ("committed", TRIP)
     await eventually(lambda: has_receipts(stack, saga))
     stack.countermand("audit verify")
     assert json.loads(stack.countermand("reconcile --json"))["effects"] == len(await stack.booked(""))
+
+
+async def test_the_page_does_not_name_a_database_that_refuses_it(stack: Stack) -> None:
+    psql = "docker compose exec -T postgresql psql -c"
+    stack.shell(f"{psql} 'ALTER DATABASE audit ALLOW_CONNECTIONS false'")
+    stack.shell(f"""{psql} "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'audit'" """)
+
+    refused = await stack.request("sagas")
+
+    stack.shell(f"{psql} 'ALTER DATABASE audit ALLOW_CONNECTIONS true'")
+    assert (refused.status_code, "postgresql" in refused.text) == (503, False)
 
 
 async def test_a_restored_backup_undoes_nothing_and_reports_nothing_false(stack: Stack) -> None:
