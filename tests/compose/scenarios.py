@@ -139,7 +139,8 @@ async def test_an_order_ends_as_reported_after_postgresql_was_stopped(stack: Sta
 async def test_the_page_does_not_name_a_database_that_refuses_it(stack: Stack) -> None:
     psql = "docker compose exec -T postgresql psql -c"
     stack.shell(f"{psql} 'ALTER DATABASE audit ALLOW_CONNECTIONS false'")
-    stack.shell(f"""{psql} "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'audit'" """)
+    disconnect = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'audit'"
+    stack.shell(f'{psql} "{disconnect}"')
 
     refused = await stack.request("sagas")
 
