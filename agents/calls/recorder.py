@@ -6,7 +6,6 @@ it as it does a conversation. Secrets are masked first.
 
 import json
 import logging
-import re
 from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, fields
@@ -16,7 +15,7 @@ from uuid import UUID
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.messages import BaseMessage, ToolMessage
 from langchain_core.outputs import LLMResult
-from langchain_core.runnables import RunnableConfig, ensure_config
+from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import BaseCheckpointSaver, empty_checkpoint
 from langgraph.errors import GraphBubbleUp
 from langgraph.graph import START  # pyright: ignore[reportMissingTypeStubs]
@@ -28,9 +27,9 @@ from countermand.agents.calls.langgraph_internals import Graph, names_interrupts
 from countermand.agents.calls.ledger import Position
 from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.ijson import map_texts, well_formed
-from countermand.saga.model.masking import SECRET, masked_for_log, masked_json, masked_refusal
+from countermand.saga.model.masking import masked_for_file, masked_for_log
 from countermand.saga.model.pending import Failed, Pending
-from countermand.saga.model.types import Frozen, JsonObject, StepContext
+from countermand.saga.model.types import Effect, Frozen, JsonObject, StepContext
 from countermand.saga.model.values import EXACT_VALUE
 from countermand.tools.functions import hints_of
 from countermand.tools.langchain.invocation import code_of, is_async
@@ -42,8 +41,6 @@ from countermand.tools.results import result_type
 RECORDING = "recording/"
 """Precedes a saga's id in the name of the thread that keeps its runs."""
 
-_TASK = "langgraph_checkpoint_ns"
-_CREDENTIAL = re.compile(r"(?i)token|key|authorization|cookie|credential")
 _ANSWER = {"id", "content", "tool_calls", "invalid_tool_calls", "additional_kwargs", "usage_metadata"}
 _FINISH = ("finish_reason", "stop_reason", "done_reason", "stopReason", "status", "model_provider", "output_version")
 
@@ -63,10 +60,14 @@ class RecordedError(Frozen):
 
 
 class ToolCall(Frozen):
-    """What the code of a tool has returned or raised. An undeclared tool's result may be a ``message``."""
+    """What the code of a tool has returned or raised. An undeclared tool's result may be a ``message``.
+
+    ``inside`` names the tools within whose calls it was made.
+    """
 
     tool: str
     args: JsonValue
+    inside: tuple[str, ...] = ()
     result: JsonObject | None = None
     message: JsonObject | None = None
     error: RecordedError | None = None
@@ -122,7 +123,8 @@ class Recorder(BaseCallbackHandler):
         self._checkpoint = empty_checkpoint()
         self._channels: Iterable[str] = ()
         self._models: dict[UUID, ModelCall] = {}
-        self._undeclared: dict[UUID, tuple[str, ToolCall]] = {}
+        self._undeclared: dict[UUID | None, ToolCall] = {}
+        self._within: dict[UUID | None, tuple[str, ...]] = {}
         self._attempts: dict[str, ToolCall] = {}
 
     def begin(self, graph: Graph, given: object, config: RunnableConfig, context: object) -> None:
@@ -139,9 +141,8 @@ class Recorder(BaseCallbackHandler):
             if isinstance(value, str | int | float) and not name.startswith(("__", "checkpoint_", "idempotency_key"))
         }
         state = cast("Any", given).update if isinstance(given, Command) else given
-        run = {"state": _as_state(state), "resume": [] if resume is None else answers}
-        given_to_nodes = {"configurable": _without_credentials(settings), "context": _without_credentials(context)}
-        self.recorded.inputs.append(RunInput.model_validate(for_recording(run | given_to_nodes)))
+        run = {"state": _as_state(state), "resume": [] if resume is None else answers, "configurable": settings}
+        self.recorded.inputs.append(RunInput.model_validate(for_recording(run | {"context": context})))
         self._channels = graph.channels if len(self.recorded.inputs) == 1 and isinstance(given, dict) else ()
 
     async def save(self, store: "BaseCheckpointSaver[Any] | None", saga_id: str) -> None:
@@ -154,10 +155,8 @@ class Recorder(BaseCallbackHandler):
 
     def watch(self, invocation: Invocation, position: Position) -> Invocation:  # noqa: ARG002 - a replay needs it
         """The call of a declared tool in the task at a position, with its code run through ``attempt``."""
-        task = ensure_config().get("metadata", {}).get(_TASK, "")
-        for outer, call in [*self._undeclared.values()]:
-            if task.startswith(f"{outer}|"):
-                self.recorded.part_of_graph.append(call.tool)
+        if invocation.tool.declaration.effect is not Effect.READ:
+            self.recorded.part_of_graph += self._around(invocation)
         return _Watched(*(getattr(invocation, field.name) for field in fields(Invocation)), recorder=self)
 
     @contextmanager
@@ -179,14 +178,24 @@ class Recorder(BaseCallbackHandler):
     ) -> None:
         with _never_failing():
             kept = None if error else _kept(results_of(invocation), result)
-            self._add(
-                ToolCall(tool=invocation.tool.name, args=for_recording(invocation.chosen), result=kept), step, error
-            )
+            args, inside = for_recording(invocation.chosen), self._around(invocation)
+            self._add(ToolCall(tool=invocation.tool.name, args=args, inside=inside, result=kept), step, error)
+
+    def _around(self, invocation: Invocation) -> tuple[str, ...]:
+        return self._within.get(invocation.run_manager and invocation.run_manager.parent_run_id, ())
 
     @override
     def on_chain_start(
-        self, serialized: object, inputs: object, *, metadata: dict[str, Any] | None = None, **kwargs: Any
+        self,
+        serialized: object,
+        inputs: object,
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        metadata: dict[str, Any] | None = None,
+        **kwargs: Any,
     ) -> None:
+        self._within[run_id] = self._within.get(parent_run_id, ())
         # The first node gets what the thread has kept from earlier runs, too.
         if self._channels and (metadata or {}).get("langgraph_node", START) != START:
             channels, self._channels, first = self._channels, (), self.recorded.inputs[0]
@@ -225,19 +234,22 @@ class Recorder(BaseCallbackHandler):
         input_str: str,
         *,
         run_id: UUID,
+        parent_run_id: UUID | None = None,
         metadata: dict[str, Any] | None = None,
         inputs: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        if DECLARED not in (metadata := metadata or {}):
-            call = ToolCall(tool=serialized["name"], args=for_recording(input_str if inputs is None else inputs))
-            self._undeclared[run_id] = metadata.get(_TASK, ""), call
+        name, inside = serialized["name"], self._within.get(parent_run_id, ())
+        self._within[run_id] = (*inside, name)
+        if DECLARED not in (metadata or {}):
+            args = for_recording(input_str if inputs is None else inputs)
+            self._undeclared[run_id] = ToolCall(tool=name, args=args, inside=inside)
 
     @override
     def on_tool_end(self, output: object, *, run_id: UUID, **kwargs: Any) -> None:
         if run_id not in self._undeclared:
             return
-        _, call = self._undeclared.pop(run_id)
+        call = self._undeclared.pop(run_id)
         if isinstance(output, ToolMessage):
             message = {"content": vars(output)["content"], "artifact": output.artifact, "status": output.status}
             self._add(call.model_copy(update={"message": for_recording(message)}))
@@ -249,7 +261,7 @@ class Recorder(BaseCallbackHandler):
     @override
     def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         if run_id in self._undeclared:
-            self._add(self._undeclared.pop(run_id)[1], None, error)
+            self._add(self._undeclared.pop(run_id), None, error)
 
     def _add(self, call: ToolCall, step: StepContext | None = None, error: BaseException | None = None) -> None:
         """Of a step's attempts only the last is kept, since a replay need not wait for retries."""
@@ -294,17 +306,17 @@ def read_runs(store: "BaseCheckpointSaver[Any]", saga_id: str) -> RecordedRuns:
 
 def for_recording(value: object) -> JsonValue:
     """Any value as JSON, with its secrets masked."""
-    return map_texts(masked_json(as_json(value)), lambda text: masked_refusal(well_formed(text)))
+    return masked_for_file(map_texts(as_json(value), well_formed))
 
 
-def new_messages(prompt: Iterable[Mapping[str, Any]]) -> tuple[NewMessage, ...]:
+def new_messages(prompt: Iterable[Mapping[str, Any]], *, masks: bool = True) -> tuple[NewMessage, ...]:
     """The messages of a prompt, given by their fields, that follow the last answer of a model; without instructions."""
     new: list[NewMessage] = []
     for message in prompt:
         if message["type"].lower().startswith("ai"):
             new.clear()
         elif message["type"] != "system":
-            content, call = for_recording(message["content"]), message.get("tool_call_id") or ""
+            content, call = (for_recording if masks else as_json)(message["content"]), message.get("tool_call_id") or ""
             text = content if isinstance(content, str) else json.dumps(content, ensure_ascii=False)
             new.append(NewMessage(text=text, tool=(call and message.get("name")) or "", call=call))
     return tuple(new)
@@ -330,18 +342,6 @@ def _never_failing() -> Generator[None]:
         yield
     except Exception as error:  # noqa: BLE001 - see above
         logging.getLogger("countermand").warning("a part of a run was not recorded: %s", masked_for_log(repr(error)))
-
-
-def _without_credentials(value: object) -> JsonValue:
-    """Applications pass their clients' credentials to nodes, under more names than a tool's fields have."""
-    match plain := as_json(value):
-        case dict():
-            return {
-                name: SECRET if isinstance(inner, str) and _CREDENTIAL.search(name) else _without_credentials(inner)
-                for name, inner in plain.items()
-            }
-        case _:
-            return plain
 
 
 def _kept(results: AnyResults, value: object) -> JsonObject:

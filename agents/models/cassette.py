@@ -1,6 +1,6 @@
 """Cassettes: a chat model's exchanges, recorded once as readable JSONL, and replayed without the model.
 
-Each line is one exchange. It never includes keys, headers, or a provider's own metadata.
+Each line is one exchange. It never includes headers or a provider's own metadata, and its request is masked.
 """
 
 import json
@@ -24,12 +24,13 @@ from typing_extensions import override
 
 from countermand.agents.context.messages import as_json
 from countermand.agents.models.failures import ModelUnavailable
+from countermand.agents.models.files import cassette_options
 from countermand.agents.models.finish_reasons import FINISH_REASONS, finish_of, refusal_of
 from countermand.agents.models.generated_values import Replacements
-from countermand.agents.models.names import cassette_options
 from countermand.agents.models.offline import OfflineModel
 from countermand.saga.audit.entries import digest
 from countermand.saga.model.ijson import well_formed_texts
+from countermand.saga.model.masking import masked_json
 from countermand.saga.model.types import JSON_OBJECT, Frozen, JsonObject
 
 _REQUEST_FIELDS = ("type", "content", "name", "tool_calls", "invalid_tool_calls", "tool_call_id", "status")
@@ -124,7 +125,7 @@ class Cassette:
             file.write(json.dumps(exchange.model_dump(mode="json"), ensure_ascii=False) + "\n")
         return Replacements().in_answer(exchange.answer)
 
-    def replay(self, messages: tuple[JsonObject, ...], tools: dict[str, str], volatile: str) -> AIMessage:
+    def replay(self, messages: tuple[JsonObject, ...], tools: dict[str, str], volatile: str = "") -> AIMessage:
         """The recorded answer to this request, with the values that tools have generated now.
 
         Raises:
@@ -172,7 +173,7 @@ class Cassette:
 
 
 def _matches(recorded: JsonObject, current: JsonObject, replacements: Replacements) -> bool:
-    if recorded["type"] == "ai" and _select(_REQUEST_FIELDS, replacements.in_answer(recorded)) == current:
+    if recorded["type"] == "ai" and _as_request(replacements.in_answer(recorded)) == current:
         return True
     if recorded["type"] != "tool":
         return replacements.is_same(recorded, current)
@@ -230,11 +231,16 @@ class CassetteModel(OfflineModel):
         return self.live_model.bind_tools(list(self.offered))
 
     def _exchange(self, messages: list[BaseMessage], answer: AIMessage | None) -> AIMessage:
-        request = tuple(_select(_REQUEST_FIELDS, message) for message in messages)
+        request = tuple(map(_as_request, messages))
         tools = {str(tool["function"]["name"]): digest(tool) for tool in self.offered}
         if answer is not None:
             return self.cassette.record(request, tools, answer)
         return self.cassette.replay(request, tools, self.volatile)
+
+
+def _as_request(message: BaseMessage) -> JsonObject:
+    """Tokens are not masked as in a bundle, since the real tools run, and an answer may pass one on."""
+    return cast("JsonObject", masked_json(_select(_REQUEST_FIELDS, message)))
 
 
 def _select(fields: tuple[str, ...], message: BaseMessage) -> JsonObject:

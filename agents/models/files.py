@@ -9,6 +9,7 @@ import os
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from pathlib import Path
+from urllib.parse import parse_qsl
 
 from countermand._private_files import make_private_folder
 from countermand.agents.models.failures import ModelUnavailable
@@ -21,6 +22,11 @@ _EXTENSIONS = {"script": frozenset({".yaml", ".yml", ".json"}), "cassette": froz
 _GRANTS = "models"
 
 _grant_folder: ContextVar[Path | None] = ContextVar("grant_folder", default=None)
+
+
+def cassette_options(query: str) -> dict[str, str]:
+    """The options after the path in a cassette's name. A plus is not a space there, since patterns use it."""
+    return dict(parse_qsl(query.replace("+", "%2B")))
 
 
 def uses_file(name: str) -> bool:

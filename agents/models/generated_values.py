@@ -21,8 +21,9 @@ def _words(text: str) -> frozenset[str]:
 
 
 _FACTS = _words(
-    "amount balance cents cost count days eur fee gbp guests items nights price qty quantity seats stock sum tax total "
-    "units usd error exit outcome state status"
+    "amount balance cents charged cost costs count credit days debit discount due eur fee gbp guests items left limit "
+    "nights paid percent price qty quantity rate refunded score seats spent stock sum tax total units usd "
+    "error exit http outcome state status"
 )
 """A value beside one of these words is a quantity or an outcome, so a change of it is a real one."""
 
@@ -42,10 +43,11 @@ class _Token(NamedTuple):
 
 
 class _Pair(NamedTuple):
-    """What a recorded value is now, and the words of its tool and its key."""
+    """What a recorded value is now, the words of its key, and those of its tool."""
 
     current: str
     words: frozenset[str]
+    tool: frozenset[str]
 
 
 class Replacements:
@@ -72,7 +74,7 @@ class Replacements:
                 continue
             if token.text == now or (token.text not in self._given and _is_generated(token, now)):
                 # Rows of two tables may have the same id, of which only one has changed.
-                self._pairs.setdefault(token.text, []).append(_Pair(now, token.words | _words_of(tool)))
+                self._pairs.setdefault(token.text, []).append(_Pair(now, token.words, _words_of(tool)))
             else:
                 is_same = False
         return is_same
@@ -114,10 +116,13 @@ class Replacements:
         if not pairs or not token.text.isdecimal():
             return pairs[-1].current if pairs else token.text
         kind = token.words - _GENERATED - _CODES
-        named = [pair for pair in pairs if pair.words & kind]
-        # A digit is more often a quantity than an id.
-        is_id = named or token.words & (_GENERATED | _CODES) or len(token.text) > 1
-        return (named or pairs)[-1].current if is_id and not token.words & _FACTS else token.text
+        named = [pair for pair in pairs if (pair.words | pair.tool) & kind]
+        if not named and len(token.text) <= _SHORT:
+            # A product's id may equal an order's, and a digit is more often a quantity than an id.
+            has_id_name = bool(token.words & (_GENERATED | _CODES))
+            others = [pair for pair in pairs if not (has_id_name and kind and pair.words - _GENERATED - _CODES)]
+            pairs = others if has_id_name or len(token.text) > 1 else []
+        return (named or pairs)[-1].current if pairs and not token.words & _FACTS else token.text
 
     def _without_volatile(self, recorded: JsonValue, current: JsonValue) -> tuple[str, str]:
         old, new = _text(recorded), _text(current)
@@ -157,6 +162,8 @@ def _is_generated(token: _Token, now: str) -> bool:
         return False
     if any(_MONEY.fullmatch(text) or text.lower() in {"true", "false", "null", "none"} for text in both):
         return False
+    if all(text.isdecimal() for text in both) and not token.words & (_GENERATED | _CODES):
+        return abs(len(token.text) - len(now)) <= 1
     if token.words & _GENERATED or any(character.isdigit() for character in token.text + now):
         return True
     are_words = [len(_WORD.findall(text)) == 1 for text in both]

@@ -5,10 +5,11 @@ import re
 from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
-from urllib.parse import parse_qsl, quote, urlencode
+from urllib.parse import quote, urlencode
 
 from countermand._extras import install_command
 from countermand.agents.models.failures import ModelUnavailable
+from countermand.agents.models.files import cassette_options
 from countermand.agents.team.packs import Models
 
 ALLOW_REQUESTS = "COUNTERMAND_ALLOW_MODEL_REQUESTS"
@@ -51,11 +52,6 @@ def check_model_name(name: str, models: Models) -> None:
     elif not re.fullmatch(r"[a-z0-9_]+:\S+", name):
         forms = ", ".join([*models, "script:PATH", "cassette:PATH", "provider:model (openai:gpt-5)"])
         raise ModelUnavailable(f"{name[:80]!r} is not a model's name: use one of {forms}")
-
-
-def cassette_options(query: str) -> dict[str, str]:
-    """The options after the path in a cassette's name. A plus is not a space there, since patterns use it."""
-    return dict(parse_qsl(query.replace("+", "%2B")))
 
 
 def with_absolute_paths(name: str) -> str:

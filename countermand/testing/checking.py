@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Ite
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, combinations, groupby
+from itertools import chain, combinations, groupby, pairwise
 from typing import Any, cast
 
 from temporalio.client import Client, WorkflowFailureError
@@ -35,7 +35,7 @@ _FIXES = {
     "probe": "{}: declare probe=, so that a lost answer needs no person",
     "pivot": "{}: declare outbox=True, or call it last: nothing is rolled back after it",
     "undo": "{}: repair undo=, which does not remove the call's effect; an undo by key needs that key to be sent",
-    "others": "{}: its undo changes what its call did not: find the effect by 'key' or by 'result'",
+    "others": "{}: its undo changes more than its call did: undo only that effect, by 'key' or by 'result'",
     "unseen": "{}: nothing shows its effect, so its undo is not verified: declare probe=, or pass a state that has it",
     "elsewhere": "{}: no other process can undo it: declare it at a module's top level, or list it in Countermand()",
     "outside": "something besides the steps has an effect: declare the tool that has it as compensable",
@@ -137,7 +137,7 @@ async def acheck(
     calls, and revokes what it has committed. ``check`` is the same for sync code.
 
     Args:
-        subject: A wrapped graph, or its name as ``--graph`` takes it; or a ``Countermand``, to check other code.
+        subject: A wrapped graph, or a name that ``--graph`` takes; or a ``Countermand``, to check other code.
         messages: The user's messages, or whole inputs of the graph as JSON values. A text also answers an interrupt.
             For a ``Countermand``: functions, sync or async, that run a transaction, a plan or a team's turn.
         state: Returns what is in effect at the providers, such as their rows by id, without logs and cancelled rows.
@@ -161,12 +161,13 @@ async def acheck(
     if isinstance(subject, Countermand):
         sagas, graph = subject, None
     else:
-        sagas, graph = application_of(subject, takes_messages=any(isinstance(text, str) for text in messages))
+        sagas, graph = application_of(subject, served=isinstance(subject, str) and isinstance(messages[0], str))
     checker = _Checker(sagas, graph, messages, context, state, stage)
     trials: list[Trial] = []
-    async for trial in checker.trials(faults):
-        trials.append(trial)
-        progress(trial)
+    with checker.answers.answering():
+        async for trial in checker.trials(faults):
+            trials.append(trial)
+            progress(trial)
     report = CheckReport(trials=tuple(trials), undeclared=tuple(sorted(checker.undeclared)))
     if not report.passed:
         raise CheckFailed(report)
@@ -243,6 +244,8 @@ class _Checker:
     async def trials(self, faults: Collection[Fault]) -> AsyncGenerator[Trial]:
         self.answers.is_recording = True
         async with self._running(FaultPoint(Fault.NONE)) as run:
+            if unsteady := differing(run.before, await run.injector.state()):
+                raise CountermandError(f"the state changes by itself, in {min(unsteady)!r}: leave that out")
             saga_ids, why_not = await self._converse(run)
             self.answers.is_recording = False
             await run.revoke(saga_ids)
@@ -280,16 +283,23 @@ class _Checker:
                     why_not = f"not tried, since it can't be repeated: {why_not or 'it makes no call'}"
                     return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=(why_not,))
             own = [*map(differing, states, states[1:])]
-            # A value that all have changed can only be restored in reverse order.
-            revoked = 2 if any(one & other for one, other in combinations(own, 2)) else 1
+            shared = {path for one, other in combinations(own, 2) for path in one & other}
+            counters = {path for path in shared if _counts_evenly([state.get(path, 0) for state in states])}
+            # Any other value that all have changed can only be restored in reverse order.
+            revoked = 1 if shared == counters else 2
             await run.revoke(customers[revoked])
-            after = await run.injector.state()
-            await run.revoke([*run.reports])
-            if harmed := differing(states[-1], after) - own[revoked]:
+            after, is_refused = await run.injector.state(), bool(counters and run.left())
+            await run.revoke([] if is_refused else [*run.reports])
+            expected = states[-1] | ({} if is_refused else {path: states[2][path] for path in counters})
+            if harmed := differing(expected, after) - (own[revoked] - counters):
                 undone = [write for write in run.injector.writes if write.undo_changed & harmed]
                 fix = _FIXES["others"].format(undone[0].tool.name) if undone else _FIXES["outside"]
-                remains = _shown(harmed, states[-1], after)
+                remains = _shown(harmed, expected, after)
                 return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=remains, verified=False, fix=fix)
+            if is_refused:
+                return Trial(
+                    step="all", fault=Fault.OTHER_CUSTOMERS, remains=("an undo refuses to erase later changes",)
+                )
             return await self._judge("all", run)
 
     @asynccontextmanager
@@ -297,12 +307,17 @@ class _Checker:
         loop = asyncio.get_running_loop()
 
         async def read_state() -> object:
-            # On the caller's loop, to which the function's connections may belong.
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(_result_of(self.state), loop))
+            try:
+                # On the caller's loop, to which the function's connections may belong.
+                return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(_result_of(self.state), loop))
+            except Exception as error:
+                raise CountermandError(
+                    f"the state's function raised {type(error).__name__}: {as_one_line(error)}"
+                ) from error
 
         injector = FaultInjector(point, lambda: self.sagas.activities, self.state and read_state, self.answers.stop)
         await _result_of(self.stage)
-        async with playing(self.sagas, injector, self.answers) as client:
+        async with playing(self.sagas, injector) as client:
             try:
                 yield _Run(self.sagas, client, injector, await injector.state())
             except Exception:
@@ -393,6 +408,12 @@ def _points(writes: Sequence[Write]) -> Iterator[tuple[str, FaultPoint]]:
             pivoted |= write.is_irreversible
 
 
+def _counts_evenly(values: Sequence[Any]) -> bool:
+    """Whether each conversation has changed a number by the same amount, as with a stock level."""
+    are_numbers = all(type(value) in {int, float} for value in values)
+    return are_numbers and len({round(after - before, 6) for before, after in pairwise(values)}) == 1
+
+
 def _cut(text: str, length: int) -> str:
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
@@ -408,7 +429,7 @@ def _shown(paths: Collection[str], before: State, after: State) -> tuple[str, ..
         return json.dumps(state[path], ensure_ascii=False).strip('"') if path in state else "gone"
 
     return tuple(
-        masked(f"{path} is {value(after, path)}" + (f", was {value(before, path)}" if path in before else ""))
+        masked(f"{path} is {value(after, path)}" + (f", not {value(before, path)}" if path in before else ""))
         for path in sorted(paths)
     )
 

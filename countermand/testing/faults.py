@@ -11,6 +11,7 @@ from enum import StrEnum
 from typing import NamedTuple, TypeVar, cast
 
 from pydantic import JsonValue
+from pydantic_core import to_jsonable_python
 from temporalio import activity
 from temporalio.worker import ActivityInboundInterceptor, ExecuteActivityInput
 from typing_extensions import override
@@ -24,7 +25,6 @@ from countermand.saga.model.tool import AnyTool
 from countermand.saga.model.types import Effect, JsonObject, ProbeAnswer, StepContext
 from countermand.saga.model.values import load_recorded
 from countermand.testing.playing import ToolInterceptor, failure, input_of
-from countermand.tools.langchain.results import as_json
 
 T = TypeVar("T")
 
@@ -131,7 +131,7 @@ class FaultInjector(ToolInterceptor):
     async def state(self) -> State:
         """The user's state; without one, the effects of this run that its tools list or that their probes find."""
         if self._read_state is not None:
-            return _by_path(as_json(await self._read_state()))
+            return _by_path(to_jsonable_python(await self._read_state(), fallback=_fields_of, bytes_mode="base64"))
         found: State = {}
         for write in [*self.writes]:
             found |= await self._within(write, _effects_of(write))
@@ -286,11 +286,17 @@ async def _effects_of(write: Write) -> State:
     return {} if answer in {None, ProbeAnswer.NOT_LANDED} else {f"{tool.name} {key}": str(answer)}
 
 
+def _fields_of(value: object) -> object:
+    """The text of an object may show only its address."""
+    fields: dict[str, object] = getattr(value, "__dict__", {})
+    return {name: inner for name, inner in fields.items() if not name.startswith("_")} or str(value)
+
+
 def _by_path(value: JsonValue, path: str = "") -> State:
     """The items of a list are counted, since their places change."""
     if isinstance(value, dict):
         return {at: leaf for name, inner in value.items() for at, leaf in _by_path(inner, f"{path} {name}").items()}
     if isinstance(value, list):
         items = Counter(json.dumps(item, ensure_ascii=False, sort_keys=True) for item in value)
-        return {f"{path} {item}".strip(): f"there {count}x" for item, count in items.items()}
+        return {f"the count of{path} {item}": count for item, count in items.items()}
     return {path.strip() or "the state": value}

@@ -4,17 +4,19 @@ The answers come from LangChain's cache of model calls, its public way to answer
 """
 
 import asyncio
+import gc
 import json
 import threading
 import uuid
 from collections import Counter, deque
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from contextlib import ExitStack, asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field, replace
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 from langchain_core.caches import BaseCache
 from langchain_core.globals import get_llm_cache, set_llm_cache
+from langchain_core.language_models import BaseChatModel
 from langchain_core.outputs import ChatGeneration, Generation
 from langchain_core.runnables import RunnableConfig, ensure_config
 from langgraph.checkpoint.memory import InMemorySaver
@@ -37,10 +39,13 @@ from countermand.application.loading import load_application
 from countermand.saga.model.errors import CountermandError, ToolError
 from countermand.saga.model.reports import SagaReport
 from countermand.saga.model.types import Frozen, JsonObject, Principal
+from countermand.saga.model.wording import as_one_line
 from countermand.saga.recovery.residuals import settled
 from countermand.saga.recovery.sagas import read_saga
 from countermand.testing.isolation import isolated
 from countermand.testing.waiting import DEADLINE
+
+T = TypeVar("T")
 
 _UNDO_ATTEMPTS = 3
 """An undo that fails this often has failed. A real saga would retry it for hours."""
@@ -62,12 +67,25 @@ class RecordedAnswers(BaseCache):
     def __init__(self, calls: Iterable[ModelCall] = (), volatile: str = "") -> None:
         self.calls, self.is_recording, self.asked, self.missing = [*calls], False, 0, ""
         self._volatile, self._lock = volatile, threading.Lock()
+        # A bundle's calls are masked. Those that it records stay in memory, with the tokens that it must replace.
+        self._is_masked = bool(self.calls)
         self.clear()
 
     @override
     def clear(self, **kwargs: Any) -> None:
         """Start the conversation again."""
         self.replacements, self._unused = Replacements(self._volatile), [*self.calls]
+
+    @contextmanager
+    def answering(self) -> Generator[None]:
+        """Have all chat models of the process ask it first. A stream, or a model's own cache, would bypass it."""
+        with ExitStack() as stack:
+            stack.callback(set_llm_cache, get_llm_cache())
+            set_llm_cache(self)
+            for model in instances_of(BaseChatModel):
+                stack.enter_context(replacing(model, "disable_streaming", value=True))
+                stack.enter_context(replacing(model, "cache", None))
+            yield
 
     def stop(self) -> None:
         """Give no more answers, since they would refer to results that the graph has not got."""
@@ -77,12 +95,14 @@ class RecordedAnswers(BaseCache):
     def lookup(self, prompt: str, llm_string: str) -> Sequence[Generation] | None:
         if self.is_recording:
             return None
-        now = _call_of(prompt)
+        now = self._call_of(prompt)
         with self._lock:
             self.asked += 1
             if not self._unused:
                 last = now.after[-1].text if now.after else ""
-                self.missing = self.missing or f"model call {self.asked} is not recorded; it follows {last[:200]!r}"
+                self.missing = (
+                    self.missing or f"model call {self.asked} is not recorded; it follows {as_one_line(last)!r}"
+                )
                 raise NotRecorded(self.missing)
             self._unused.remove(then := min(self._unused, key=lambda call: self._distance(call, now)))
             for old, new in zip(then.after, now.after, strict=False):
@@ -94,18 +114,17 @@ class RecordedAnswers(BaseCache):
     @override
     def update(self, prompt: str, llm_string: str, return_val: Sequence[Generation]) -> None:
         answer = kept_answer(cast("ChatGeneration", return_val[0]).message)
-        self.calls.append(_call_of(prompt).model_copy(update={"answer": answer}))
+        self.calls.append(self._call_of(prompt).model_copy(update={"answer": answer}))
+
+    def _call_of(self, prompt: str) -> ModelCall:
+        after = new_messages((message["kwargs"] for message in json.loads(prompt)), masks=self._is_masked)
+        return ModelCall(node=ensure_config().get("metadata", {}).get("langgraph_node", ""), after=after)
 
     def _distance(self, then: ModelCall, now: ModelCall) -> tuple[bool, ...]:
         """Parallel nodes call their models in any order. Of equally distant calls, the first is taken."""
         old, new = ("\n".join(message.text for message in call.after) for call in (then, now))
         other_calls = [message.call for message in then.after] != [message.call for message in now.after]
         return other_calls, then.node != now.node, old != new and not Replacements(self._volatile).learn(old, new)
-
-
-def _call_of(prompt: str) -> ModelCall:
-    after = new_messages(message["kwargs"] for message in json.loads(prompt))
-    return ModelCall(node=ensure_config().get("metadata", {}).get("langgraph_node", ""), after=after)
 
 
 def error_of(recorded: RecordedError) -> Exception:
@@ -126,18 +145,40 @@ def error_of(recorded: RecordedError) -> Exception:
     return error
 
 
-def application_of(graph: Graph | str, *, takes_messages: bool) -> tuple[Countermand, Graph]:
-    """A graph, or the one with a name that ``--graph`` takes, wrapped, with its application."""
+def application_of(graph: Graph | str, *, served: bool) -> tuple[Countermand, Graph]:
+    """A graph, or the one with a name that ``--graph`` takes, with its application.
+
+    If it is ``served``, it takes messages, and need not be wrapped. Raises ``CountermandError``.
+    """
     sagas = None
     if isinstance(graph, str):
         sagas, loaded, name = load_application(graph)
         if loaded is None:
             raise CountermandError(f"{name} is a Countermand: name a graph, as in app:agent")
         graph = loaded
-    graph = graph if wrapping_of(graph) else (sagas or Countermand(name="test")).wrap(graph)
-    wrapping = cast("Wrapping", wrapping_of(graph))
-    graph = as_chat_graph(graph) if takes_messages else graph
+    if served and not wrapping_of(graph):
+        graph = (sagas or Countermand(name="test")).wrap(graph)
+    if (wrapping := wrapping_of(graph)) is None:
+        raise CountermandError("the graph is not wrapped, so its declared tools can't run: use sagas.wrap(graph)")
+    graph = as_chat_graph(graph) if served else graph
     return cast("Countermand", wrapping.application), graph if wrapping_of(graph) else wrap(graph, wrapping)
+
+
+def instances_of(kind: type[T]) -> list[T]:
+    """All objects of a class in this process. A graph does not reveal the tools and models that its nodes use."""
+    return [found for found in gc.get_objects() if kind in type(found).__mro__]
+
+
+@contextmanager
+def replacing(target: object, name: str, value: object) -> Generator[None]:
+    """Give one object another attribute for a while, as pytest's ``monkeypatch`` does."""
+    own = vars(target)
+    before, own[name] = {name: own[name]} if name in own else {}, value
+    try:
+        yield
+    finally:
+        del own[name]
+        own.update(before)
 
 
 @dataclass
@@ -245,15 +286,13 @@ def failure(message: str, kind: str = "ToolUnavailable", *, final: bool = True) 
 
 
 @asynccontextmanager
-async def playing(sagas: Countermand, interceptor: Interceptor, answers: BaseCache | None) -> AsyncGenerator[Client]:
-    """The client of an application that is ``isolated``, while all chat models of the process ask ``answers`` first."""
+async def playing(sagas: Countermand, interceptor: Interceptor) -> AsyncGenerator[Client]:
+    """The client of an application that is ``isolated``, and whose activities pass an interceptor."""
     stack = ExitStack()
     try:
         await asyncio.to_thread(stack.enter_context, isolated(sagas))
         sagas.interceptors.append(interceptor)
         stack.callback(sagas.interceptors.remove, interceptor)
-        stack.callback(set_llm_cache, get_llm_cache())
-        set_llm_cache(answers)
         async with sagas:
             yield await sagas.client()
     finally:

@@ -78,8 +78,8 @@ def sagas(request: pytest.FixtureRequest, _offline_models: None) -> "Generator[C
     from countermand.testing.isolation import isolated
 
     values: list[object] = [*vars(cast("Any", request).module).values()]
-    modules: list[Any] = [value for value in values if isinstance(value, ModuleType)]
-    values += [inner for module in modules for inner in vars(module).values()]
+    modules: list[dict[str, object]] = [value.__dict__ for value in values if isinstance(value, ModuleType)]
+    values += [inner for module in modules for inner in module.values()]
     values += [wrapping.application for wrapping in map(wrapping_of, values) if wrapping]
     found = {value for value in values if isinstance(value, Countermand)}
     if len(found) > 1:

@@ -1,20 +1,23 @@
 """A recorded saga of a graph as a regression test: its bundle, and the run of the current graph against it."""
 
+import inspect
 import json
 import os
 import re
-from collections.abc import Collection, Generator, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+import threading
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from difflib import unified_diff
 from fnmatch import fnmatchcase
+from functools import wraps
 from itertools import combinations, zip_longest
 from pathlib import Path
 from typing import Any, Literal, Self, cast
 from uuid import UUID
 
-from langchain_core.callbacks import BaseCallbackManager
-from langchain_core.tools import BaseTool, StructuredTool, ToolException
-from langgraph.prebuilt import ToolNode
+from langchain_core.messages import ToolMessage
+from langchain_core.runnables import ensure_config
+from langchain_core.tools import BaseTool
 from langgraph.store.memory import InMemoryStore
 from pydantic import JsonValue, ValidationError
 from temporalio import activity
@@ -27,6 +30,7 @@ from countermand.agents.calls.langgraph_internals import Graph
 from countermand.agents.calls.ledger import Position
 from countermand.agents.calls.recorder import RecordedRuns, Recorder, ToolCall, for_recording, results_of
 from countermand.agents.calls.step import running_tool
+from countermand.agents.turn.workflow import GraphTurn
 from countermand.application.front_door import Countermand
 from countermand.saga.history.steps import RecordedStep, decode, scheduled_event_id
 from countermand.saga.model.activity_inputs import (
@@ -56,19 +60,20 @@ from countermand.testing.playing import (
     failure,
     final_report,
     input_of,
+    instances_of,
     playing,
+    replacing,
 )
 from countermand.testing.replay.bundle import BundleInvalid
 from countermand.tools.langchain.results import AnyResults, ExternalResult, as_plain
-from countermand.tools.langchain.saga_tool import DECLARED, Invocation
+from countermand.tools.langchain.saga_tool import Invocation
 
 CONTAINS = (
     "The user's input and thread, the run's context, the model's answers, and the arguments and results of tools. "
-    "API keys, passwords and card numbers are masked. Names, addresses and other personal data are not."
+    "Card numbers, and keys, tokens and passwords under their usual names, are masked. Personal data is not."
 )
 
 _AGAIN = "If this is intended, record it again with 'pytest --record-again', which calls the real model and tools."
-_STAND_IN = "countermand_stand_in"
 
 Undo = Literal["none", "done", "nothing to undo", "failed"]
 _UNDOS: dict[Compensation, Undo] = {
@@ -106,9 +111,15 @@ class GraphBundle(Frozen):
     state: SagaState
     cause: CauseKind | None = None
     message: str = ""
+    served: bool = False
     principal: Principal = ANONYMOUS
     steps: tuple[BundledStep, ...]
     runs: RecordedRuns
+
+    @property
+    def tools(self) -> set[str]:
+        """The names of the tools that were called."""
+        return {*self.runs.part_of_graph, *(call.tool for call in (*self.steps, *self.runs.tool_calls))}
 
     def save(self, path: Path) -> None:
         """Write it as indented JSON."""
@@ -130,6 +141,7 @@ async def make_bundle(client: Client, saga_id: str, runs: RecordedRuns) -> Graph
         state=state,
         cause=cause and cause.kind,
         message=cause.message if cause else "",
+        served=(await client.get_workflow_handle(saga_id).describe()).workflow_type == GraphTurn.__name__,
         principal=saga.steps[0].call.principal if saga.steps else ANONYMOUS,
         steps=tuple(steps),
         runs=runs,
@@ -201,18 +213,21 @@ async def _replay_bundle(
     """
     if isinstance(real, str):
         raise TypeError(f"real is {real!r}: pass a list of names, such as ['book_*']")
-    then, wanted = _load(path), ending and SagaState(ending)
+    then, wanted = _load(path), SagaState(ending) if ending else None
     answers, first = RecordedAnswers(then.runs.model_calls, volatile), then.runs.inputs[0]
-    player = _Player(then, answers, ["*"] if record else real)
+    player = _Player(then, answers, ["*"] if record else real, is_live=record)
+    for pattern in real:
+        if not any(fnmatchcase(name, pattern) for name in then.tools):
+            raise ValueError(f"real has {pattern!r}, but the bundle's tools are {', '.join(sorted(then.tools))}")
     with ExitStack() as stack:
         stack.enter_context(_placeholder_keys(() if record else {call.provider for call in then.runs.model_calls}))
-        takes_messages = isinstance(first.state, dict) and first.state.keys() == {"messages"}
-        sagas, loaded = application_of(graph, takes_messages=takes_messages)
+        sagas, loaded = application_of(graph, served=then.served)
         loaded = loaded.copy({"store": InMemoryStore()}) if loaded.store and not record else loaded
-        stack.enter_context(player.standing_in(loaded))
+        stack.enter_context(player.stand_ins)
+        stack.enter_context(nullcontext() if record else answers.answering())
         principal = None if then.principal == ANONYMOUS else then.principal
         conversation = Conversation(loaded, context or first.context, player, principal, player.approves)
-        async with playing(sagas, _RecordedProviders(player, sagas), None if record else answers) as client:
+        async with playing(sagas, _RecordedProviders(player, sagas)) as client:
             error = now = None
             try:
                 await conversation.play(then.runs.inputs)
@@ -221,12 +236,10 @@ async def _replay_bundle(
             if started := [each.remote.id for each in conversation.transactions if each.remote.started]:
                 now = await make_bundle(client, (await final_report(client, started[-1])).id, player.recorded)
     if record and now is not None:
-        now.save(path)
-        then = now
-    elif not record and player.models_started > answers.asked:
-        why = "a model was called with stream() or has a cache of its own, so that its answers can't be replayed"
-        raise AssertionError(f"{why}: call it with invoke(), which LangGraph streams too") from error
-    if difference := player.missing or answers.missing or player.difference(then, now, wanted):
+        then = now.model_copy(update={"served": then.served})
+        then.save(path)
+    missing = player.missing or (answers.missing and f"{answers.missing}\n{_AGAIN}")
+    if difference := missing or player.difference(then, now, wanted, error):
         raise AssertionError(f"{path.name}: {difference}") from error
 
 
@@ -260,22 +273,26 @@ class _Player(Recorder):
 
     Attributes:
         missing: The first call to which it had no answer, in words.
+        stand_ins: Gives the undeclared tools their own code back.
     """
 
     raise_error = True
 
-    def __init__(self, bundle: GraphBundle, answers: RecordedAnswers, real: Collection[str]) -> None:
+    def __init__(self, bundle: GraphBundle, answers: RecordedAnswers, real: Collection[str], *, is_live: bool) -> None:
         super().__init__()
         self._bundle, self._replacements, self._real = bundle, answers.replacements, real
         self._unused, self._positions = [*bundle.runs.tool_calls], set[Position]()
-        self.missing, self.models_started = "", 0
+        self.missing, self.stand_ins = "", ExitStack()
+        self._answers, self._is_live, self._models_started = answers, is_live, 0
+        self._call_ids: dict[UUID | None, str | None] = {}
+        self._lock = threading.Lock()
 
     def is_real(self, tool: str) -> bool:
         return any(fnmatchcase(tool, pattern) for pattern in self._real)
 
     def approves(self, tool: str, _args: JsonObject) -> bool:
         """A call that was not approved has no step."""
-        return any(call.tool == tool for call in (*self._bundle.steps, *self._bundle.runs.tool_calls))
+        return tool in self._bundle.tools
 
     def step_of(self, tool: str, args: JsonValue, number: int = 0) -> BundledStep:
         """The recorded step with these arguments, preferably with this number. Raises ``NotRecorded``."""
@@ -303,48 +320,55 @@ class _Player(Recorder):
 
     @override
     def on_chat_model_start(self, *given: Any, **named: Any) -> None:
-        self.models_started += 1
+        self._models_started += 1
         super().on_chat_model_start(*given, **named)
 
     @override
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, **named: Any) -> None:
-        name, metadata = serialized["name"], named.get("metadata") or ()
-        if not (DECLARED in metadata or _STAND_IN in metadata or self.is_real(name) or running_tool.get()):
-            why = f"the undeclared tool {name} is not in a ToolNode of the graph, so the bundle can't answer for it"
-            self.missing = self.missing or f"{why}: declare it with read_only or compensable, or list it in real="
-            raise NotRecorded(self.missing)
         super().on_tool_start(serialized, input_str, **named)
+        name, run_id = serialized["name"], named["run_id"]
+        if run_id in self._undeclared and not (self.is_real(name) or running_tool.get()):
+            # LangChain has no hook that answers for a tool, and reads the tool's code only after this callback.
+            self._call_ids[run_id] = named.get("tool_call_id")
+            with self._lock:
+                namesakes = [tool for tool in instances_of(BaseTool) if vars(tool).get("name") == name]
+                for tool in namesakes:
+                    for method in () if "_run" in vars(tool) else ("_run", "_arun"):
+                        self.stand_ins.enter_context(replacing(tool, method, self._stand_in(tool, method)))
+            if not namesakes:
+                self._fail(name, None)
 
-    @contextmanager
-    def standing_in(self, graph: Graph) -> Generator[None]:
-        """Replace the undeclared tools of the graph's tool nodes for a while."""
-        root: Any = graph
-        graphs: list[Any] = [root, *dict(root.get_subgraphs(recurse=True)).values()]
-        nodes = [node.bound for each in graphs for node in getattr(each, "nodes", {}).values()]
-        with ExitStack() as stack:
-            for tools in (node.tools_by_name for node in nodes if isinstance(node, ToolNode)):
-                stack.callback(tools.update, {**tools})
-                for name, tool in tools.items():
-                    if not (DECLARED in (tool.metadata or {}) or self.is_real(name)):
-                        tools[name] = self._stand_in(tool)
-            yield
-
-    def difference(self, then: GraphBundle, now: GraphBundle | None, wanted: SagaState | Literal[""] | None) -> str:
+    def difference(
+        self, then: GraphBundle, now: GraphBundle | None, wanted: SagaState | None, error: Exception | None
+    ) -> str:
         """How a run differs from the recorded one, in words; empty if it does not."""
+        if self._models_started > self._answers.asked and not self._is_live:
+            return "a model that a node creates has bypassed the bundle: call it with invoke(), and without cache="
         if now is None:
-            return f"the run has made no step, and the recorded saga has {len(then.steps)}"
+            return f"the run has made no step{f', and has raised {error!r}' if error else ''}"
+        failed = [step for step in now.steps if step.undo == "failed" and step.outcome is Outcome.DONE]
         ending = f"the saga ends as {now.state}" + (f" ({now.cause}: {now.message})" if now.cause else "")
+        for step in failed[-1:]:
+            hint = step.message if self.is_real(step.tool) else f'to test its repair, pass real=["{step.tool}"]'
+            ending += f"; the undo of {step.tool} has failed: {hint}"
         if wanted and now.state is not wanted:
-            undos = [step.tool for step in now.steps if step.undo == "failed" and not self.is_real(step.tool)]
-            hint = f". To test a repaired undo, let it run: real={json.dumps(undos[:1])}" if undos else ""
-            return f"{ending}, and not as {wanted}{hint}"
+            return f"it should end as {wanted}, but {ending}"
+        if steps := self._different_steps(then, now, wanted):
+            return f"{steps}\nNow {ending}. {_AGAIN}"
+        if not wanted and (now.state, now.cause) != (then.state, then.cause):
+            return f"{ending}, and was recorded as {then.state}{f' ({then.cause})' if then.cause else ''}. {_AGAIN}"
+        return ""
+
+    def _different_steps(self, then: GraphBundle, now: GraphBundle, wanted: SagaState | None) -> str:
         compared = {"tool", "args"} if wanted and wanted is not then.state else {"tool", "args", "outcome", "undo"}
         for number, (old, new) in enumerate(self._paired(then.steps, now.steps), start=1):
             shown = [step and step.model_dump(mode="json", include=compared) for step in (old, new)]
             if not self._replacements.is_same(*shown):
-                return f"step {number} differs:\n{_diff(self._replacements.apply(shown[0]), shown[1])}\n{_AGAIN}"
-        if not wanted and (now.state, now.cause) != (then.state, then.cause):
-            return f"{ending}, and was recorded as {then.state}{f' ({then.cause})' if then.cause else ''}. {_AGAIN}"
+                return f"step {number} differs:\n{_diff(self._replacements.apply(shown[0]), shown[1])}"
+        for call in then.runs.tool_calls:
+            is_made = any(new.tool == call.tool and self._agree(call.args, new.args) for new in now.runs.tool_calls)
+            if not is_made and all(map(self.is_real, call.inside)):
+                return f"a call is no longer made:\n{_diff({'tool': call.tool, 'args': call.args}, None)}"
         return ""
 
     def _paired(
@@ -361,32 +385,30 @@ class _Player(Recorder):
             yield old, new
         yield from zip_longest((), left)
 
-    def _stand_in(self, tool: BaseTool) -> BaseTool:
-        def answer(*_texts: object, callbacks: BaseCallbackManager, **_args: object) -> tuple[object, object]:
-            _, call = self._undeclared[cast("UUID", callbacks.parent_run_id)]
-            # The callback has hidden the injected arguments only from the real tool's call.
-            args = (
-                {name: call.args[name] for name in tool.args if name in call.args}
-                if isinstance(call.args, dict)
-                else call.args
-            )
-            then = self._take(tool.name, args) or self._fail(tool.name, args)
-            if then.error is not None:
-                raise error_of(then.error)
-            message = then.message or {"content": _restored(AnyResults(Any), then.result or {})}
-            if message.get("status") == "error":
-                raise ToolException(message["content"])
-            return message["content"], message.get("artifact")
+    def _stand_in(self, tool: BaseTool, method: str) -> Callable[..., object]:
+        code = getattr(tool, method)
 
-        return StructuredTool(
-            name=tool.name,
-            description=tool.description,
-            args_schema=tool.args_schema or tool.get_input_schema(),
-            func=answer,
-            response_format="content_and_artifact",
-            handle_tool_error=True,
-            metadata={_STAND_IN: True},
-        )
+        @wraps(code)
+        def run(*given: object, **named: object) -> object:
+            run_id = getattr(ensure_config().get("callbacks"), "parent_run_id", None)
+            # A declared tool that really runs may have a namesake as its code or as its undo.
+            return self._answer(tool, run_id) if run_id in self._call_ids else code(*given, **named)
+
+        @wraps(code)
+        async def arun(*given: object, **named: object) -> object:
+            return await result if inspect.isawaitable(result := run(*given, **named)) else result
+
+        return run if method == "_run" else arun
+
+    def _answer(self, tool: BaseTool, run_id: UUID | None) -> object:
+        args, call_id = self._undeclared[run_id].args, self._call_ids[run_id]
+        then = self._take(tool.name, args) or self._fail(tool.name, args)
+        if then.error is not None:
+            raise error_of(then.error)
+        result = _restored(AnyResults(Any), then.result or {})
+        if then.message is not None:
+            result = ToolMessage.model_validate(then.message | {"name": tool.name, "tool_call_id": call_id or ""})
+        return (result, None) if tool.response_format == "content_and_artifact" else result
 
     def _result_of(self, tool: str, args: JsonValue, *, is_step: bool) -> JsonObject:
         if then := self._take(tool, args):

@@ -57,6 +57,8 @@ _NAMED = re.compile(
     rf"""((?:{_NAME}|[?&]token|;(?i:pwd))\\?["']? ?[=:] ?)(?!\\?["']?\[(?:secret|card number) left out)"""
     r"""(?:(\\?["']).+?(?=\2)|[^\s"'&;,]+)"""
 )
+_SENSITIVE = r"(?i:token|cookie|credentials?|authorization|(?<![a-z])(?:pass|pwd|pin))"
+_NAMED_IN_FILE = re.compile(rf"""({_SENSITIVE}\\?["']? ?[=:] ?\\?["']?)(?!\[secret|\[card)[^\s"'\\&;,{{}}\[\]]+""")
 _CARD_TOKEN = re.compile(r"\b(?:tok|pm)_[A-Za-z0-9_]+")
 _ADDRESS = re.compile(r"(?<![\w.+-])[\w.+-]+@[\w-]+(?:\.[\w-]+)+")
 _NAMES_A_SECRET = re.compile(r"(?:KEY|TOKEN|SECRET|PASSWORD)$")
@@ -95,6 +97,21 @@ def masked_refusal(text: str, environment: Mapping[str, str] = os.environ) -> st
         if _NAMES_A_SECRET.search(name) and len(value) >= _MIN_SECRET:
             text = text.replace(value, SECRET)
     return masked(text)
+
+
+def masked_for_file(value: JsonValue, name: str = "") -> JsonValue:
+    """For files that go into a repository: like ``masked_refusal``, and also what only may be a secret, as a token."""
+    match value:
+        case dict():
+            return {field: masked_for_file(item, field) for field, item in value.items()}
+        case list():
+            return [masked_for_file(item, name) for item in value]
+        case str() | int() if not isinstance(value, bool) and re.search(f"(?:{_NAME}|{_SENSITIVE})$", name):
+            return SECRET if isinstance(value, str) else 0
+        case str():
+            return _NAMED_IN_FILE.sub(rf"\1{SECRET}", masked_refusal(value))
+        case _:
+            return value
 
 
 def masked_for_log(text: str, environment: Mapping[str, str] = os.environ) -> str:

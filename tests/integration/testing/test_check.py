@@ -102,6 +102,24 @@ def undo_is_not_repeatable(agency: Agency, *, repaired: bool) -> list[BaseTool]:
     return [compensable(undo=cancel, guarantees=FENCED)(book)]
 
 
+def undo_restores_the_old_stock(agency: Agency, *, repaired: bool) -> list[BaseTool]:
+    before: dict[str, int] = {}
+
+    @tool
+    def book(item: str, idempotency_key: str) -> int | None:
+        """Book an item."""
+        if idempotency_key not in agency.keys:
+            before[idempotency_key], agency.seats = agency.seats, agency.seats - 1
+        return agency.book(item, idempotency_key)
+
+    def cancel(key: str) -> None:
+        if agency.keys.get(key):
+            agency.seats = agency.seats + 1 if repaired else before[key]
+        agency.cancel(key)
+
+    return [compensable(undo=cancel, guarantees=FENCED)(book)]
+
+
 def key_is_not_sent(agency: Agency, *, repaired: bool) -> list[BaseTool]:
     def cancel(key: str, result: int | None) -> None:
         agency.rows.pop(result or 0, None)
@@ -169,7 +187,8 @@ def mail_is_sent_first(agency: Agency, *, repaired: bool) -> list[BaseTool]:
 
 PLANTED: dict[Callable[..., list[BaseTool]], tuple[Fault, str]] = {
     undo_does_nothing: (Fault.NONE, "book: repair undo="),
-    undo_takes_the_newest_row: (Fault.OTHER_CUSTOMERS, "book: its undo changes what its call did not"),
+    undo_takes_the_newest_row: (Fault.OTHER_CUSTOMERS, "book: its undo changes more than its call did"),
+    undo_restores_the_old_stock: (Fault.OTHER_CUSTOMERS, "book: its undo changes more than its call did"),
     undo_is_not_repeatable: (Fault.FAILING_UNDO, "book: its undo is not repeatable"),
     key_is_not_sent: (Fault.REPEATED_REQUEST, "book: send the idempotency_key"),
     writer_is_undeclared: (Fault.NONE, "Undeclared tools ran: insure"),

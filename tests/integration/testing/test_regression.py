@@ -22,6 +22,7 @@ from temporalio.client import Client
 from countermand import (
     Cost,
     Countermand,
+    CountermandError,
     Limit,
     Limits,
     Money,
@@ -58,7 +59,7 @@ class Shop:
         def search(item: str) -> str:
             """Search."""
             self.log.append("search")
-            return f"found {item}; api_key={KEY}"
+            return f"found {item}; api_key={KEY}; db_pass=letmein; cookie: session=letmein"
 
         @read_only
         async def quote(item: str) -> tuple[str, int]:
@@ -184,9 +185,9 @@ async def test_an_incident_fails_its_test_until_it_is_repaired(sagas: Counterman
     path = await recorded(sagas, broken, "book:flight book:car")
     assert 'ending="compensated"' in path.with_suffix(".py").read_text()
 
-    with pytest.raises(AssertionError, match=r"ends as needs_attention .* and not as compensated"):
+    with pytest.raises(AssertionError, match="should end as compensated, but the saga ends as needs_attention"):
         replay_bundle(broken, path, ending="compensated")
-    with pytest.raises(AssertionError, match="model call 3 is not recorded"):
+    with pytest.raises(AssertionError, match=r"model call 3 is not recorded(?s:.*)--record-again"):
         replay_bundle(repaired, path, ending="compensated")
     replay_bundle(repaired, path, ending="compensated", record=True)
     shop.log.clear()
@@ -225,21 +226,28 @@ async def test_a_difference_is_shown_at_its_step(
         replay_bundle(graph, path)
 
 
-async def test_a_tool_that_the_bundle_cannot_replace_does_not_run(sagas: Countermand, shop: Shop) -> None:
-    search, _, book, _ = shop.tools()
+async def test_a_node_that_streams_and_calls_tools_itself_is_replayed(sagas: Countermand, shop: Shop) -> None:
+    (search, _, book, _), model, searches = shop.tools(), Model(shop=shop, cache=False), ["flight", "hotel"]
 
-    def work(_state: MessagesState) -> None:
-        book.invoke({"item": search.invoke({"item": "flight"})[:12]})
+    def work(state: MessagesState) -> None:
+        found = [search.invoke({"item": item})[:12] for item in searches]
+        book.invoke({"item": found[0] + "".join(chunk.text for chunk in model.stream(state["messages"]))})
 
     graph = graph_of(sagas, work)
-    path = await recorded(sagas, graph, "A trip")
+    path = await recorded(sagas, graph, "book:flight")
     shop.log.clear()
 
-    with pytest.raises(AssertionError, match="the undeclared tool search is not in a ToolNode"):
-        replay_bundle(graph, path)
+    replay_bundle(graph, path)
     assert shop.log == []
     replay_bundle(graph, path, real=["search"])
-    assert shop.log == ["search"]
+    assert shop.log == ["search", "search"]
+    searches.pop()
+    with pytest.raises(AssertionError, match=r'no longer made:(?s:.*)"hotel"'):
+        replay_bundle(graph, path)
+    with pytest.raises(ValueError, match="real has 'bok'"):
+        replay_bundle(graph, path, real=["bok"])
+    with pytest.raises(CountermandError, match="not wrapped"):
+        replay_bundle(create_agent(model, [book]), path)
 
 
 async def test_nothing_is_recorded_without_the_setting(temporal_local: Client, tmp_path: Path, shop: Shop) -> None:

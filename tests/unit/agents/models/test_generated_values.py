@@ -43,6 +43,7 @@ def path(tmp_path: Path) -> Path:
         ("booking_code", "X7K2QM", "B4N8RT"),
         ("booking_code", "QWERTZ", "ASDFGH"),
         ("receipt", "-xYzAbCdEf_", "a1kLmNoPqRs-"),
+        ("quote_token", "qt_1a2b3c", "qt_4d5e6f"),
         ("slug", "brave-otter", "calm-heron"),
         ("when", "2026-01-01 12:00:00", "2026-03-04 09:10:11"),
         ("link", "https://shop.example/orders/7?at=12", "https://shop.example/orders/8?at=95"),
@@ -66,6 +67,19 @@ def test_equal_numbers_are_told_apart_by_their_names(path: Path) -> None:
     assert args == {"customer_id": 1, "order_id": 7, "quantity": 1, "floor": 1}
 
 
+def test_the_id_of_another_kind_stays(path: Path) -> None:
+    args = replayed(path, after({"order_id": 1}), after({"order_id": 7}), {"order_id": 1, "product_id": 1, "id": 1})
+
+    assert args == {"order_id": 7, "product_id": 1, "id": 7}
+
+
+def test_the_secrets_of_a_request_are_not_kept(path: Path) -> None:
+    result: JsonValue = {"password": "hunter2", "api_key": "hunter3"}
+
+    assert replayed(path, after(result), after(result), {}) == {}
+    assert "hunter" not in path.read_text()
+
+
 @pytest.mark.parametrize(
     ("then", "now"),
     [
@@ -73,6 +87,8 @@ def test_equal_numbers_are_told_apart_by_their_names(path: Path) -> None:
         ({"code": "approved"}, {"code": "declined"}),
         ({"status_code": 200}, {"status_code": 404}),
         ({"price": 100}, {"price": 120}),
+        ({"refunded": 1200}, {"refunded": 1300}),
+        ({"moved": 120}, {"moved": 12000}),
         ({"paid": True}, {"paid": False}),
         ({"id": 41}, {"id": None}),
         ({"id": 41}, {"id": 41, "warning": "late"}),
