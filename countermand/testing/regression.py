@@ -165,7 +165,9 @@ async def _prices(client: Client, saga_id: str) -> dict[tuple[str, str], Money]:
 def source_of_test(bundle: GraphBundle, graph: str, file: Path) -> str:
     """The code of a test that replays the bundle in ``file``. It fails while an incident repeats itself."""
     options, notes = "", [f"The recorded saga ended as {bundle.state}{bundle.message and ':'} {bundle.message:.200}"]
-    is_bug = bundle.cause in {CauseKind.ERROR, CauseKind.BUG}
+    # A node that calls a tool itself ends with the tool's own error if that is refused.
+    was_refused = any(step.outcome is Outcome.REFUSED for step in bundle.steps[-1:])
+    is_bug = bundle.cause in {CauseKind.ERROR, CauseKind.BUG} and not was_refused
     if is_bug or bundle.state is SagaState.NEEDS_ATTENTION:
         options += f', ending="{SagaState.COMMITTED if is_bug else SagaState.COMPENSATED}"'
         notes.append("This test fails until it ends as 'ending' says. Without that argument, it must end as recorded.")

@@ -23,6 +23,7 @@ from langgraph.types import interrupt
 from temporalio.client import Client
 
 from countermand import Countermand, Policy, Principal, Trust, read_only
+from countermand.agents.calls.recorder import read_runs
 from countermand.agents.conversation.workflow import ChatSession
 from countermand.agents.turn.workflow import RUN_GRAPH
 from countermand.cache.connection import Connection
@@ -72,7 +73,10 @@ async def give_up(client: Client, saga_id: str) -> None:
 async def test_private_state_follows_the_conversation_to_any_worker_with_or_without_redis(
     sagas: Countermand, desk: Desk, valkey: RedisServer
 ) -> None:
-    settings, session = sagas.settings.model_copy(update={"redis_url": valkey.url}), uuid.uuid4().hex
+    settings, session = (
+        sagas.settings.model_copy(update={"redis_url": valkey.url, "record_runs": True}),
+        uuid.uuid4().hex,
+    )
     async with Connection(valkey.url, PATIENT) as redis:
         for turn in range(1, 4):
             async with Countermand(name=session, settings=settings) as worker:
@@ -88,7 +92,9 @@ async def test_private_state_follows_the_conversation_to_any_worker_with_or_with
                         closing(Salts(salts_location(settings))) as salts,
                         closing(open_checkpoints(settings)) as store,
                     ):
+                        assert read_runs(store, result.saga.id).model_calls
                         await forget(await worker.client(), redis, salts, store, user=session)
+                        assert not read_runs(store, result.saga.id).model_calls
                         assert (await redis.redis.keys(f"*{session}*"), [*store.list(_thread(session))]) == ([], [])
 
 
