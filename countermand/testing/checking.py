@@ -217,6 +217,10 @@ class _Run:
             and not (write.is_irreversible and residual.status is ResidualStatus.IN_EFFECT)
         ]
 
+    def final_paths(self) -> set[str]:
+        """What irreversible calls have changed, and is meant to remain."""
+        return {path for write in self.injector.writes if write.is_irreversible for path in write.changed}
+
     def _patience(self) -> float:
         return max(write.tool.late_window.total_seconds() for write in self.injector.writes)
 
@@ -283,7 +287,7 @@ class _Checker:
                     why_not = f"not tried, since it can't be repeated: {why_not or 'it makes no call'}"
                     return Trial(step="all", fault=Fault.OTHER_CUSTOMERS, remains=(why_not,))
             own = [*map(differing, states, states[1:])]
-            shared = {path for one, other in combinations(own, 2) for path in one & other}
+            shared = {path for one, other in combinations(own, 2) for path in one & other} - run.final_paths()
             counters = {path for path in shared if _counts_evenly([state.get(path, 0) for state in states])}
             # Any other value that all have changed can only be restored in reverse order.
             revoked = 1 if shared == counters else 2
@@ -348,8 +352,7 @@ class _Checker:
 
     async def _judge(self, step: str, run: _Run) -> Trial:
         injector, after, left = run.injector, await run.injector.state(), run.left()
-        final = {path for write in injector.writes if write.is_irreversible for path in write.changed}
-        changed = differing(run.before, after) - final
+        changed = differing(run.before, after) - run.final_paths()
         remains = [f"step {write.call.step_no} is {residual.status.replace('_', ' ')}" for write, residual in left]
         remains += _shown(changed, run.before, after) or [f"twice: {path}" for path in injector.doubled]
         made = [write for write in injector.writes if write.result is not None and not write.is_irreversible]

@@ -276,6 +276,20 @@ def test_an_effect_that_the_saga_leaves_in_doubt_is_cleaned_up() -> None:
     assert agency.rows == {}
 
 
+def test_a_count_that_an_irreversible_call_has_changed_may_stay() -> None:
+    agency = Agency()
+
+    @irreversible(approval="never")
+    def print_ticket(item: str) -> str:
+        agency.seats -= 1
+        return item
+
+    report = report_of(agency, [booking(agency), print_ticket], faults=[Fault.OTHER_CUSTOMERS])
+
+    assert report.passed, str(report)
+    assert (agency.rows, agency.seats) == ({}, 95)
+
+
 def test_a_tool_that_no_other_process_has_is_a_gap_of_a_block() -> None:
     agency, sagas = Agency(), Countermand(name="agency")
     book = cast("Runnable[Any, Any]", booking(agency, name="book_in_this_process"))
