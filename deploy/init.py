@@ -61,7 +61,10 @@ def new_secrets() -> dict[str, str]:
 def only_graph(application: Path) -> str:
     """The graph to serve if none is named; empty for an application that has teams instead."""
     if (project := application / "langgraph.json").is_file():
-        names = [*json.loads(project.read_bytes())["graphs"]]
+        try:
+            names = [*json.loads(project.read_bytes())["graphs"]]
+        except (ValueError, KeyError, TypeError) as error:
+            sys.exit(f"{project} must be JSON with the entry 'graphs': {error}")
         return names[0] if len(names) == 1 else sys.exit(f"add the graph to serve, one of: {', '.join(names)}")
     if (application / "app.py").is_file():
         return "app:agent"

@@ -6,6 +6,7 @@ from enum import Enum, auto
 from temporalio.client import Client
 
 from countermand.saga.execution.residuals import ResidualsInput
+from countermand.saga.history.ledgers import read_execution
 from countermand.saga.history.steps import RecordedStep
 from countermand.saga.model.idempotency_keys import StepKey, parse_key
 from countermand.saga.model.reports import UNFINISHED, Cause, CauseKind, Compensation, SagaState
@@ -79,7 +80,7 @@ async def repair(
     to_recover: set[str] = set()
     to_hold: dict[str, list[Finding]] = {}
     for finding in reconciliation.findings:
-        saga_id = finding.saga_id or ""
+        saga_id = await _held_as(client, finding, accounts.get(finding.saga_id or ""))
         account = accounts.get(saga_id)
         match decide_repair(finding, account.state if account else None):
             case RepairAction.BY_HAND:
@@ -94,6 +95,19 @@ async def repair(
         residuals = residuals_of(saga_id, findings, account).model_copy(update={"options": options})
         await hold(client, residuals, task_queue=account.task_queue if account else task_queue)
     return Repairs(recovered=tuple(recovered), held=tuple(sorted(to_hold)), by_hand=tuple(by_hand))
+
+
+async def _held_as(client: Client, finding: Finding, account: RecordedSaga | None) -> str:
+    """The id under which a finding is repaired.
+
+    That of an execution which Temporal lacks is ``<saga>:<execution>``. Another saga may have its id by now, or get it
+    later, as the next turn of a conversation does after a restore.
+    """
+    saga_id, key = finding.saga_id or "", parse_key(finding.key)
+    known = {step.call.execution for step in account.steps} if account else set[str]()
+    if key is None or key.execution in {"", *known} or key.execution == await read_execution(client, saga_id):
+        return saga_id
+    return f"{saga_id}:{key.execution}"
 
 
 def _reopened(finding: Finding, account: RecordedSaga | None) -> RecordedStep:

@@ -297,6 +297,10 @@ def final_state(saga: WorkflowExecutionDescription, recovery: WorkflowExecutionD
 async def workflows_of(client: Client, saga_id: str) -> list[WorkflowExecutionDescription]:
     """A saga's workflows, in the order of their start, without a recovery that left it alone because it was reset."""
     executions = [await describe_workflow(client, name) for name in workflow_ids_of(saga_id)]
+    *_, revocation, residuals = executions
+    if revocation and residuals and residuals.close_time and residuals.close_time < revocation.start_time:
+        # They were settled, and the saga was committed, before it was revoked.
+        executions.pop()
     return [
         execution
         for execution in executions

@@ -5,6 +5,7 @@ from typing import Annotated
 from cyclopts import Parameter
 from rich.table import Table
 
+from countermand.cli.options.graphs import choose_application
 from countermand.cli.options.sagas import own_queues, temporal_client
 from countermand.cli.terminal.console import COMMITTED, NEEDS_ATTENTION, Json, print_json, stdout
 from countermand.runtime.approver import options_of
@@ -15,6 +16,7 @@ from countermand.saga.recovery.reconcile import Reconciliation
 from countermand.saga.recovery.reconcile import reconcile as compare
 from countermand.saga.recovery.repair import Repairs, repair
 from countermand.settings import Settings
+from countermand.tools.langchain import catalog
 
 
 async def reconcile(
@@ -25,10 +27,12 @@ async def reconcile(
     """Compare, and repair if asked to; returns the exit code."""
     settings = Settings()
     async with temporal_client() as client:
-        reconciliation = await compare(client, own_queues(settings))
+        # The workers of a graph have its undos only on its own queue.
+        queue = (choose_application(settings.graph)[0] if settings.graph else settings).task_queue
+        reconciliation = await compare(client, own_queues(settings), catalog.tools().values() if settings.graph else ())
         repairs = None
         if with_repair:
-            repairs = await repair(client, reconciliation, task_queue=settings.task_queue, options=options_of(settings))
+            repairs = await repair(client, reconciliation, task_queue=queue, options=options_of(settings))
     if json_output:
         whole: JsonObject = reconciliation.model_dump(mode="json")
         print_json({**whole, "repairs": repairs.model_dump(mode="json") if repairs else None})

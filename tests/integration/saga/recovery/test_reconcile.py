@@ -4,11 +4,12 @@ from itertools import cycle, islice
 from countermand import Plan, PlannedSaga, PlannedStep, SagaState
 from countermand.saga.execution.residuals import Choice, Decision
 from countermand.saga.history.requests import bounded_gather
-from countermand.saga.model.workflow_ids import RECOVER
+from countermand.saga.model.workflow_ids import RECOVER, RESIDUALS
 from countermand.saga.recovery.reconcile import Finding, FindingKind, reconcile
 from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.repair import repair
 from countermand.saga.recovery.residuals import decide
+from countermand.saga.recovery.revoke import revoke
 from countermand.saga.recovery.sagas import read_saga
 from countermand.saga.recovery.undo_saga import UndoSaga
 from countermand.testing.waiting import until
@@ -129,6 +130,22 @@ async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operato
     assert await isolated_env.world.active_effects() == before
     assert (await read_saga(isolated_env.client, good)).state is SagaState.COMMITTED
     assert await findings(isolated_env) == ()
+    await isolated_env.client.get_workflow_handle(f"{RESIDUALS}{good}").result()
+    await revoke(isolated_env.client, good, by="grace", actor="operator:grace", reason="not wanted")
+    assert await isolated_env.world.active_effects() == []
+    assert (await read_saga(isolated_env.client, good)).state is SagaState.COMPENSATED
+
+
+async def test_the_effect_of_a_lost_execution_is_not_added_to_the_saga_with_its_id(isolated_env: DemoEnv) -> None:
+    (good,) = await committed_orders(isolated_env, 1)
+    client, before = isolated_env.client, await isolated_env.world.active_effects()
+    await stray_reservation(isolated_env, lost := f"{good}:0badf00d", good)
+
+    repairs = await repair(client, await reconcile(client), task_queue=isolated_env.task_queue)
+
+    assert (repairs.held, (await read_saga(client, good)).state) == ((lost,), SagaState.COMMITTED)
+    await decide(client, lost, Decision(step_no=2, choice=Choice.RETRY, by="grace"))
+    assert await isolated_env.world.active_effects() == before
 
 
 async def test_an_effect_of_a_committed_saga_that_no_provider_lists_is_missing(isolated_env: DemoEnv) -> None:
