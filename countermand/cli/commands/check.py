@@ -34,9 +34,7 @@ _WARNING = "Your tools will really run, many times. Irreversible effects stay, a
 
 
 async def check(
-    graph: Annotated[
-        str | None, Parameter(help="Your graph: app:agent, or its name in langgraph.json. Default: the only one there.")
-    ] = None,
+    graph: Annotated[str | None, Parameter(help="Your graph: app:agent, or its name in langgraph.json.")] = None,
     /,
     *,
     message: Annotated[
@@ -62,11 +60,12 @@ async def check(
         sagas, steps = Countermand(load_tools(Settings().tools), name="check"), await asyncio.to_thread(plan.read_bytes)
         run = partial(acheck, sagas, partial(sagas.arun_plan, Plan.model_validate_json(steps)))
     else:
-        sagas, loaded, name = choose_application(graph or "langgraph.json")
+        chosen = graph or Settings().graph or "langgraph.json"
+        _, loaded, name = choose_application(chosen)
         if loaded is None:
             raise CommandError(f"{name} is a Countermand: name a graph, as in app:agent", USAGE)
         context = context_for(loaded, Principal(user=checked_id("--user", user or local_user())))
-        run = partial(acheck, graph or "langgraph.json", *(message or ()), context=context)
+        run = partial(acheck, chosen, *(message or ()), context=context)
     functions = _function("--state", state), _function("--stage", stage)
     if not yes:
         await asyncio.to_thread(_confirm)

@@ -51,13 +51,26 @@ def test_the_tutorial_works_to_its_end() -> None:
     assert outputs == 7
 
 
+def write_the_tutorial(changed: dict[str, str]) -> None:
+    files = {block.file_name: block.text for block in blocks_of(ROOT / "docs/tutorial.md") if block.file_name}
+    for name, text in (files | changed).items():
+        Path(name).write_text(text, "utf-8")
+
+
+def test_check_runs_no_tool_unless_somebody_has_agreed() -> None:
+    write_the_tutorial({})
+    command = [sys.executable, "-m", "countermand", "check", "app:agent", "-m", "flight"]
+
+    ran = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+
+    assert (ran.returncode, "will really run" in ran.stderr, Path("agency.db").exists()) == (2, True, False)
+
+
 def test_a_run_of_the_tutorials_agent_with_a_real_model_replays(monkeypatch: pytest.MonkeyPatch) -> None:
     """SmolLM2-1.7B-Instruct, on llama.cpp, was asked for a flight, a hotel and a car."""
-    files = {block.file_name: block.text for block in blocks_of(ROOT / "docs/tutorial.md") if block.file_name}
-    files["model.py"] = 'model = "openai:smollm2"'
+    files = {"model.py": 'model = "openai:smollm2"'}
     files["test_it.py"] = f"def test_it(replay): replay('app:agent', {str(Path(__file__).with_name('smollm2.json'))!r})"
-    for name, text in files.items():
-        Path(name).write_text(text, "utf-8")
+    write_the_tutorial(files)
     monkeypatch.delenv("OPENAI_API_KEY", raising=False)
 
     ran = subprocess.run([sys.executable, "-m", "pytest", "-q"], capture_output=True, text=True, check=False)

@@ -49,7 +49,7 @@ def shows_it(name: str, folder: Path, model: str, spoken: str) -> Iterator[Words
         yield "replay", "record", saga, "-o", bundle, *more
         yield "replay", "check", bundle, *more
         yield "world", "fault", "add", "--operation", HOSTILE, "--kind", "decline", *more
-    yield "tool", "check", HOSTILE
+    yield "check", f"{HOSTILE}:agent", "-m", HOSTILE
     yield "replay", "run", bundle
     for form in ("json", "html", "csv"):
         yield "swarm", "report", name, "--format", form
@@ -70,6 +70,7 @@ def may_show_it(name: str) -> Iterator[Words]:
         yield "saga", "complete", HOSTILE, "failed", "--reason", HOSTILE, *more
         yield "token", HOSTILE, *more
         yield "forget", HOSTILE, *more
+        yield "restore", "--by", HOSTILE, *more
         yield "world", "state", *more
         yield "world", "fault", "list", *more
         yield "upgrade", "check", *more

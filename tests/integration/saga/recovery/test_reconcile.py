@@ -132,8 +132,8 @@ async def test_mending_recovers_terminated_sagas_and_leaves_strays_to_an_operato
     assert await findings(isolated_env) == ()
     await isolated_env.client.get_workflow_handle(f"{RESIDUALS}{good}").result()
     await revoke(isolated_env.client, good, by="grace", actor="operator:grace", reason="not wanted")
-    assert await isolated_env.world.active_effects() == []
-    assert (await read_saga(isolated_env.client, good)).state is SagaState.COMPENSATED
+    assert [effect.kind for effect in await isolated_env.world.active_effects()] == ["message"]
+    assert (await read_saga(isolated_env.client, good)).state is SagaState.PARTLY_COMPENSATED
 
 
 async def test_the_effect_of_a_lost_execution_is_not_added_to_the_saga_with_its_id(isolated_env: DemoEnv) -> None:
