@@ -31,8 +31,9 @@ _SECRET_FIELDS = frozenset(
     }
 )
 
-# Numbers that follow each other and have enough digits for a card, unless they are part of an IBAN.
-_NUMBERS = re.compile(r"(?P<iban>\b[A-Z]{2}\d\d(?: \d{4})+)|\d(?:[ \u00a0-]?\d){13,}")
+# Numbers that follow each other and have enough digits for a card, unless they are part of an IBAN or of a
+# hexadecimal id, such as a saga's.
+_NUMBERS = re.compile(r"(?P<no_card>\b[A-Z]{2}\d\d(?: \d{4})+|\b(?=\d*[a-f])[0-9a-f]{32,}\b)|\d(?:[ \u00a0-]?\d){13,}")
 _GROUP = re.compile(r"\d+")
 # ISO/IEC 7812: 14 to 19 digits with a payment network's prefix.
 _CARD = re.compile(r"(?:[3-6]\d|2[2-7])\d{12,17}")
@@ -145,7 +146,7 @@ def secret_field(model: type[BaseModel]) -> str | None:
 
 def _without_cards(match: re.Match[str]) -> str:
     text, groups = match[0], [*_GROUP.finditer(match[0])]
-    if match["iban"]:
+    if match["no_card"]:
         return text
     if _is_card(groups):
         return CARD_NUMBER

@@ -164,16 +164,17 @@ async def test_four_eyes_need_a_known_sender(saga_env: DemoEnv) -> None:
     assert await saga_env.world.active_effects() == []
 
 
-async def test_an_approval_request_expires(skipping_env: DemoEnv) -> None:
+async def test_an_approval_request_expires(saga_env: DemoEnv) -> None:
+    """On the real server: the time-skipping one loses a turn whose run ends as it is cancelled (sdk-java 2391)."""
     team = ORDER_TEAM.model_copy(
-        update={"policy": Policy(approvals={"authorize_payment": "always"}, approval_within=timedelta(minutes=10))}
+        update={"policy": Policy(approvals={"authorize_payment": "always"}, approval_within=timedelta(seconds=1))}
     )
-    result = await (await skipping_env.start_turn(TEXT, team=team)).result()
+    result = await (await saga_env.start_turn(TEXT, team=team)).result()
 
     assert result.saga.state is SagaState.COMPENSATED
     assert "the approval expired" in result.text
     with pytest.raises(NotApprovable, match="too late, it was expired"):
-        await decide_approval(skipping_env.client, f"{result.saga.id}:3", granted=True, by="grace")
+        await decide_approval(saga_env.client, f"{result.saga.id}:3", granted=True, by="grace")
 
 
 async def test_two_requests_of_one_message_are_decided_separately(

@@ -97,14 +97,15 @@ async def test_an_order_that_can_not_be_undone_is_completed_without_asking(
     assert (len(provider.requests), result.session_state.budget_used.tokens) == (10, 600)
 
 
-async def test_a_request_to_extend_a_budget_expires(skipping_env: DemoEnv, provider: Provider) -> None:
-    result = await (
-        await skipping_env.start_turn(TEXT, model=model_at("openai", provider), team=team(session=FIVE_CALLS))
-    ).result()
+async def test_a_request_to_extend_a_budget_expires(saga_env: DemoEnv, provider: Provider) -> None:
+    """On the real server: the time-skipping one loses a turn whose run ends as it is cancelled (sdk-java 2391)."""
+    hasty = team(session=FIVE_CALLS).model_copy(update={"policy": Policy(approval_within=timedelta(seconds=1))})
+
+    result = await (await saga_env.start_turn(TEXT, model=model_at("openai", provider), team=hasty)).result()
 
     assert "is used up, and the approval expired" in result.text
     assert result.saga.state is SagaState.COMPENSATED
-    assert await skipping_env.world.active_effects() == []
+    assert await saga_env.world.active_effects() == []
 
 
 async def test_a_budget_of_a_session_covers_all_its_turns(saga_env: DemoEnv, provider: Provider) -> None:

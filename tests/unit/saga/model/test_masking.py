@@ -114,6 +114,12 @@ def test_masking_is_idempotent() -> None:
     assert masked(once) == once
 
 
+def test_the_digits_of_a_sagas_id_are_no_card_number() -> None:
+    text = "saga run-56e4cd570c7d47539399622721e66920"
+
+    assert masked(text) == text
+
+
 def test_log_lines_mask_card_tokens_addresses_and_secrets_of_the_environment() -> None:
     environment = {"MY_API_KEY": "correct horse battery", "HOME": "/home/ada", "A_TOKEN": "short"}
     line = masked_for_log("tok_visa of ada@example.com: correct horse battery, /home/ada, short", environment)
