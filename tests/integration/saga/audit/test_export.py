@@ -1,6 +1,7 @@
 """Exports and proofs, checked by examples/verify_audit.py, which shares no code with Countermand."""
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -79,7 +80,7 @@ def test_the_script_finds_a_receipt_that_was_left_out(trail: Trail) -> None:
 
 def test_the_script_finds_an_edited_head(trail: Trail) -> None:
     head, *rest = prove_saga(trail, "s3")
-    code, findings = run_verifier(trail, [head.replace("2026", "2025"), *rest])
+    code, findings = run_verifier(trail, [re.sub(r'"\d{4}-', '"1999-', head), *rest])
     assert (code, findings) == (1, "the head's signature does not hold")
 
 
