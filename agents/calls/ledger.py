@@ -10,14 +10,16 @@ result. An effect that is never claimed would stay behind unnoticed, so its saga
 
 import json
 import threading
-from collections.abc import Collection
+import uuid
+from collections.abc import Collection, Generator
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import NamedTuple, Self, cast
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, JsonValue
 
 from countermand.saga.audit.entries import digest
-from countermand.saga.driven.messages import RISK, UNDECLARED, Progress
+from countermand.saga.driven.messages import RISK, UNDECLARED, Notes, Progress
 from countermand.saga.model.reports import ApprovalRequest
 from countermand.saga.model.types import JsonObject, Text
 
@@ -129,6 +131,8 @@ class Ledger:
         self._failed: set[tuple[Position, str]] = set()
         self._failed_tasks: set[Position] = set()
         self._sent: JsonObject = {}
+        self._writer, self._requests = uuid.uuid4().hex[:8], 0
+        self._unacknowledged: dict[str, tuple[int, JsonValue]] = {}
         self._lock = threading.RLock()
 
     @property
@@ -179,22 +183,32 @@ class Ledger:
         ledger.load(progress)
         return ledger
 
-    def changes(self) -> JsonObject:
-        """The notes that the saga does not have yet."""
+    @contextmanager
+    def sending(self) -> Generator[Notes]:
+        """Around a request to the saga: the notes for it to carry."""
         with self._lock:
-            notes: JsonObject = {"runs": self._runs.model_dump()}
-            if decision := self.decision.model_dump(exclude_defaults=True):
-                notes["decision"] = decision
-            if self.undeclared:
-                notes[UNDECLARED] = [*sorted(self.undeclared)]
-            if self.risk or RISK in self._sent:
-                notes[RISK] = self.risk
-            for entry in self.entries:
-                notes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {
-                    "released": self._is_loose(entry) and not entry.is_refused
-                }
-            sent, self._sent = self._sent, notes
-            return {key: note for key, note in notes.items() if sent.get(key) != note}
+            self._requests += 1
+            number = self._requests
+            self._unacknowledged |= {key: (number, note) for key, note in self._changes().items()}
+            changes = {key: note for key, (_, note) in self._unacknowledged.items()}
+        yield Notes(writer=self._writer, number=number, changes=changes)
+        with self._lock:
+            self._unacknowledged = {key: sent for key, sent in self._unacknowledged.items() if sent[0] > number}
+
+    def _changes(self) -> JsonObject:
+        notes: JsonObject = {"runs": self._runs.model_dump()}
+        if decision := self.decision.model_dump(exclude_defaults=True):
+            notes["decision"] = decision
+        if self.undeclared:
+            notes[UNDECLARED] = [*sorted(self.undeclared)]
+        if self.risk or RISK in self._sent:
+            notes[RISK] = self.risk
+        for entry in self.entries:
+            notes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {
+                "released": self._is_loose(entry) and not entry.is_refused
+            }
+        sent, self._sent = self._sent, notes
+        return {key: note for key, note in notes.items() if sent.get(key) != note}
 
     def task_started(self, position: Position, *, retried: bool = False) -> None:
         """Release the calls that the graph has forgotten, if this task has run before."""

@@ -248,7 +248,6 @@ class StepCall:
             ask=REPEAT if any(tool.name in transaction.remains.tools for tool in tools) else None,
             agent=self._agent,
             script_tools=script_tools_of(definition),
-            notes=transaction.ledger.changes(),
         )
         request = CallRequest(
             id=uuid.uuid4().hex,
@@ -261,8 +260,9 @@ class StepCall:
         handoff = Handoff(
             invocation.tool.definition, self._context, caller, lambda step: self._attempt(invocation, step)
         )
-        call = transaction.remote.call(request, handoff, transaction.decisions)
-        reply = await transaction.showing_undos(call, caller, lambda: self._raised)
+        with transaction.ledger.sending() as notes:
+            call = transaction.remote.call(request.model_copy(update={"notes": notes}), handoff, transaction.decisions)
+            reply = await transaction.showing_undos(call, caller, lambda: self._raised)
         entry.interrupts = len(self._answers.places) or entry.interrupts
         entry.pivots = reply.pivoted if self._script_tools else entry.pivots
         return reply

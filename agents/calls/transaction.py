@@ -334,10 +334,11 @@ class Transaction:
 
     async def _pause(self, deadline: timedelta | None, *, for_message: bool = False) -> None:
         async with self.decisions.sending() as decisions:
-            notes, seen = self.ledger.changes(), self.reads.state()
-            await self.remote.pause(
-                Pause(notes=notes, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions)
-            )
+            with self.ledger.sending() as notes:
+                seen = self.reads.state()
+                await self.remote.pause(
+                    Pause(notes=notes, deadline=deadline, seen=seen, for_message=for_message, decisions=decisions)
+                )
 
     async def finish(self, error: BaseException | None, caller: Caller) -> Finished:
         """Commit, roll back or pause, after a run or block that ended with ``error``.

@@ -159,7 +159,7 @@ class Run:
             await transaction.remains.add(await transaction.engine.client(), unsettled)
         if transaction.key is not None and transaction.earlier != SessionState():
             # Its saga was started before the thread was read.
-            await transaction.remote.pause(Pause(notes={}, seen=transaction.earlier))
+            await transaction.remote.pause(Pause(seen=transaction.earlier))
         if self._root.name in transaction.ledger.paused:
             transaction.ledger.paused.remove(self._root.name)
 

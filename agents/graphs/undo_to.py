@@ -70,12 +70,12 @@ async def _undo(transaction: Transaction, entry: Entry, step_no: int, agent: str
         back_to=step_no,
         before=tuple(before),
         beside=tuple(beside),
-        notes=ledger.changes(),
         agent=agent,
     )
     args, shown = {"step_no": step_no}, details.model_dump(mode="json")
-    request = CallRequest(id=uuid.uuid4().hex, tool=entry.tool, args={**args}, details=shown)
-    reply = await transaction.remote.ask("countermand.call", request, transaction.decisions)
+    with ledger.sending() as notes:
+        request = CallRequest(id=uuid.uuid4().hex, tool=entry.tool, args={**args}, details=shown, notes=notes)
+        reply = await transaction.remote.ask("countermand.call", request, transaction.decisions)
     if reply.ended is not None:
         transaction.check_open()
     if reply.result is None:

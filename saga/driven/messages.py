@@ -78,6 +78,18 @@ class ModelRequest(WithDecisions):
     agent: str | None = None
 
 
+class Notes(Frozen):
+    """Changes to what a client keeps in its saga, for the process that resumes it.
+
+    Parallel requests arrive in any order. So each has all ``changes`` that are not acknowledged, and the saga ignores
+    those that a higher ``number`` of the same ``writer`` has overtaken.
+    """
+
+    writer: str = ""
+    number: int = 0
+    changes: JsonObject = Field(default={})
+
+
 class CallRequest(WithDecisions):
     """A call of a tool.
 
@@ -92,6 +104,7 @@ class CallRequest(WithDecisions):
     args: JsonObject
     approved: bool | None = None
     details: JsonObject = Field(default={})
+    notes: Notes = Notes()
     client: ClientNumber = 0
 
 
@@ -136,7 +149,6 @@ class CallDetails(Frozen):
         identity: A call with the identity of one that is done gets its result; after a refusal, it is made again.
         queue: The task queue of the calling process.
         environment: That of the calling process, if other processes have to share it.
-        notes: Changes to what the client keeps here for the process that resumes it.
         seen: What the client has read since its last call.
         reason: Why its user has refused the call.
         ask: A rule of the client's own by which the call needs an approval.
@@ -148,7 +160,6 @@ class CallDetails(Frozen):
     tool: DescribedTool
     queue: str
     environment: tuple[tuple[str, str], ...] = ()
-    notes: JsonObject = Field(default={})
     seen: SessionState = SessionState()
     reason: str = ""
     ask: str | None = None
@@ -170,7 +181,6 @@ class UndoDetails(Frozen):
     back_to: int
     before: tuple[str, ...]
     beside: tuple[str, ...]
-    notes: JsonObject
     agent: str | None
 
 
@@ -180,7 +190,7 @@ class Pause(WithDecisions):
     ``for_message``: its run has ended, and the next one may continue it.
     """
 
-    notes: JsonObject
+    notes: Notes = Notes()
     seen: SessionState
     deadline: timedelta | None = None
     for_message: bool = False

@@ -17,6 +17,7 @@ from countermand.saga.driven.messages import (
     Ended,
     EndRequest,
     ModelRequest,
+    Notes,
     OpenTransaction,
     Pause,
     Progress,
@@ -34,16 +35,13 @@ from countermand.saga.model.pending import Queued
 from countermand.saga.model.reports import Cause, CauseKind, PendingStep, SagaState
 from countermand.saga.model.scripts import RUN_PLAN_SCRIPT
 from countermand.saga.model.serving import served_tools
-from countermand.saga.model.types import (
-    JsonObject,
-    Outcome,
-    StepContext,
-)
+from countermand.saga.model.types import Effect, JsonObject, Outcome, StepContext
 from countermand.saga.model.wording import as_time
 from countermand.saga.policy.approvals import ClosedApproval
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent
 from countermand.saga.policy.dry_run import DryRun
 from countermand.saga.policy.guard import Guard
+from countermand.saga.policy.overlaps import Deferred
 from countermand.saga.policy.script import ScriptPlan, ScriptRunner, checking_ids
 from countermand.saga.policy.session import SessionState
 from countermand.saga.transaction import commit_or_roll_back
@@ -86,6 +84,7 @@ class ApplicationSaga:
         self._lease = start.lease
         self._renewed = workflow.now()
         self._notes: JsonObject = {}
+        self._last_notes: dict[str, int] = {}
         self._identities: dict[str, Step] = {}
         # The results that no step has: of scripts, of simulated and of undone calls, and of ``undo_to``.
         self._results: dict[str, JsonObject] = {}
@@ -126,6 +125,7 @@ class ApplicationSaga:
     async def call(self, request: CallRequest) -> Reply:
         """Run one tool call as a step."""
         self._record(request)
+        self._note(request.notes)
         return await self._answer(request)
 
     @call.validator
@@ -261,7 +261,8 @@ class ApplicationSaga:
         self._record(pause)
         if pause.client != self._client:
             return
-        self._learn(pause.notes, pause.seen)
+        self._note(pause.notes)
+        self._learn(pause.seen)
         self._lease = pause.deadline or self._lease
         self._paused, self._awaits_message = pause.deadline is not None, pause.for_message
         self.renew()
@@ -313,12 +314,16 @@ class ApplicationSaga:
             step.orphaned = step.outcome is None and step.call.queue is not None and step.wait is None
         return self._client
 
-    def _learn(self, notes: JsonObject, seen: SessionState) -> None:
-        self._notes |= notes
+    def _note(self, notes: Notes) -> None:
+        if notes.number > self._last_notes.get(notes.writer, 0):
+            self._last_notes[notes.writer] = notes.number
+            self._notes |= notes.changes
+            if isinstance(undeclared := notes.changes.get(UNDECLARED), list):
+                self._saga.note_undeclared(tuple(map(str, undeclared)))
+
+    def _learn(self, seen: SessionState) -> None:
         self._guard.seen = self._guard.seen.merged(seen)
         self._guard.spending.earlier = self._guard.seen.spent
-        if isinstance(undeclared := notes.get(UNDECLARED), list):
-            self._saga.note_undeclared(tuple(map(str, undeclared)))
 
     async def _reply_unless_pending(self, request: CallRequest, identity: str) -> Reply:
         earlier = self._unanswered.get(identity)
@@ -354,7 +359,7 @@ class ApplicationSaga:
         if "back_to" in request.details:
             return await self._undo_to(request, UndoDetails.model_validate(request.details))
         details = CallDetails.model_validate(request.details)
-        self._learn(details.notes, details.seen)
+        self._learn(details.seen)
         earlier = self._identities.get(details.identity)
         if earlier is not None and earlier.orphaned:
             earlier.adopt(queue=details.queue, request=request.id)
@@ -439,7 +444,6 @@ class ApplicationSaga:
         return result.model_dump(mode="json")
 
     async def _undo_to(self, request: CallRequest, details: UndoDetails) -> JsonObject:
-        self._learn(details.notes, SessionState())
         async with self._turn_of(details.identity, alone=True):
             self._check_sender(request)
             later = {
@@ -501,7 +505,7 @@ class ApplicationSaga:
         if rule and consent is None and (self._start.principal.user or not self._start.policy.four_eyes):
             if details.identity not in self._questions:
                 self._ask(details.identity, call, rule)
-            raise ToolRefused("it waits for an approval")
+            raise (Deferred if call.tool.effect is Effect.IRREVERSIBLE else ToolRefused)("it waits for an approval")
         if not self._client:
             # A served run may stop for a sibling's approval, and send this call again. Its decision must last.
             self._questions.pop(details.identity, None)

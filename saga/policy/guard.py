@@ -33,7 +33,7 @@ from countermand.saga.policy.arguments import parse_arguments, stored_arguments
 from countermand.saga.policy.calls import Admitted, Call, Caller, Consent, Verdict
 from countermand.saga.policy.completeness import check_complete
 from countermand.saga.policy.limits import Spending, purchase_of
-from countermand.saga.policy.overlaps import OpenCall
+from countermand.saga.policy.overlaps import Deferred, OpenCall
 from countermand.saga.policy.owners import check_owner
 from countermand.saga.policy.ownership import foreign_id, owned_ids
 from countermand.saga.policy.reservation import Reservations
@@ -189,6 +189,9 @@ class Guard:
             if own.step.irreversible and not await own.others_succeed():
                 admitted.refuse(PARALLEL_FAILED)
             return await self.run(admitted, withdrawn)
+        except Deferred:
+            own.deferred = True
+            raise
         finally:
             own.ended = True
             self._open.remove(own)

@@ -10,7 +10,12 @@ from itertools import takewhile
 from temporalio import workflow
 
 from countermand.saga.execution.step import Step
+from countermand.saga.model.errors import ToolRefused
 from countermand.saga.model.types import Outcome
+
+
+class Deferred(ToolRefused):
+    """An irreversible call will be sent again after its approval. It has not failed, and another one may come first."""
 
 
 @dataclass(eq=False)
@@ -21,6 +26,7 @@ class OpenCall:
     later: list["OpenCall"] = field(default_factory=list)
     step: Step | None = None
     ended: bool = False
+    deferred: bool = False
 
     async def others_succeed(self) -> bool:
         """Wait for the overlapping calls; whether all of them were done."""
@@ -31,4 +37,4 @@ class OpenCall:
         """All but those that wait for this one: later irreversible calls, and from the first that these pay for."""
         pivots = {call: call.step.tool.name for call in (self, *self.later) if call.step and call.step.irreversible}
         independent = takewhile(lambda call: not call.step or call.step.tool.paid_by not in pivots.values(), self.later)
-        return [*self.earlier, *(call for call in independent if call not in pivots)]
+        return [call for call in (*self.earlier, *(c for c in independent if c not in pivots)) if not call.deferred]

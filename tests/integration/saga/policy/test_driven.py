@@ -9,7 +9,8 @@ import pytest
 
 from countermand import Policy, Principal, SagaState
 from countermand.saga.driven.client import DrivenTransaction
-from countermand.saga.driven.messages import EndRequest, OpenTransaction
+from countermand.saga.driven.messages import EndRequest, Notes, OpenTransaction
+from countermand.saga.driven.workflow import ApplicationSaga
 from countermand.testing.waiting import until
 from tests.support.providers.bank import UNANSWERED, booked, debit, wire
 from tests.support.sagas.entry_points import EntryPoints
@@ -85,3 +86,34 @@ async def test_a_cancelled_call_is_undone_and_the_transaction_stays_open(
 
     assert (await driven.end(EndRequest(commit=True))).report.state is SagaState.COMMITTED
     assert [*booked[account].values()] == [1]
+
+
+async def test_notes_that_arrive_late_do_not_replace_newer_ones(
+    opened: Open, entry_points: EntryPoints, account: str
+) -> None:
+    """A question that was lost in this way let its answer approve a parallel call."""
+    driven = opened()
+    for writer, number, note in (("a", 2, "new"), ("a", 1, "old"), ("b", 1, "resumed")):
+        notes = Notes(writer=writer, number=number, changes={writer: note})
+        await driven.call(
+            entry_points.request(debit, {"account": account, "amount": 1}).model_copy(update={"notes": notes})
+        )
+    await driven.end(EndRequest(commit=True))
+
+    assert (await driven.handle.query(ApplicationSaga.progress)).notes == {"a": "new", "b": "resumed"}
+
+
+async def test_an_approved_call_is_made_beside_one_that_is_yet_to_be_approved(
+    opened: Open, entry_points: EntryPoints, account: str
+) -> None:
+    driven = opened()
+    await driven.begin()
+    for _ in range(5):  # Most pairs arrive in one workflow task, and so overlap.
+        approved = entry_points.request(wire, {"account": account}).model_copy(update={"approved": True})
+        made, asked = await asyncio.gather(
+            *map(driven.call, (approved, entry_points.request(wire, {"account": account})))
+        )
+        assert (made.error, asked.approval is not None) == ("", True)
+    await driven.end(EndRequest(commit=True))
+
+    assert len(booked[account]) == 5
