@@ -12,12 +12,10 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from statistics import median
 
-from own_graph import CONCURRENCY, PEER, on_temporal, per_second, timed
+from own_graph import CONCURRENCY, PEER, application, on_temporal, per_second, timed
 from own_graph_app import BOOKINGS, book, build, cancel, think, tools_node
 
-from countermand import Countermand, Ending, Settings, Team, compensable
-from countermand.saga.audit.keys import create_development_key
-from countermand.testing import temporal_local
+from countermand import Countermand, Ending, Team, compensable
 
 
 async def lines_per_second(sagas: Countermand, team: Team, lines: int) -> float:
@@ -31,13 +29,9 @@ async def lines_per_second(sagas: Countermand, team: Team, lines: int) -> float:
 
 
 async def measure(folder: Path, *, rounds: int, lines: int) -> dict[str, object]:
-    async with temporal_local() as client, AsyncExitStack() as stack:
-        create_development_key(folder)
-        settings = Settings(
-            temporal_host=client.service_client.config.target_host, namespace=client.namespace, state_folder=folder
-        )
-        sagas = await stack.enter_async_context(Countermand(settings=settings))
-        team = sagas.serve(build(think, tools_node(compensable(undo=cancel)(book))).compile(), name="agent")
+    async with application(folder) as (sagas, settings), AsyncExitStack() as stack:
+        graph = build(think, tools_node(compensable(undo=cancel)(book))).compile()
+        team = sagas.serve(sagas.wrap(graph, reads=["look_up"]), name="agent")
         peer = await on_temporal(stack, settings)
         _warm_up, *pairs = [
             (await lines_per_second(sagas, team, count), await per_second(peer, count))

@@ -1,8 +1,8 @@
 """A user's graph under Countermand, against the same graph on temporalio-langgraph, on DBOS, and bare.
 
-A run has the mix of real conversations: 1 write, 4 reads and 6 model calls, all instant. Countermand and the bare graph
-have a SQLite checkpointer, and Countermand an audit log. The peers need no checkpointer, and have a hand-written saga.
-All run in this process, in turns. ``--soak 10000`` adds the memory over that many runs.
+A run has the mix of real conversations: 1 write, 4 reads and 6 model calls, all instant. Countermand has a SQLite
+checkpointer and an audit log. The peers need no checkpointer, and have a hand-written saga. What each adds is measured
+against the bare graph with and without that checkpointer. All run in this process, in turns.
 """
 
 import argparse
@@ -15,11 +15,12 @@ import sys
 import tempfile
 import time
 import uuid
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import timedelta
 from importlib import import_module
+from operator import truediv
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -27,6 +28,7 @@ from typing import Any
 from langgraph.checkpoint.sqlite.aio import AsyncSqliteSaver
 from own_graph_app import (
     BOOKINGS,
+    MIX,
     START_STATE,
     HandWrittenSaga,
     book,
@@ -38,7 +40,8 @@ from own_graph_app import (
     tools_node,
     use_tool,
 )
-from temporalio.client import Client
+from temporalio.client import Client, WorkflowHandle
+from temporalio.common import RawValue
 from temporalio.langgraph import LangGraphPlugin
 from temporalio.worker import Worker
 
@@ -47,7 +50,10 @@ from countermand.saga.audit.keys import create_development_key
 from countermand.testing import temporal_local
 
 Run = Callable[[], Awaitable[object]]
-PEER, CONCURRENCY = "temporalio_langgraph", 16
+PEER, CONCURRENCY, DBOS = "temporalio_langgraph", 16, "dbos==3.9.0"
+
+SETTLE = 0.1
+"""Seconds between two timed runs, so that none pays for the audit entries that follow another's commit."""
 
 
 def new_thread() -> Any:  # noqa: ANN401 - a config
@@ -64,23 +70,10 @@ async def on_temporal(stack: AsyncExitStack, settings: Settings) -> Run:
     return lambda: client.execute_workflow(HandWrittenSaga.run, id=uuid.uuid4().hex, task_queue=PEER)
 
 
-def on_dbos(stack: AsyncExitStack, folder: Path) -> Run | None:
-    """DBOS on SQLite, which is installed for this run only; None if that fails."""
-    install = [
-        sys.executable,
-        "-m",
-        "uv",
-        "pip",
-        "install",
-        "-q",
-        "--python",
-        sys.executable,
-        "--target",
-        folder / "site",
-        "dbos==3.4.0",
-    ]
-    if subprocess.run(install, check=False).returncode:  # noqa: S603 - fixed arguments
-        return None
+def on_dbos(stack: AsyncExitStack, folder: Path) -> Run:
+    """DBOS on SQLite, which is installed for this run only."""
+    install = [sys.executable, "-m", "uv", "pip", "install", "-q", "--python", sys.executable, DBOS]
+    subprocess.run([*install, "--target", folder / "site"], check=True)  # noqa: S603 - fixed arguments
     sys.path.append(str(folder / "site"))
     dbos = import_module("dbos").DBOS
     dbos(config={"name": "own-graph", "system_database_url": f"sqlite:///{folder}/dbos.db", "log_level": "ERROR"})
@@ -104,16 +97,20 @@ async def timed(run: Run) -> float:
 
 
 async def per_second(run: Run, runs: int) -> float:
+    """A run may return what is left to wait for, which then counts for the last runs too."""
     left = iter(range(runs))
 
     async def user() -> None:
+        rest = None
         for _ in left:
-            await run()
+            rest = await run()
+        if isinstance(rest, WorkflowHandle):
+            await rest.result()
 
     before = BOOKINGS["made"]
     elapsed = await timed(lambda: asyncio.gather(*(user() for _ in range(CONCURRENCY))))
-    if BOOKINGS["made"] - before != runs:
-        raise RuntimeError("a run did not book exactly once")
+    if BOOKINGS["made"] - before != runs * MIX.writes:
+        raise RuntimeError("a run did not make each booking exactly once")
     return 1000 * runs / elapsed
 
 
@@ -140,38 +137,56 @@ async def soak(run: Run, runs: int) -> list[dict[str, int]]:
 
 
 async def compare(contenders: dict[str, Run], *, rounds: int, runs: int) -> dict[str, Any]:
-    figures: dict[str, dict[str, list[float]]] = {name: {"p50_ms": [], "per_second": []} for name in contenders}
+    p50: dict[str, list[float]] = {name: [] for name in contenders}
+    rate: dict[str, list[float]] = {name: [] for name in contenders}
     for run in contenders.values():
         await per_second(run, 2)
     for _ in range(rounds):
-        latencies = [{name: await timed(run) for name, run in contenders.items()} for _ in range(runs // 4)]
+        turns = [
+            {name: await asyncio.sleep(SETTLE, await timed(run)) for name, run in contenders.items()}
+            for _ in range(3 if MIX.model_ms else runs // 4)
+        ]
         for name, run in contenders.items():
-            figures[name]["p50_ms"].append(median(turn[name] for turn in latencies))
-            figures[name]["per_second"].append(await per_second(run, runs))
+            p50[name].append(median(turn[name] for turn in turns))
+            rate[name].append(await per_second(run, runs))
+    added = [
+        (p50["countermand"][no] - p50["bare_with_checkpointer"][no]) / (p50["dbos"][no] - p50["bare"][no])
+        for no in range(rounds)
+    ]
     ratios = {
-        ratio: [ours / theirs for ours, theirs in zip(figures["countermand"][key], figures[PEER][key], strict=True)]
-        for ratio, key in (("p50_ratio", "p50_ms"), ("throughput_ratio", "per_second"))
+        "p50_ratio": [*map(truediv, p50["countermand"], p50[PEER])],
+        "throughput_ratio": [*map(truediv, rate["countermand"], rate[PEER])],
+        "added_vs_dbos": added,
     }
     return {
-        **{name: {key: round(median(values), 1) for key, values in own.items()} for name, own in figures.items()},
+        **{name: {"p50_ms": round(median(p50[name]), 1), "per_second": round(median(rate[name]), 1)} for name in p50},
         **{ratio: round(median(values), 3) for ratio, values in ratios.items()},
         "rounds": ratios,
     }
 
 
-async def measure(folder: Path, *, quick: bool, soak_runs: int) -> dict[str, Any]:
-    async with temporal_local() as client, AsyncExitStack() as stack:
+@asynccontextmanager
+async def application(folder: Path) -> AsyncGenerator[tuple[Countermand, Settings]]:
+    """An application with the defaults, on a Temporal server that its peers can share."""
+    async with temporal_local() as client:
         create_development_key(folder)
         settings = Settings(
             temporal_host=client.service_client.config.target_host, namespace=client.namespace, state_folder=folder
         )
-        sagas = await stack.enter_async_context(Countermand(settings=settings))
+        async with Countermand(settings=settings) as sagas:
+            yield sagas, settings
+
+
+async def measure(folder: Path, *, quick: bool, soak_runs: int) -> dict[str, Any]:
+    async with application(folder) as (sagas, settings), AsyncExitStack() as stack:
         saver = await stack.enter_async_context(AsyncSqliteSaver.from_conn_string(str(folder / "threads.db")))
-        bare = build(think, use_tool).compile(checkpointer=saver)
+        bare, saving = build(think, use_tool).compile(), build(think, use_tool).compile(checkpointer=saver)
+        client = await Client.connect(settings.temporal_host, namespace=settings.namespace)
         guarded = sagas.wrap(build(think, tools_node(compensable(undo=cancel)(book))).compile(checkpointer=saver))
 
-        async def ours() -> None:
-            await guarded.ainvoke(START_STATE, new_thread())
+        async def ours() -> object:
+            result: Any = await guarded.ainvoke(START_STATE, new_thread())
+            return client.get_workflow_handle(result.report.id, result_type=RawValue)
 
         extras: dict[str, object] = {"read_adds_ms": round(await read_overhead(sagas), 3)}
         if soak_runs:
@@ -179,10 +194,10 @@ async def measure(folder: Path, *, quick: bool, soak_runs: int) -> dict[str, Any
         contenders = {
             "countermand": ours,
             PEER: await on_temporal(stack, settings),
-            "bare_langgraph": lambda: bare.ainvoke(START_STATE, new_thread()),
+            "dbos": on_dbos(stack, folder),
+            "bare_with_checkpointer": lambda: saving.ainvoke(START_STATE, new_thread()),
+            "bare": lambda: bare.ainvoke(START_STATE),
         }
-        if dbos := on_dbos(stack, folder):
-            contenders["dbos"] = dbos
         return await compare(contenders, rounds=3 if quick else 5, runs=16 if quick else 96) | extras
 
 
@@ -191,7 +206,10 @@ def main() -> None:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     parser.add_argument("--quick", action="store_true", help="take less than a minute")
     parser.add_argument("--soak", type=int, default=0, metavar="RUNS", help="sample the memory over this many runs")
+    parser.add_argument("--writes", type=int, default=1, help="how many writes each run makes")
+    parser.add_argument("--model-ms", type=int, default=0, help="how long each model call takes")
     options = parser.parse_args()
+    MIX.writes, MIX.model_ms = options.writes, options.model_ms
     with tempfile.TemporaryDirectory() as folder:
         results = asyncio.run(measure(Path(folder), quick=options.quick, soak_runs=options.soak))
     print(json.dumps(results) if options.json else "\n".join(f"{name:22} {value}" for name, value in results.items()))

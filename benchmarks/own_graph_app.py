@@ -1,8 +1,10 @@
 """The graph of ``own_graph.py``, and the saga that its peers write by hand."""
 
+import asyncio
 import operator
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from typing import Annotated, Any, TypedDict
@@ -13,8 +15,16 @@ from langgraph.pregel import Pregel  # pyright: ignore[reportMissingTypeStubs]
 from temporalio import activity, workflow
 from temporalio.langgraph import graph
 
-SCRIPT = ["look_up"] * 4 + ["book", None]
-BOOKINGS = Counter[str]()
+
+@dataclass
+class Mix:
+    """What each run does after its four reads, and how long its model takes to answer."""
+
+    writes: int = 1
+    model_ms: int = 0
+
+
+MIX, BOOKINGS = Mix(), Counter[str]()
 
 
 class State(TypedDict):
@@ -45,7 +55,10 @@ async def cancel(result: dict[str, Any]) -> None:
 
 
 async def think(state: State) -> State:
-    return {"messages": [{"role": "assistant", "content": "", "call": SCRIPT[len(state["messages"]) // 2]}]}
+    if MIX.model_ms:
+        await asyncio.sleep(MIX.model_ms / 1000)
+    script = [*["look_up"] * 4, *["book"] * MIX.writes, None]
+    return {"messages": [{"role": "assistant", "content": "", "call": script[len(state["messages"]) // 2]}]}
 
 
 async def _use(write: BaseTool, state: State) -> State:

@@ -26,7 +26,7 @@ from langgraph.checkpoint.base import (
     get_checkpoint_id,
     get_checkpoint_metadata,
 )
-from sqlalchemy import Connection, Double, Index, LargeBinary, Text, delete, func, select, update
+from sqlalchemy import Connection, Double, Index, Insert, LargeBinary, Text, delete, func, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from typing_extensions import override
@@ -117,7 +117,13 @@ class SqlSaver(BlockingSaver):
         self._engine = open_database(database, _Tables, create=True)
         self._encoding = Encoding(max_bytes=_MAX_BYTES, compress_above=1024, cipher=cipher)
         is_sqlite = self._engine.dialect.name == "sqlite"
-        self._insert: Any = sqlite.insert if is_sqlite else postgresql.insert
+        insert: Any = sqlite.insert if is_sqlite else postgresql.insert
+        # Building a statement takes as long as running it.
+        self._inserts = {
+            (row, replace): _insert(insert(row.__table__), replace=replace)
+            for row in (_CheckpointRow, _WriteRow)
+            for replace in (False, True)
+        }
         # SQLite's own wait for its single writer polls, with pauses of up to 100 ms.
         self._one_writer = threading.Lock() if is_sqlite else nullcontext()
 
@@ -216,14 +222,12 @@ class SqlSaver(BlockingSaver):
             _config_of(**key), state, metadata, parent and _config_of(thread, namespace, parent), writes
         )
 
-    def _store(self, row: type[_Tables], rows: Sequence[Mapping[str, object]], *, replace: bool) -> None:
-        insert = self._insert(row)
-        if replace:
-            key = [*row.__table__.primary_key]
-            insert = insert.on_conflict_do_update(index_elements=key, set_={"body": insert.excluded.body})
+    def _store(
+        self, row: type[_CheckpointRow | _WriteRow], rows: Sequence[Mapping[str, object]], *, replace: bool
+    ) -> None:
         if rows:
             with self._writing() as connection:
-                connection.execute(insert if replace else insert.on_conflict_do_nothing(), rows)
+                connection.execute(self._inserts[row, replace], rows)
 
     @contextmanager
     def _writing(self) -> Generator[Connection]:
@@ -241,6 +245,12 @@ class SqlSaver(BlockingSaver):
         if sealed_for != key:
             raise Undecodable(f"a checkpoint of thread {key['thread']!r} was copied from another place")
         return self.serde.loads_typed((kind, data))
+
+
+def _insert(insert: sqlite.Insert | postgresql.Insert, *, replace: bool) -> Insert:
+    if not replace:
+        return insert.on_conflict_do_nothing()
+    return insert.on_conflict_do_update(index_elements=[*insert.table.primary_key], set_={"body": insert.excluded.body})
 
 
 def _matches(metadata: Mapping[str, object], wanted: Mapping[str, object]) -> bool:

@@ -32,7 +32,7 @@ from countermand.saga.requests import Request, start_once
 from countermand.saga.transaction import current_guard, transaction
 
 
-@workflow.defn(name=PLANNED_SAGA)
+@workflow.defn(name=PLANNED_SAGA, sandboxed=False)
 class PlannedSaga:
     """Runs a plan; a step that is refused or fails rolls everything back. Always returns the saga's report.
 

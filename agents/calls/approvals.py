@@ -88,8 +88,7 @@ def drop_unanswered(ledger: Ledger) -> None:
     """For a run that continues without an answer: its calls look for a decision from the inbox, or ask again."""
     for entry in ledger.entries:
         if not entry.answered:
-            del entry.questions[max(entry.questions)]
-            entry.answered = True
+            entry.questions, entry.answered = dict(sorted(entry.questions.items())[:-1]), True
 
 
 def _as_request(approval: ApprovalRequest) -> HITLRequest:

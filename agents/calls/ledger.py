@@ -14,6 +14,7 @@ import uuid
 from collections.abc import Collection, Generator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from math import inf
 from typing import NamedTuple, Self, cast
 
 from pydantic import BaseModel, Field, JsonValue
@@ -131,6 +132,7 @@ class Ledger:
         self._failed: set[tuple[Position, str]] = set()
         self._failed_tasks: set[Position] = set()
         self._sent: JsonObject = {}
+        self._sent_entries: dict[str, tuple[object, ...]] = {}
         self._writer, self._requests = uuid.uuid4().hex[:8], 0
         self._unacknowledged: dict[str, tuple[int, JsonValue]] = {}
         self._lock = threading.RLock()
@@ -203,19 +205,22 @@ class Ledger:
             notes[UNDECLARED] = [*sorted(self.undeclared)]
         if self.risk or RISK in self._sent:
             notes[RISK] = self.risk
-        for entry in self.entries:
-            notes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {
-                "released": self._is_loose(entry) and not entry.is_refused
-            }
         sent, self._sent = self._sent, notes
-        return {key: note for key, note in notes.items() if sent.get(key) != note}
+        changes = {key: note for key, note in notes.items() if sent.get(key) != note}
+        for entry in self.entries:
+            # Comparing the fields costs far less than encoding them, which every step would do for all earlier ones.
+            state = (self._is_loose(entry) and not entry.is_refused, *vars(entry).values())
+            if self._sent_entries.get(entry.identity) != state:
+                self._sent_entries[entry.identity] = state
+                changes[entry.identity] = entry.model_dump(mode="json", exclude_defaults=True) | {"released": state[0]}
+        return changes
 
     def task_started(self, position: Position, *, retried: bool = False) -> None:
         """Release the calls that the graph has forgotten, if this task has run before."""
         parent, task = position[:-1], position[-1]
         with self._lock:
             self._failed_tasks.discard(position)
-            for entry in self._within(parent, task.graph):
+            for entry in self._within(parent, task.graph, from_step=task.step):
                 level, *below = entry.position[len(parent) :]
                 # A subgraph may continue from its own checkpoint: its tasks tell which calls it makes again.
                 again = level == task and (not below or below[0].graph.startswith(DETACHED))
@@ -394,15 +399,16 @@ class Ledger:
         self.entries.append(entry)
         return entry
 
-    def _within(self, parent: Position, graph: str) -> list[Entry]:
-        return [entry for entry in self.entries if _is_within(entry.position, parent, graph)]
+    def _within(self, parent: Position, graph: str, from_step: float = -inf) -> list[Entry]:
+        depth = len(parent)
+        late = (each for each in self.entries if len(each.position) > depth and each.position[depth].step >= from_step)
+        return [entry for entry in late if _is_within(entry.position, parent, graph)]
 
     def _is_loose(self, entry: Entry) -> bool:
-        return (
-            entry.released
-            or any(_is_within(entry.position, *graph) for graph in self._failed)
-            or any(entry.position[: len(task)] == task for task in self._failed_tasks)
-        )
+        if entry.released or not (self._failed or self._failed_tasks):
+            return entry.released
+        in_graph = any(_is_within(entry.position, *graph) for graph in self._failed)
+        return in_graph or any(entry.position[: len(task)] == task for task in self._failed_tasks)
 
 
 def _without_alternative(entries: list[Entry]) -> list[Entry]:

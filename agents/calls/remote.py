@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from datetime import timedelta
 from typing import TypeVar
@@ -215,9 +215,19 @@ class RemoteSaga:
     async def _hand_in(self, evidence: LateResult | None) -> None:
         """In the background, deliver a result that an outage has kept from the saga, so that it needs no person."""
         if evidence is not None:
-            delivery = asyncio.create_task(report_late(await self._engine.client(), evidence))
-            self._engine.before_exit[delivery] = lambda: delivery
-            delivery.add_done_callback(self._engine.before_exit.pop)
+            self._in_background(report_late(await self._engine.client(), evidence))
+
+    async def _close(self) -> None:
+        """Wait for the audit entries and the record of a saga that has committed. The record describes its tools."""
+        with suppress(TemporalError):
+            await (await self._engine.client()).get_workflow_handle(self.id).result()
+        self._forget()
+
+    def _in_background(self, work: Coroutine[object, object, object]) -> None:
+        """The process waits for the work before it exits."""
+        task = asyncio.create_task(work)
+        self._engine.before_exit[task] = lambda: task
+        task.add_done_callback(self._engine.before_exit.pop)
 
     async def _after_revocation(self, progress: Progress) -> Progress:
         """A run that is replayed must not get the results of calls that were revoked since."""
@@ -269,7 +279,9 @@ class RemoteSaga:
         if self._renewing is not None:
             self._renewing.cancel()
         self._engine.before_exit.pop(self, None)
-        if ended is not None and ended.report.state in {SagaState.COMMITTED, SagaState.COMPENSATED}:
+        if ended is not None and ended.report.state is SagaState.COMMITTED:
+            self._in_background(self._close())
+        elif ended is not None and ended.report.state is SagaState.COMPENSATED:
             self._forget()
         elif self.id in self._engine.activities.used:
             if ended is not None and ended.report.state is SagaState.COMPENSATING:

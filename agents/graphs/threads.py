@@ -6,6 +6,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from functools import lru_cache
 from itertools import takewhile
 from typing import Any, Self, cast
 
@@ -85,7 +86,13 @@ class Stamp(Frozen):
 def stamp_of(saved: CheckpointTuple) -> Stamp | None:
     """The stamp of a checkpoint that a run of a wrapped graph has written; None for an update or a fork."""
     stamp = None if saved.metadata.get("source") in _EDITS else saved.metadata.get(STAMP)
-    return None if stamp is None else Stamp.model_validate_json(stamp)
+    return None if stamp is None else _parsed(stamp)
+
+
+@lru_cache(maxsize=64)
+def _parsed(stamp: str) -> Stamp:
+    """All checkpoints of a run have the same stamp."""
+    return Stamp.model_validate_json(stamp)
 
 
 @dataclass(frozen=True)

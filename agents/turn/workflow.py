@@ -127,7 +127,7 @@ def transaction_of(turn: TurnInput) -> OpenTransaction:
     )
 
 
-@workflow.defn(name="GraphTurn")
+@workflow.defn(name="GraphTurn", sandboxed=False)
 class GraphTurn(ApplicationSaga):
     """Starts its own clients: activities run the graph, which drives this saga.
 

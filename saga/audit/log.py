@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from sqlalchemy import Connection, insert, select
+from sqlalchemy import Connection, bindparam, func, insert, select
 
 from countermand.saga.audit.chain import (
     Receipt,
@@ -32,6 +32,10 @@ HEADS_FILE = "audit-heads.jsonl"
 
 
 RECORD_RETENTION = timedelta(days=180)
+
+# Appends run one at a time, and building a statement takes as long as running it.
+_RECEIPTS = select(ReceiptRow.content, ReceiptRow.body).filter_by(saga=bindparam("saga")).order_by(ReceiptRow.n)
+_SIZE = select(func.max(HeadRow.size))
 
 RecordWriter = Callable[[Connection, int], RecordSeal]
 """Writes a saga's record in the transaction of the receipt at that leaf, and returns what the receipt is to sign."""
@@ -140,21 +144,18 @@ class AuditLog:
         digests = [sha256(body) for body in records]
         content = content_hash(digests)
         with writing(self.engine) as connection:
-            receipts = connection.execute(
-                select(ReceiptRow.content, ReceiptRow.body).where(ReceiptRow.saga == saga_id).order_by(ReceiptRow.n)
-            ).all()
-            for row in receipts:
-                if row.content == content:
-                    return Receipt.model_validate_json(row.body), None
+            receipts = connection.execute(_RECEIPTS, {"saga": saga_id}).all()
+            for earlier in receipts:
+                if earlier.content == content:
+                    return Receipt.model_validate_json(earlier.body), None
             now = datetime.now(UTC)
             previous = sha256(receipts[-1].body.encode()) if receipts else None
-            leaf, n = _size(connection), len(receipts) + 1
+            leaf, n = connection.scalar(_SIZE) or 0, len(receipts) + 1
             seal = record(connection, leaf) if record else None
             receipt = sign_receipt(saga_id, n, previous, digests, time=now, signer=self._signer, record=seal)
             body = canonical_json(receipt)
-            connection.execute(
-                insert(ReceiptRow).values(leaf=leaf, saga=saga_id, n=receipt.n, content=content, body=body.decode())
-            )
+            row = {"leaf": leaf, "saga": saga_id, "n": receipt.n, "content": content, "body": body.decode()}
+            connection.execute(insert(ReceiptRow), row)
             connection.execute(
                 insert(EntryRow),
                 [{"leaf": leaf, "seq": seq, "body": text.decode()} for seq, text in enumerate(records, start=1)],
@@ -176,9 +177,5 @@ class AuditLog:
         )
         root = range_hash((0, leaf + 1), lambda node: new[node] if node in new else stored(node))
         head = sign_head(leaf + 1, root, time=now, signer=self._signer)
-        connection.execute(insert(HeadRow).values(size=head.size, body=canonical_json(head).decode()))
+        connection.execute(insert(HeadRow), {"size": head.size, "body": canonical_json(head).decode()})
         return head
-
-
-def _size(connection: Connection) -> int:
-    return connection.scalar(select(HeadRow.size).order_by(HeadRow.size.desc()).limit(1)) or 0

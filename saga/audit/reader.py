@@ -2,10 +2,11 @@
 
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
-from sqlalchemy import Connection, and_, false, func, or_, select
+from sqlalchemy import Connection, Select, and_, bindparam, false, func, or_, select
 
 from countermand.saga.audit.chain import TreeHead
 from countermand.saga.audit.database import EntryRow, HeadRow, LogTables, NodeRow, ReceiptRow, open_database, reading
@@ -122,11 +123,19 @@ def read_log(where: str | Path) -> Generator[LogReader]:
         engine.dispose()
 
 
+@cache
+def _nodes_query(count: int) -> Select[int, int, bytes]:
+    # Not `(level, index) IN (...)`: SQLite scans the whole table for it.
+    each = (and_(NodeRow.level == bindparam(f"l{n}"), NodeRow.index == bindparam(f"i{n}")) for n in range(count))
+    return select(NodeRow.level, NodeRow.index, NodeRow.hash).where(or_(false(), *each))
+
+
 def fetch_nodes(connection: Connection, nodes: Iterable[Node]) -> Lookup:
     """Fetch the nodes in one query, and return their lookup."""
-    # Not `(level, index) IN (...)`: SQLite scans the whole table for it.
-    each = (and_(NodeRow.level == level, NodeRow.index == index) for level, index in nodes)
-    rows = connection.execute(select(NodeRow.level, NodeRow.index, NodeRow.hash).where(or_(false(), *each)))
+    wanted = [*nodes]
+    values = {f"l{n}": level for n, (level, _) in enumerate(wanted)}
+    values |= {f"i{n}": index for n, (_, index) in enumerate(wanted)}
+    rows = connection.execute(_nodes_query(len(wanted)), values)
     hashes = {(level, index): value for level, index, value in rows}
 
     def lookup(node: Node) -> bytes:

@@ -3,11 +3,12 @@
 import secrets
 from pathlib import Path
 
-from sqlalchemy import delete, insert, select
+from sqlalchemy import bindparam, delete, insert, select
 
 from countermand.saga.audit.database import SaltRow, SaltTables, open_database, truncate_journal, writing
 
 _SALT_BYTES = 32
+_SALT = select(SaltRow.salt).filter_by(saga=bindparam("saga"))
 
 
 class Salts:
@@ -22,18 +23,15 @@ class Salts:
     def find(self, saga_id: str) -> bytes | None:
         """The saga's salt; None if it has none or was forgotten."""
         with self._engine.connect() as connection:
-            return connection.scalar(select(SaltRow.salt).where(SaltRow.saga == saga_id))
+            return connection.scalar(_SALT, {"saga": saga_id})
 
     def get_or_create(self, saga_id: str) -> bytes:
         """The saga's salt; concurrent callers get the same one."""
-        known = self.find(saga_id)
-        if known is not None:
-            return known
         with writing(self._engine) as connection:
-            known = connection.scalar(select(SaltRow.salt).where(SaltRow.saga == saga_id))
+            known = connection.scalar(_SALT, {"saga": saga_id})
             if known is None:
                 known = secrets.token_bytes(_SALT_BYTES)
-                connection.execute(insert(SaltRow).values(saga=saga_id, salt=known))
+                connection.execute(insert(SaltRow), {"saga": saga_id, "salt": known})
             return known
 
     def forget(self, saga_id: str) -> bool:

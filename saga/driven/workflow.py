@@ -58,7 +58,7 @@ class _Unanswered:
     behind: Step | None = None
 
 
-@workflow.defn(name="ApplicationSaga")
+@workflow.defn(name="ApplicationSaga", sandboxed=False)
 class ApplicationSaga:
     """Commits only when the client says so. If the client is silent, gone or cancelled, everything is undone.
 
@@ -98,7 +98,7 @@ class ApplicationSaga:
         self._alone: set[str] = set()
         self._questions: dict[str, tuple[str, Call, asyncio.Task[ClosedApproval]]] = {}
         self._asked = 0
-        self._paused = self._awaits_message = False
+        self._paused = self._awaits_message = self._is_closed = False
         self._unanswered: dict[str, _Unanswered] = {}
 
     @workflow.run
@@ -108,6 +108,7 @@ class ApplicationSaga:
 
     async def _keep_open(self) -> Ended:
         """Keep the transaction open until the client ends it, or is gone."""
+        answering = asyncio.create_task(self._answer_requests())
         with suppress(SagaRolledBack):
             async with commit_or_roll_back(self._guard):
                 await self._wait_for_end()
@@ -118,7 +119,8 @@ class ApplicationSaga:
                     reason = self._end.reason or "the client rolled it back"
                     raise SagaFailed(Cause(kind=self._end.kind, message=reason))
                 self._saga.note_answer(self._end.answer)
-        await uninterrupted(asyncio.create_task(self._answer_requests()))
+        self._is_closed = True
+        await uninterrupted(answering)
         return self._ended.result()
 
     @workflow.update(name="countermand.call")
@@ -232,13 +234,18 @@ class ApplicationSaga:
                 await workflow.wait_condition(lambda lease=lease: self._is_over() or self._lease != lease, timeout=left)
 
     async def _answer_requests(self) -> None:
-        await workflow.wait_condition(lambda: not self._requests_running)
+        """A commit is answered by the workflow task that records it, and that also schedules its audit entries."""
+
+        def is_decided() -> bool:
+            return self._is_closed or (self._end is not None and self._saga.state is SagaState.COMMITTED)
+
+        await workflow.wait_condition(lambda: is_decided() and not self._requests_running)
         await self._models.close()
         answer = self._end.answer if self._end else {}
         report, session, repeated = self._saga.report(), self._guard.session_state(), repeated_steps(self._saga.steps)
         report = report.model_copy(update={"plan": tuple(self._dry_run.plan)}) if self._dry_run else report
         self._ended.set_result(Ended(report=report, session=session, answer=answer, repeated=repeated))
-        await workflow.wait_condition(workflow.all_handlers_finished)
+        await workflow.wait_condition(lambda: self._is_closed and workflow.all_handlers_finished())
 
     async def _answer(self, request: CallRequest) -> Reply:
         reply = await self._reply_unless_pending(request, str(request.details["identity"]))

@@ -83,7 +83,7 @@ class Executor:
     @property
     def stopping(self) -> bool:
         """Whether the saga takes no further steps, so that waiting for one, or for its approval, is pointless."""
-        cancelled = not self._ledger.pivoted and self.cancel_cause() is not None
+        cancelled = self.cancel_cause() is not None and not self._ledger.pivoted
         return cancelled or self._ledger.failure is not None or self.state is not SagaState.OPEN
 
     def expect_irreversible(self, steps: int | None) -> None:
@@ -297,7 +297,7 @@ class Executor:
         if self.state is not SagaState.OPEN:
             closed = Cause(kind=CauseKind.ABORTED, message=f"the saga is already {self.state}")
             raise SagaFailed(self._ledger.failure or closed)
-        if not self._ledger.pivoted and (cancelled := self.cancel_cause()) is not None:
+        if (cancelled := self.cancel_cause()) is not None and not self._ledger.pivoted:
             self._ledger.fail(cancelled)
         if self._ledger.failure is not None:
             raise SagaFailed(self._ledger.failure)

@@ -112,7 +112,8 @@ class Journal:
 
     async def close(self, report: SagaReport, record: Callable[[], ClosedSaga | None]) -> None:
         """Append all entries and the saga's record. An unavailable log delays its result by two seconds at most."""
-        if not recorded_answer("audited", answer=self._worker_has_log):
+        # This way round, the usual answer adds nothing to the history.
+        if recorded_answer("unaudited", answer=not self._worker_has_log):
             return
         cause = report.cause
         why = {"cause": cause.kind, "cause_step": cause.step_no, "message": digest(cause.message)} if cause else {}

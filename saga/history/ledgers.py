@@ -2,28 +2,36 @@
 
 import asyncio
 from collections import OrderedDict
+from contextlib import suppress
 from datetime import UTC
 from weakref import WeakKeyDictionary
 
 from temporalio.api.history.v1 import HistoryEvent
 from temporalio.client import Client, WorkflowExecutionDescription
-from temporalio.exceptions import ApplicationError
+from temporalio.exceptions import ApplicationError, TemporalError
 from temporalio.service import RPCError, RPCStatusCode
 
 from countermand.saga.audit.entries import digest
 from countermand.saga.history.closed import read_closed
 from countermand.saga.history.requests import if_found
+from countermand.saga.history.search_attributes import SAGA_STATE
 from countermand.saga.history.steps import RecordedStep, merge_runs, recorded_steps
 from countermand.saga.model.idempotency_keys import execution_of
 from countermand.saga.model.plan import PLANNED_SAGA
+from countermand.saga.model.reports import SagaState
 from countermand.saga.model.types import JsonObject, LeftOut, SagaOptions, StepContext
 from countermand.saga.model.workflow_ids import workflow_ids_of
 
-APPLICATION_WORKFLOWS = {"ApplicationSaga", "GraphTurn"}
+APPLICATION_SAGA = "ApplicationSaga"
+
+APPLICATION_WORKFLOWS = {APPLICATION_SAGA, "GraphTurn"}
 """The workflows that receive their tools as data."""
 
 OWN_WORKFLOWS = {*APPLICATION_WORKFLOWS, PLANNED_SAGA}
 """Countermand's own workflows that run a saga. Their start input contains the saga's options."""
+
+_CLOSES_WITHIN = 3.0
+"""Seconds. A saga that has a worker waits for the audit log for two at most."""
 
 _CACHED_SAGAS = 4
 """Sagas whose steps a process caches: a rollback reads the same saga once per step."""
@@ -60,8 +68,19 @@ async def _first_event(client: Client, workflow_id: str, run_id: str | None = No
 async def describe_workflow(
     client: Client, workflow_id: str, run_id: str | None = None
 ) -> WorkflowExecutionDescription | None:
-    """Describe a run of a workflow id, by default the newest; None if there is none."""
-    return await if_found(client.get_workflow_handle(workflow_id, run_id=run_id).describe())
+    """Describe a run of a workflow id, by default the newest; None if there is none.
+
+    An application learns of its commit while the saga still writes its audit entries. This waits for them, so that
+    whoever was told "committed" finds a saga that has ended.
+    """
+    handle = client.get_workflow_handle(workflow_id, run_id=run_id)
+    run = await if_found(handle.describe())
+    has_committed = run is not None and run.typed_search_attributes.get(SAGA_STATE) == SagaState.COMMITTED
+    if not (run and has_committed and run.close_time is None and run.workflow_type == APPLICATION_SAGA):
+        return run
+    with suppress(TimeoutError, TemporalError):
+        await asyncio.wait_for(handle.result(), _CLOSES_WITHIN)
+    return await if_found(handle.describe())
 
 
 async def inherited_options(client: Client, saga_id: str, options: SagaOptions) -> SagaOptions:

@@ -1,7 +1,11 @@
 """A tenant's day: one workflow holds a reservation for every purchase of all sagas, and counts what model calls use."""
 
+from collections import Counter
+from collections.abc import Iterable
 from datetime import UTC, date, datetime, time, timedelta
 from enum import StrEnum
+from operator import not_
+from typing import Self
 
 from pydantic import Field
 from temporalio import workflow
@@ -15,6 +19,9 @@ from countermand.saga.policy.model_budgets import Used
 
 GRACE_PERIOD = timedelta(days=2)
 """How long after its end a day still accepts reservations, of late approvals, and releases."""
+
+KEPT_BY_KEY = 2_000
+"""How many reservations a day carries into its next run, in one payload. Older ones are summed, and stay counted."""
 
 
 class ReservationState(StrEnum):
@@ -50,12 +57,29 @@ class ModelUse(Frozen):
 
 
 class LimitsInput(Frozen):
-    """The tenant's day, and what is counted so far."""
+    """The tenant's day, and what is counted so far.
+
+    Attributes:
+        summed: How many purchases are no longer kept by their keys.
+        summed_amounts: What these have cost, by currency.
+    """
 
     tenant: str = Field(pattern=ID_PATTERN)
     day: date
     reserved: tuple[ReservationResult, ...] = ()
     used: Used = Field(default=Used(), exclude_if=lambda used: used == Used())
+    summed: int = Field(default=0, exclude_if=not_)
+    summed_amounts: dict[str, int] = Field(default={}, exclude_if=not_)
+
+    def carrying(self, reserved: Iterable[ReservationResult], used: Used) -> Self:
+        """The input of the day's next run."""
+        known = [entry for entry in reserved if entry.place is not ReservationState.FULL]
+        prices = [entry.price for entry in known[:-KEPT_BY_KEY] if entry.price]
+        amounts = Counter(self.summed_amounts)
+        for price in prices:
+            amounts[price.currency] += price.amount
+        summed = {"summed": self.summed + len(prices), "summed_amounts": {**amounts}}
+        return self.model_copy(update={"reserved": (*known[-KEPT_BY_KEY:],), "used": used, **summed})
 
 
 @workflow.defn(name="LimitsWorkflow")
@@ -80,8 +104,7 @@ class LimitsWorkflow:
             )
         except TimeoutError:
             return
-        carried = tuple(entry for entry in self._reserved.values() if entry.place is not ReservationState.FULL)
-        workflow.continue_as_new(start.model_copy(update={"reserved": carried, "used": self._used}))
+        workflow.continue_as_new(start.carrying(self._reserved.values(), self._used))
 
     @workflow.signal(name="countermand.reserve")
     def reserve(self, wanted: Reservation) -> None:
@@ -104,7 +127,7 @@ class LimitsWorkflow:
 
     @workflow.query(name="countermand.held")
     def held(self) -> tuple[ReservationResult, ...]:
-        """The reservations that count against the limit."""
+        """The reservations that count against the limit, and are kept by their keys."""
         return tuple(entry for entry in self._reserved.values() if entry.place is ReservationState.HELD)
 
     @workflow.signal(name="countermand.count_model_use")
@@ -131,13 +154,14 @@ class LimitsWorkflow:
         if workflow.now() >= self._closes:
             # Its reservations may be gone by now. An approval can come this late.
             return f"the limit of {day}, which this purchase counts against, is closed: try again"
-        if count is not None and len(held) >= count:
+        if count is not None and self._start.summed + len(held) >= count:
             return f"the limit of {count} purchases on {day} is reached; it resets at midnight UTC"
         if money is None:
             return ""
         if wanted.price.currency != money.currency:
             return f"the daily limit of {money} can't be applied to a price of {wanted.price}: the currencies differ"
         spent = sum(entry.price.amount for entry in held if entry.price and entry.price.currency == money.currency)
+        spent += self._start.summed_amounts.get(money.currency, 0)
         if spent + wanted.price.amount > money.amount:
             left = Money(amount=max(0, money.amount - spent), currency=money.currency)
             return f"the limit of {money} on {day} leaves {left}, and this costs {wanted.price}"

@@ -69,7 +69,7 @@ async def read_overview(client: Client, scope: Principal) -> Overview:
 
 async def _under_way(client: Client, scope: Principal) -> tuple[dict[str, WorkflowExecution], dict[str, SagaLine]]:
     """The newest running workflow of each saga that has not ended, and the records of those that closed before."""
-    query = "ExecutionStatus = 'Running' AND SagaState IN ('open', 'compensating', 'needs_attention')"
+    query = "ExecutionStatus = 'Running' AND SagaState IN ('open', 'committed', 'compensating', 'needs_attention')"
     listed = [run async for run in client.list_workflows(f"{query} AND {owner_query(scope)}", limit=_MAX_UNDER_WAY)]
     runs = {saga_id_of(run.id): run for run in sorted(listed, key=lambda run: run.start_time)}
     return runs, {line.id: line for line in reversed(await records_of(client).lines_of(client, scope, [*runs]))}

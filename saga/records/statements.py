@@ -5,7 +5,7 @@ from collections.abc import Collection
 from datetime import UTC, datetime, timedelta
 from typing import NamedTuple
 
-from sqlalchemy import ColumnElement, Connection, Select, delete, exists, func, insert, or_, select, update
+from sqlalchemy import ColumnElement, Connection, Select, bindparam, delete, exists, func, insert, or_, select, update
 from sqlalchemy.orm import aliased
 
 from countermand.saga.audit.chain import RecordSeal
@@ -21,6 +21,17 @@ EPOCH = datetime.fromtimestamp(0, UTC)
 HOUR = 3_600_000_000
 
 _COUNTED = (RecordRow.tenant, RecordRow.started, RecordRow.state, RecordRow.failed_tool)
+
+# Each append runs these, and building a statement takes as long as running it.
+_KNOWN = select(RecordRow.id, RecordRow.decided, *_COUNTED).filter_by(
+    saga=bindparam("saga"), execution=bindparam("execution")
+)
+_ADD_RECORD = insert(RecordRow).returning(RecordRow.id)
+_ADD_TO_COUNT = (
+    update(CountRow)
+    .filter_by(**{name: bindparam(f"of_{name}") for name in ("tenant", "hour", "state", "failed_tool")})
+    .values(sagas=CountRow.sagas + bindparam("change"))
+)
 
 
 class Closing(NamedTuple):
@@ -43,18 +54,11 @@ def write(closing: Closing, connection: Connection, leaf: int) -> RecordSeal:
     key = {"saga": saga.id, "execution": saga.steps[0].call.execution}
     failed_tool = saga.failed_tool or ""
     started, decided = microseconds(saga.started), microseconds(saga.decided)
-    known = connection.execute(select(RecordRow.id, RecordRow.decided, *_COUNTED).filter_by(**key)).first()
+    known = connection.execute(_KNOWN, key).first()
     if known is None:
-        row = insert(RecordRow).values(
-            **key,
-            tenant=owner.tenant,
-            account=owner.user,
-            state=saga.state,
-            failed_tool=failed_tool,
-            started=started,
-            decided=decided,
-        )
-        record, tenant, terms = connection.scalars(row.returning(RecordRow.id)).one(), owner.tenant, closing.terms
+        row = {"tenant": owner.tenant, "account": owner.user, "state": saga.state, "failed_tool": failed_tool}
+        record = connection.scalars(_ADD_RECORD, {**key, **row, "started": started, "decided": decided}).one()
+        tenant, terms = owner.tenant, closing.terms
         _count(connection, (tenant, started, saga.state, failed_tool), +1)
     else:
         record, tenant, started = known.id, known.tenant, known.started
@@ -106,7 +110,8 @@ def claim(action: str, key: StepKey, replacing: StepKey | None, connection: Conn
 def _count(connection: Connection, counted: tuple[str, int, str, str], change: int) -> None:
     tenant, started, state, failed_tool = counted
     key = {"tenant": tenant, "hour": started // HOUR, "state": state, "failed_tool": failed_tool}
-    if not connection.execute(update(CountRow).filter_by(**key).values(sagas=CountRow.sagas + change)).rowcount:
+    values = {f"of_{name}": value for name, value in key.items()}
+    if not connection.execute(_ADD_TO_COUNT, {**values, "change": change}).rowcount:
         connection.execute(insert(CountRow).values(**key, sagas=change))
     elif change < 0:
         connection.execute(delete(CountRow).filter_by(**key, sagas=0))

@@ -139,7 +139,9 @@ async def _revocable_steps(client: Client, saga_id: str) -> list[RecordedStep]:
         if await revocation(client, saga_id):
             state = SagaState.COMMITTED
     elif WorkflowExecutionStatus.RUNNING in {saga.status, recovery.status if recovery else None}:
-        raise NotRevocable(f"saga {saga_id!r} is still running: cancel it instead")
+        has_committed = final_state(saga, None) is SagaState.COMMITTED
+        advice = "it has committed, so try again once a worker has ended it" if has_committed else "cancel it instead"
+        raise NotRevocable(f"saga {saga_id!r} is still running: {advice}")
     else:
         state = final_state(saga, recovery)
     if state != SagaState.COMMITTED:

@@ -9,13 +9,14 @@ import uuid
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from langchain.agents import create_agent
 from langchain.agents.middleware import wrap_tool_call
 from langgraph.checkpoint.sqlite import SqliteSaver
 
 from countermand import Countermand, Guarantees, Principal, StepContext, compensable
+from tests.support.audit.held_appends import HeldAppends
 from tests.support.own_graphs import GO, THREAD, Scripted
 
 LEASE = timedelta(seconds=8)
@@ -112,5 +113,14 @@ def _serve_cases() -> None:
         os.write(1, b"%d\n" % os.waitstatus_to_exitcode(os.waitpid(victim, 0)[1]))
 
 
+def _commit_and_die(what: str) -> None:
+    sagas.interceptors.append(HeldAppends())
+    result = sagas.wrap(create_agent(Scripted(script=[f"bare:{what}"]), [bare])).invoke(GO)
+    os.write(1, cast("Any", result).report.id.encode())
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
 if __name__ == "__main__":
+    if len(sys.argv) > 1:
+        _commit_and_die(sys.argv[1])
     _serve_cases()

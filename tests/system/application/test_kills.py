@@ -21,6 +21,7 @@ from countermand.operations import settled
 from countermand.saga.driven.messages import Ended
 from countermand.settings import Settings
 from countermand.testing import until
+from tests.support.audit.audited_sagas import entries_of, in_the_log
 from tests.support.own_graphs import settings_for
 from tests.system.application import chat_app, forking_app, killed_app
 from tests.system.application.killed_app import Case
@@ -155,6 +156,20 @@ async def test_the_worker_command_undoes_what_a_dead_process_left(temporal_local
 
     async with _module(settings, "countermand", "worker", f"{killed_app.__name__}:sagas"):
         assert await _judge(temporal_local, case, tmp_path / "case") == "undone"
+
+
+async def test_a_commit_is_logged_although_its_process_dies_before_the_append(
+    temporal_local: Client, tmp_path: Path
+) -> None:
+    settings = settings_for(temporal_local, tmp_path)
+    async with _module(settings, killed_app.__name__, str(tmp_path / "flight")) as (_, output):
+        saga_id = (await output.read()).decode().strip()
+    assert entries_of(tmp_path, saga_id) == []
+
+    async with _module(settings, "countermand", "worker", f"{killed_app.__name__}:sagas"):
+        await in_the_log(tmp_path, saga_id, SagaState.COMMITTED)
+
+    assert _things(tmp_path, "*.booked") == ["flight"]
 
 
 async def test_another_process_undoes_for_the_right_tenant(temporal_local: Client, tmp_path: Path) -> None:

@@ -13,7 +13,14 @@ from countermand.saga.model.money import Limit, Money
 from countermand.saga.model.types import JsonObject, Outcome
 from countermand.saga.model.workflow_ids import LIMITS, RECOVER
 from countermand.saga.policy.approvals import decide_approval
-from countermand.saga.policy.daily_limits import LimitsInput, LimitsWorkflow, Reservation, ReservationState, reserve
+from countermand.saga.policy.daily_limits import (
+    LimitsInput,
+    LimitsWorkflow,
+    Reservation,
+    ReservationResult,
+    ReservationState,
+    reserve,
+)
 from countermand.saga.policy.limits import Expense, purchases_in
 from countermand.saga.recovery.recover import recover
 from countermand.testing.waiting import until
@@ -171,6 +178,21 @@ async def test_amounts_in_other_currencies_are_not_added(saga_env: DemoEnv) -> N
     taken = [await reserve(saga_env.client, day, one, task_queue=saga_env.task_queue) for one in (euros, dollars)]
 
     assert [one.place for one in taken] == [ReservationState.HELD, ReservationState.HELD]
+
+
+async def test_a_day_with_more_purchases_than_a_payload_holds_counts_them_all(saga_env: DemoEnv) -> None:
+    day, cent = LimitsInput(tenant=saga_env.task_queue, day=datetime.now(UTC).date()), Money(amount=1, currency="usd")
+    for run in "ab":
+        made = (
+            ReservationResult(key=f"{run:_<60}{no}", place=ReservationState.HELD, price=cent) for no in range(10_000)
+        )
+        day = day.carrying([*day.reserved, *made], day.used)
+    limits = (Limit(count=20_000), usd(20_000), Limit(count=20_001), usd(20_002))
+    wanted = (Reservation(key=str(no), price=cent, limit=limit) for no, limit in enumerate(limits))
+
+    taken = [await reserve(saga_env.client, day, one, task_queue=saga_env.task_queue) for one in wanted]
+
+    assert [one.place for one in taken] == [*[ReservationState.FULL] * 2, *[ReservationState.HELD] * 2]
 
 
 async def test_an_order_refused_by_an_operator_leaves_nothing_to_commit(
