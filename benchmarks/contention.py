@@ -1,6 +1,7 @@
 """What sharing data costs, each figure paired in one run, with the default options and the audit log.
 
 ``throughput_ratio``: sagas that sell from one hot counter, against the same sagas on separate rows.
+``locked_throughput_ratio``: sagas that take a lock on separate keys, against the same sagas without locks.
 ``lock_ratio``: the latency that taking and releasing a free lock adds, against that of one more ordinary step.
 """
 
@@ -72,21 +73,22 @@ async def seconds_of(env: SagaEnv, *tools: str, no: int = 0) -> float:
     return perf_counter() - began
 
 
-async def throughput(env: SagaEnv, each: int, *, hot: bool) -> float:
-    """Sagas per second. Each stays open for another step after its sale."""
+async def throughput(env: SagaEnv, each: int, tool: str, *, hot: bool = False) -> float:
+    """Sagas per second. Each stays open for another step after that of the tool."""
 
     async def customer(no: int) -> None:
         for _ in range(each):
-            await seconds_of(env, "sell", "ordinary", no=0 if hot else no)
+            await seconds_of(env, tool, "ordinary", no=0 if hot else no)
 
     began = perf_counter()
     await asyncio.gather(*map(customer, range(CONCURRENCY)))
     return CONCURRENCY * each / (perf_counter() - began)
 
 
-async def one_round(env: SagaEnv, size: int, *, hot_first: bool) -> dict[str, float]:
-    """Measure both pairs."""
-    rates = {hot: await throughput(env, size, hot=hot) for hot in (hot_first, not hot_first)}
+async def one_round(env: SagaEnv, size: int, *, order: int) -> dict[str, float]:
+    """Measure all pairs; with an ``order`` of -1, the second of a pair comes first."""
+    rates = {hot: await throughput(env, size, "sell", hot=hot) for hot in (True, False)[::order]}
+    by_tool = {tool: await throughput(env, size, tool) for tool in ("locking", "ordinary")[::order]}
     plans = (["ordinary"], ["ordinary"] * 3, ["locking"])
     samples = [[await seconds_of(env, *plan) for plan in plans] for _ in range(8 * size)]
     base, longer, locked = (1000 * median(seconds) for seconds in zip(*samples, strict=True))
@@ -95,6 +97,9 @@ async def one_round(env: SagaEnv, size: int, *, hot_first: bool) -> dict[str, fl
         "hot_per_second": rates[True],
         "separate_per_second": rates[False],
         "throughput_ratio": rates[True] / rates[False],
+        "locked_per_second": by_tool["locking"],
+        "unlocked_per_second": by_tool["ordinary"],
+        "locked_throughput_ratio": by_tool["locking"] / by_tool["ordinary"],
         "step_ms": step_ms,
         "lock_ms": lock_ms,
         "lock_ratio": lock_ms / step_ms,
@@ -113,8 +118,9 @@ async def measure(url: str, folder: Path, *, quick: bool) -> dict[str, list[floa
     plugin = CountermandPlugin(Toolset(sell, ordinary, locking), audit=AuditLog.in_folder(folder))
     async with temporal_local(plugin) as client, build_worker(client, task_queue="bench"):
         env = SagaEnv(client, "bench")
-        await seconds_of(env, "sell", "locking")
-        rounds = [await one_round(env, 2 if quick else 6, hot_first=no % 2 == 0) for no in range(3 if quick else 6)]
+        await seconds_of(env, "sell")
+        await throughput(env, 1, "locking")
+        rounds = [await one_round(env, 2 if quick else 6, order=(-1) ** no) for no in range(3 if quick else 6)]
     return {name: [round(figures[name], 2) for figures in rounds] for name in rounds[0]}
 
 

@@ -144,6 +144,7 @@ class CountermandPlugin(SimplePlugin):
                 newest_run,
                 find_action,
                 self._locks.request,
+                self._locks.release,
                 hold_late_result,
                 deliver_completion,
                 *(writer.append for writer in audit_writers),

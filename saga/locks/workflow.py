@@ -1,78 +1,123 @@
-"""``LocksWorkflow`` keeps the lock table. It has no timer: only the end of a step or of its saga releases a lock."""
+"""``LocksWorkflow`` keeps a lock table. Only the end of a step or of its saga releases a lock, and never a timer."""
 
 import asyncio
 from contextlib import suppress
+from datetime import timedelta
+from zlib import crc32
 
 from temporalio import workflow
+from temporalio.common import RetryPolicy
 from temporalio.exceptions import FailureError
 
-from countermand.saga.locks.table import Answer, Hold, LockTable, Request
+from countermand.saga.locks.table import Answer, LockTable, Release, Request
+from countermand.saga.model.recorded_answers import recorded_answer
+from countermand.saga.model.wait_graph import Wait
 
 LOCKS = "countermand/locks"
-"""The workflow's id, and its task queue."""
+"""The task queue of the workflows."""
+
+SHARDS = tuple(f"{LOCKS}/{no}" for no in range(8))
+"""Their ids. With another number of them, the locks of open sagas would be looked for in the wrong place."""
 
 ANSWER = "countermand.lock_answer"
 """The signal that ends a saga's wait."""
+
+RELEASE_LOCKS = "countermand.release_locks"
+LAST_TABLE = "countermand.last_lock_table"
 
 _MAX_EVENTS = 300
 """After a worker dies, every lock waits until another has replayed the history, which must fit into one task."""
 
 
+def shard_of(name: str) -> str:
+    """The id of the workflow that keeps a lock."""
+    return SHARDS[crc32(name.encode(errors="replace")) % len(SHARDS)]
+
+
 @workflow.defn(name="LocksWorkflow")
 class LocksWorkflow:
-    """The locks of all sagas in a namespace; one table, so that it sees every deadlock."""
+    """A share of a namespace's locks.
+
+    A run that a client starts or a reset creates has no table. It grants nothing, and continues as new with the table
+    of the last run that had one, and with the releases that it has received.
+    """
 
     @workflow.init
-    def __init__(self, table: LockTable) -> None:
-        self._table = table
+    def __init__(self, table: LockTable | None) -> None:
+        is_reset = workflow.info().run_id != workflow.info().original_execution_run_id
+        self._table = None if recorded_answer("reset to its first task", answer=is_reset) else table
+        self._releases: list[Release] = []
+        self._waits: list[Wait] = []
         self._unconfirmed: set[str] = set()
         self._answering: set[asyncio.Task[None]] = set()
+        # The seed changes at the point of a reset, before the events that the reset applies again.
+        workflow.register_random_seed_callback(self._forget)
 
     @workflow.run
-    async def run(self, table: LockTable) -> None:
+    async def run(self, table: LockTable | None) -> None:
         """Run forever."""
-        # A cancel must not release every lock.
+        self._advance()
         with suppress(asyncio.CancelledError):
-            await workflow.wait_condition(lambda: workflow.info().get_current_history_length() > _MAX_EVENTS)
-        await workflow.wait_condition(lambda: not self._answering and workflow.all_handlers_finished())
+            length = workflow.info().get_current_history_length
+            await workflow.wait_condition(lambda: not self._table or length() > _MAX_EVENTS)
+        await workflow.wait_condition(lambda: not self._table or not self._answering)
+        table = self._table or await workflow.execute_local_activity(
+            LAST_TABLE,
+            result_type=LockTable,
+            start_to_close_timeout=timedelta(seconds=10),
+            retry_policy=RetryPolicy(timedelta(milliseconds=20), maximum_interval=timedelta(seconds=10)),
+            local_retry_threshold=timedelta(seconds=1),
+        )
+        for release in self._releases:
+            _apply(release, table)
         workflow.continue_as_new(table)
 
     @workflow.update(name="countermand.request_locks")
-    def request(self, request: Request) -> Answer:
-        """Answer at once. A request that has to wait gets its last answer as a signal."""
+    def request(self, request: Request) -> Answer | None:
+        """Answer at once, or with None if there is no table yet. A request that has to wait is granted by a signal."""
+        if not self._table:
+            return None
         self._unconfirmed.discard(request.id)
-        self._table.waiting[request.id] = request
-        return self._advance(asking=request.id)[request.id]
+        self._table.add(request, workflow.time())
+        held = Answer(request=request.id, state="granted", table=self._table.id)
+        return self._advance(asking=request.id).get(request.id, held)
 
-    @workflow.signal(name="countermand.release_locks")
-    def release(self, step_keys: list[str]) -> None:
-        """Release the locks of some steps, and withdraw their requests."""
-        self._table.release(step_keys)
-        self._advance()
-
-    @workflow.signal(name="countermand.release_abandoned")
-    def release_abandoned(self, holds: list[Hold]) -> None:
-        """Release the holds of sagas that have ended, unless a revocation has taken them over since."""
-        self.release([hold.step_key for hold in holds if self._table.holds.get(hold.step_key) == hold])
+    @workflow.signal(name=RELEASE_LOCKS)
+    def release(self, release: Release) -> None:
+        """Release locks, and withdraw requests."""
+        if self._table:
+            _apply(release, self._table)
+            self._advance()
+        else:
+            self._releases.append(release)
 
     @workflow.query(name="countermand.locks")
-    def table(self) -> LockTable:
+    def table(self) -> LockTable | None:
         """All holds and waiting requests."""
         return self._table
 
+    @workflow.query(name="countermand.lock_waits")
+    def waits(self) -> list[Wait]:
+        """Who waits for whom."""
+        return self._waits
+
+    def _forget(self, _seed: int) -> None:
+        self._table = None
+        self._unconfirmed.clear()
+
     def _advance(self, asking: str = "") -> dict[str, Answer]:
-        waiting = self._table.waiting.items()
-        self._table.waiting = {
-            key: request for key, request in waiting if request.until > workflow.now() or key == asking
-        }
-        answers = self._table.advance()
-        for request, answer in answers:
-            if answer.state != "waiting" and request.id != asking:
-                self._unconfirmed.add(request.id)
-                task = asyncio.create_task(self._answer(request, answer))
+        if not (table := self._table):
+            return {}
+        table.waiting = {key: one for key, one in table.waiting.items() if one.until > workflow.now() or key == asking}
+        answers = table.advance()
+        self._waits = [answer.wait for answer in answers.values() if answer.wait]
+        for key, answer in answers.items():
+            if answer.state == "granted" and key != asking:
+                self._unconfirmed.add(key)
+                task = asyncio.create_task(self._answer(table.holds[key], answer))
                 self._answering.add(task)
                 task.add_done_callback(self._answering.remove)
-        return {request.id: answer for request, answer in answers}
+        return answers
 
     async def _answer(self, request: Request, answer: Answer) -> None:
         try:
@@ -80,7 +125,12 @@ class LocksWorkflow:
         except FailureError:
             # The waiter is gone. If it has asked again meanwhile, it may have made its call, which a recovery undoes.
             if request.id in self._unconfirmed:
-                holds = (self._table.holds.get(key) for key in request.steps)
-                self.release([hold.step_key for hold in holds if hold and hold.workflow_id == request.workflow_id])
+                self.release(Release(keys=(request.id,), at=request.at))
         finally:
             self._unconfirmed.discard(request.id)
+
+
+def _apply(release: Release, table: LockTable) -> None:
+    if release.table not in {"", table.id}:
+        workflow.logger.error("The locks of %s were lost with a deleted table, and did not protect them", release.keys)
+    table.release(release)

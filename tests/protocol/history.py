@@ -264,6 +264,8 @@ class _Reader:
             return
         # Written by the SDK's core, which uses no codec.
         activity_id: str = json.loads(marker.details["data"].payloads[0].data)["activity_id"]
+        if not activity_id.startswith(LOCK):
+            return
         answer = await decode(self._converter, marker.details["result"], Answer) if "result" in marker.details else None
         if answer is None or answer.state != "granted":
             no = int(activity_id.removeprefix(LOCK)) - 1

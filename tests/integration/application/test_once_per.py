@@ -47,6 +47,7 @@ from countermand.saga.recovery.recover import recover
 from countermand.testing import until
 from tests.support.deleted_histories import delete_history
 from tests.support.own_graphs import GO, THREAD, Desk
+from tests.support.sagas.locks import lose_locks
 
 IMPATIENT = Execution(lock_timeout=timedelta(milliseconds=200))
 MADE: list[str] = []
@@ -231,7 +232,7 @@ async def test_an_open_saga_keeps_its_action_even_without_its_lock(
     await agent.ainvoke(GO, THREAD, interrupt_after=["tools"])
 
     assert "busy: once:book:" in _refusal(sagas, ada, desk.book, "seat")
-    await (await sagas.client()).get_workflow_handle("countermand/locks").terminate()
+    await lose_locks(await sagas.client(), "once:book:")
     assert "busy: the outcome" in _refusal(sagas, ada, desk.book, "seat")
 
     await agent.ainvoke(None, THREAD)

@@ -25,6 +25,7 @@ from countermand import (
 )
 from countermand.operations import Completion, complete
 from countermand.runtime.approver import options_of
+from countermand.saga.locks.workflow import shard_of
 from countermand.saga.recovery.sagas import read_report
 from countermand.testing import until
 from tests.support.own_graphs import THREAD, Obedient
@@ -100,7 +101,7 @@ async def locks(sagas: Countermand, name: str) -> list[str]:
         waiter = asyncio.create_task(_run(sagas, _plan("take_seat:1A"), name))
         await until(waits)
     assert (await waiter).state == "committed"
-    return [name, holder.id, "countermand/locks"]
+    return [name, holder.id, shard_of("seat:1A")]
 
 
 async def _two_messages(sagas: Countermand, team: Team, session: str, commit: str) -> list[str]:

@@ -2,11 +2,12 @@
 
 import asyncio
 from collections import defaultdict
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
+from temporalio.client import Client
 from temporalio.worker import Replayer
 
 from countermand import (
@@ -22,7 +23,8 @@ from countermand import (
 )
 from countermand.operations import Choice, Decision, decide, revoke, settled
 from countermand.runtime.worker import build_worker
-from countermand.saga.locks.workflow import LOCKS, LocksWorkflow
+from countermand.saga.locks.table import Release
+from countermand.saga.locks.workflow import LocksWorkflow, shard_of
 from countermand.saga.model.reports import LockWait
 from countermand.saga.model.types import Effect, Principal
 from countermand.saga.planned import PlannedSaga
@@ -30,10 +32,17 @@ from countermand.saga.recovery.recover import recover
 from countermand.saga.recovery.sagas import read_saga
 from countermand.servers.web.sagas import read_view
 from countermand.testing import SagaEnv, until
+from countermand.testing.servers import temporal_local
+from tests.support.deleted_histories import delete_history
 from tests.support.providers import pauses
-from tests.support.providers.pauses import REFUSED, Handle, paused_after
+from tests.support.providers.pauses import REFUSED, Handle, Pause, paused_after
+from tests.support.sagas.locks import locks_in_use
+from tests.support.sagas.resetting import reset, reset_points
 
 pages: dict[str, str] = defaultdict(str)
+
+LOCKS = shard_of("page:a")
+"""Page j has its lock in the same workflow; b and c have theirs in two later ones."""
 
 
 class Text(Frozen):
@@ -60,6 +69,7 @@ SERVED = Toolset(
     replace(
         append_text.declaration, name="engrave", effect=Effect.IRREVERSIBLE, undo=None, undo_name=None, approval="never"
     ),
+    replace(append_text.declaration, name="append_with_a", locks=("page:{page}", "page:a"), lock_timeout=timedelta()),
     pauses.pause_saga,
 )
 
@@ -73,12 +83,9 @@ async def env(saga_env: SagaEnv) -> AsyncGenerator[SagaEnv]:
     """Afterwards, no page is locked. Other tests share the table, and their calls in doubt keep their locks."""
     pages.clear()
     yield saga_env
-    locks = saga_env.client.get_workflow_handle(LOCKS)
 
     async def pages_are_free() -> bool:
-        table = await locks.query(LocksWorkflow.table)
-        entries = [*table.holds.values(), *table.waiting.values()]
-        return not any(name.startswith("page:") for entry in entries for name in entry.names)
+        return not any(name.startswith("page:") for name in await locks_in_use(saga_env.client))
 
     await until(pages_are_free)
 
@@ -142,15 +149,29 @@ async def test_the_page_does_not_name_another_users_saga(env: SagaEnv) -> None:
     await saga.result()
 
 
-async def test_a_deadlock_has_one_loser(env: SagaEnv) -> None:
-    sagas = [await paused_after(env, append(own, own), append(own, other)) for own, other in ("ab", "ba")]
+@pytest.mark.parametrize(("cycle", "workflows"), [("aj", 1), ("abc", 3)])
+async def test_a_deadlock_has_one_loser(env: SagaEnv, cycle: str, workflows: int) -> None:
+    assert len({shard_of(f"page:{page}") for page in cycle}) == workflows
+    pairs = list(zip(cycle, cycle[1:] + cycle[0], strict=True))
+    sagas = [await paused_after(env, append(own, own), append(own, other)) for own, other in pairs]
 
     for _, pause in sagas:
         pause.end()
 
-    (cause,) = [report.cause for saga, _ in sagas if (report := await saga.result()).cause]
+    causes = {own: (await saga.result()).cause for own, (saga, _) in zip(cycle, sagas, strict=True)}
+    ((loser, cause),) = [(own, cause) for own, cause in causes.items() if cause]
     assert "which waits for this one" in cause.message
-    assert pages["a"] == pages["b"] in {"a", "b"}
+    assert [pages[other] for _, other in pairs] == [(other + own).replace(loser, "") for own, other in pairs]
+
+
+async def test_a_call_that_lacks_one_of_its_locks_keeps_none(env: SagaEnv) -> None:
+    _, pause = await paused_after(env, append("1", "b"))
+
+    refused = await env.run_plan(append("2", "b", "append_with_a"))
+    await env.run_plan(append("3"))
+
+    assert (refused.state, pages) == (SagaState.COMPENSATED, {"a": "3", "b": "1"})
+    pause.end()
 
 
 async def test_a_residual_keeps_its_lock_until_it_is_decided(env: SagaEnv) -> None:
@@ -195,7 +216,7 @@ async def test_a_lock_is_kept_when_the_table_starts_a_new_history(env: SagaEnv) 
     first_run = (await locks.describe()).run_id
 
     for _ in range(300):
-        await locks.signal(LocksWorkflow.release, ["another step"])
+        await locks.signal(LocksWorkflow.release, Release(keys=("another step",), at=datetime.now(UTC)))
 
     async def has_continued() -> bool:
         return (await locks.describe()).run_id != first_run
@@ -206,3 +227,96 @@ async def test_a_lock_is_kept_when_the_table_starts_a_new_history(env: SagaEnv) 
     assert pages["a"] == "!"
     await decide(env.client, holder.id, Decision(step_no=1, choice=Choice.DONE_BY_HAND, by="grace"))
     await env.client.get_workflow_handle(f"residuals/{holder.id}").result()
+
+
+async def terminate(client: Client) -> None:
+    await client.get_workflow_handle(LOCKS).terminate()
+
+
+async def cancel(client: Client) -> None:
+    await client.get_workflow_handle(LOCKS).cancel()
+
+
+async def reset_to_the_start(client: Client) -> None:
+    points, run_id = await reset_points(client, LOCKS)
+    await reset(client, LOCKS, run_id, points[0])
+
+
+async def reset_an_earlier_run(client: Client) -> None:
+    """Temporal applies none of the events again that came after a termination."""
+    async for run in client.list_workflows(f"WorkflowId = '{LOCKS}' AND ExecutionStatus = 'Terminated'"):
+        history = await client.get_workflow_handle(LOCKS, run_id=run.run_id).fetch_history()
+        points = [event for event in history.events if event.HasField("workflow_task_completed_event_attributes")]
+        await reset(client, LOCKS, run.run_id, points[-1].event_id)
+        return
+    raise AssertionError("no run was terminated")
+
+
+@pytest.mark.parametrize("mistake", [terminate, cancel, reset_to_the_start, reset_an_earlier_run])
+async def test_an_operator_releases_no_lock_and_loses_no_release(
+    env: SagaEnv, mistake: Callable[[Client], Awaitable[None]]
+) -> None:
+    await env.run_plan(append("0"))
+    await terminate(env.client)
+    holder, pause = await paused_after(env, append("1"))
+    # Its residual keeps this saga alive, so only its own release frees page j.
+    other, other_pause = await paused_after(env, append("!", "b"), append("x", "j"), (last := Pause()).step)
+    other_pause.end()
+    await last.reached.wait()
+
+    await mistake(env.client)
+    last.end(fails=True)
+    await other.result()
+
+    await env.run_plan(append("y", "j"))
+    waiter = await waiting(env, append("2"), holder)
+    assert pages == {"a": "01", "b": "!", "j": "y"}
+    await mistake(env.client)
+    pause.end(fails=True)
+    await waiter.result()
+    assert pages["a"] == "02"
+    await decide(env.client, other.id, Decision(step_no=1, choice=Choice.GIVE_UP, by="test", reason="fine"))
+
+
+async def test_a_table_survives_runs_that_no_worker_has_served(env: SagaEnv) -> None:
+    holder, pause = await paused_after(env, append("1"))
+    locks = env.client.get_workflow_handle(LOCKS)
+    table = await locks.query(LocksWorkflow.table)
+    await locks.terminate()
+
+    for start in (table, None):
+        await env.client.start_workflow(LocksWorkflow.run, start, id=LOCKS, task_queue="unserved")
+        await locks.terminate()
+
+    waiter = await waiting(env, append("2"), holder)
+    pause.end(fails=True)
+    await waiter.result()
+    assert pages["a"] == "2"
+
+
+async def test_a_deleted_table_is_not_replaced_silently(caplog: pytest.LogCaptureFixture) -> None:
+    pages.clear()
+    async with temporal_local(CountermandPlugin(SERVED)) as client, build_worker(client, task_queue="deleted"):
+
+        async def is_listed_as_terminated() -> int:
+            return (await client.count_workflows(f"WorkflowId = '{LOCKS}' AND ExecutionStatus = 'Terminated'")).count
+
+        env = SagaEnv(client, "deleted")
+        holder, pause = await paused_after(env, append("1"))
+
+        await delete_history(client, LOCKS)
+        await env.run_plan(append("2", tool="append_now"))
+        assert pages["a"] == "1"
+
+        await terminate(client)
+        await until(is_listed_as_terminated)
+        runs = [run async for run in client.list_workflows(f"WorkflowId = '{LOCKS}'")]
+        await asyncio.gather(*(delete_history(client, LOCKS, run.run_id) for run in runs))
+        await env.run_plan(append("3", "j"))
+        pause.end()
+        await holder.result()
+
+        async def is_logged() -> bool:
+            return "were lost with a deleted table" in caplog.text
+
+        await until(is_logged)

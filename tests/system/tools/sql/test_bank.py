@@ -18,12 +18,11 @@ from countermand.saga.audit.keys import create_development_key
 from countermand.saga.history.ledgers import all_steps, describe_workflow
 from countermand.saga.history.requests import if_found
 from countermand.saga.history.search_attributes import SAGA_STATE
-from countermand.saga.locks.table import LockTable
-from countermand.saga.locks.workflow import LOCKS, LocksWorkflow
 from countermand.saga.recovery.recover import recover
 from countermand.testing import SagaEnv, until
 from tests.support.commands import Commands, Process
 from tests.support.providers.pauses import REFUSED
+from tests.support.sagas.locks import locks_in_use
 from tests.support.sql.bank import SCHEMA, TOOLS, step
 from tests.support.sql.calls import OtherProgram
 
@@ -119,4 +118,4 @@ async def test_every_balance_is_that_of_the_committed_sagas(
     # No lock remains: one saga gets every row and every key.
     everything = await env.run_plan(*(step(tool, no) for no in expected for tool in ("update_balance", "add_locked")))
     assert everything.state is SagaState.COMMITTED
-    assert await env.client.get_workflow_handle(LOCKS).query(LocksWorkflow.table) == LockTable()
+    assert await locks_in_use(env.client) == set()

@@ -1,6 +1,6 @@
 """The lock table under random schedules, and the names of locks."""
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from itertools import combinations
 
 import pytest
@@ -8,40 +8,55 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from countermand import Frozen, StepContext, irreversible
-from countermand.saga.locks.table import LockTable, Request
+from countermand.saga.locks.table import LockTable, Release, Request
 from countermand.saga.model.errors import ToolDeclarationError
 from countermand.saga.model.lock_names import lock_names
 from countermand.saga.model.types import JsonObject
+from countermand.saga.model.wait_graph import loses_deadlock
+
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
 
-def ask(table: LockTable, owner: str, names: str) -> str:
+def ask(table: LockTable, owner: str, names: str, *, at: datetime = NOW) -> str:
     key = f"{owner}:{names}"
-    table.waiting[key] = Request(
-        id=key, owner=owner, workflow_id=owner, steps={key: tuple(names)}, until=datetime.now(UTC)
-    )
-    return table.advance()[-1][1].state
+    request = Request(id=f"{key}@{at}", owner=owner, workflow_id=owner, steps={key: tuple(names)}, at=at, until=at)
+    table.add(request, now=0)
+    table.advance()
+    return "granted" if request.id in table.holds else "waiting"
 
 
 @given(st.lists(st.tuples(st.sampled_from("12345"), st.text("abcd", min_size=1, max_size=2)), min_size=8))
 def test_no_lock_has_two_owners_and_every_saga_ends(requests: list[tuple[str, str]]) -> None:
-    table = LockTable()
+    table = LockTable(id="table")
     for owner, names in requests:
         ask(table, owner, names)
     while table.holds or table.waiting:
+        waits = {key: answer.wait for key, answer in table.advance().items() if answer.wait}
         for first, second in combinations(table.holds.values(), 2):
             assert first.owner == second.owner or set(first.names).isdisjoint(second.names)
-        waiting = {request.owner for request in table.waiting.values()}
-        table.release([key for key, hold in table.holds.items() if hold.owner not in waiting])
-        free = {hold.owner for hold in table.holds.values()} - waiting
-        assert free or not table.waiting or any(answer.state != "waiting" for _, answer in table.advance())
+        waiting = {wait.saga_id for wait in waits.values()}
+        ended = [key for key, hold in table.holds.items() if hold.owner not in waiting]
+        losers = [key for key, wait in waits.items() if loses_deadlock(wait, waits.values())]
+        assert ended or losers
+        table.release(Release(keys=(*ended, *losers), at=NOW))
 
 
-def test_a_newcomer_does_not_overtake_but_the_holder_does() -> None:
-    table = LockTable()
+def test_only_the_holder_of_a_lock_overtakes_its_queue() -> None:
+    table = LockTable(id="table")
 
-    states = [ask(table, *request) for request in [("1", "a"), ("2", "ab"), ("3", "b"), ("1", "b")]]
+    states = [ask(table, *request) for request in [("1", "a"), ("2", "ab"), ("3", "b"), ("1", "ac")]]
 
     assert states == ["granted", "waiting", "waiting", "granted"]
+
+
+def test_a_late_release_spares_the_hold_of_a_revocation() -> None:
+    table = LockTable(id="table")
+    ask(table, "1", "a")
+    ask(table, "1", "a", at=NOW + timedelta(seconds=1))
+
+    table.release(Release(keys=("1:a",), at=NOW))
+
+    assert ask(table, "2", "a") == "waiting"
 
 
 def test_names_come_from_nested_arguments_and_lists() -> None:
