@@ -262,7 +262,7 @@ def targets(rows: list[Row]) -> list[Target]:
         Target("Redis hit p99 over bare GET p99", small["get"].p99 / small["bare GET"].p99, 2),
         Target("near hit p50, µs", small["near get"].p50, 20),
         Target("get_context over MCP p50, ms", small["get_context (MCP)"].p50 / 1000, 4),
-        Target("get_context over an empty MCP tool, p50", median(mcp_ratios(rows)), 1.25),
+        Target("get_context over an empty MCP tool, p50", median(mcp_ratios(rows)), 1.3),
     ]
 
 

@@ -73,14 +73,14 @@ class ContextCache:
         """Exactly the context that ``ref`` names, or None: then read it from the workflow."""
         near = self._near.get(ref.digest)
         if near is not None:
-            context = Context.model_validate_json(near)
+            context = Context.from_canonical(near)
             if (context.tenant, context.session, context.version) == (self.tenant, ref.session, ref.version):
                 self._counts["hits_near"] += 1
                 return context
         stored = await self._contexts.read(ref.session)
         if stored is None:
             return None
-        if stored.value.version != ref.version:
+        if stored.version != ref.version:
             self._counts["misses_version"] += 1
             return None
         if stored.digest != ref.digest:
@@ -88,7 +88,7 @@ class ContextCache:
             return None
         self._keep_near(stored.digest, stored.canonical)
         self._counts["hits_redis"] += 1
-        return stored.value
+        return stored
 
     async def latest(self, session: str) -> Context | None:
         """The session's context in Redis, possibly a turn behind the workflow. For readers, not for turns."""
@@ -96,7 +96,7 @@ class ContextCache:
         if stored is None:
             return None
         self._counts["hits_redis"] += 1
-        return stored.value
+        return stored
 
     async def put(self, ref: ContextRef, context: Context) -> bool:
         """Store a context unless Redis has a newer version. Returns whether it was stored.
@@ -118,7 +118,7 @@ class ContextCache:
         if stored is None:
             return None
         self._counts["hits_redis" if stored.digest == digest else "misses_digest"] += 1
-        return stored.value if stored.digest == digest else None
+        return stored if stored.digest == digest else None
 
     async def put_snapshot(self, snapshot: Snapshot) -> bool:
         """Store a checkpoint unless Redis has that of a later turn. Returns whether it was stored."""
@@ -131,7 +131,7 @@ class ContextCache:
         if stored is None:
             return None
         self._counts["hits_redis"] += 1
-        return stored.value
+        return stored
 
     async def put_facts(self, facts: Facts) -> bool:
         """Store facts unless Redis has newer ones. Returns whether they were stored.

@@ -11,8 +11,9 @@ from typing import Annotated, Literal, Protocol
 from fastmcp import FastMCP
 from fastmcp.exceptions import ToolError
 from fastmcp.tools.base import ToolResult
+from mcp_types import TextContent
 from pydantic import Field, JsonValue, WithJsonSchema
-from pydantic_core import to_json
+from pydantic_core import from_json, to_json
 
 from countermand.cache.context import ContextCache
 from countermand.cache.feed import BEGINNING, Feed
@@ -141,7 +142,7 @@ class _Handlers:
         )
         for uri, read in readers:
             server.resource(uri, mime_type="application/json")(_as_text(read))
-            server.tool(read, annotations={"readOnlyHint": True})
+            server.tool(_as_result(read), annotations={"readOnlyHint": True})
         server.tool(self.put_fact)
 
     async def list_sessions(self) -> SessionList:
@@ -222,8 +223,20 @@ def _as_text(read: _Read) -> Callable[..., Awaitable[str]]:
     return text
 
 
+def _as_result(read: _Read) -> Callable[..., Awaitable[ToolResult]]:
+    """The same handler, with the same output schema, and a result that is encoded once. FastMCP would do it 4 times."""
+
+    @wraps(read)
+    async def result(*args: object, **kwargs: object) -> ToolResult:
+        text = to_json(await read(*args, **kwargs)).decode()
+        return ToolResult.model_construct(content=[TextContent(text=text)], structured_content=from_json(text))
+
+    return result
+
+
 def _view(context: Context, source: Source) -> ContextView:
-    return ContextView(
+    # Every field was validated with the context.
+    return ContextView.model_construct(
         session=context.session,
         version=context.version,
         digest=context.digest,

@@ -2,7 +2,7 @@
 
 import hashlib
 from functools import cached_property
-from typing import Annotated, Literal
+from typing import Annotated, Literal, Self
 
 from pydantic import Field, JsonValue, TypeAdapter
 
@@ -33,6 +33,13 @@ class Versioned(Frozen):
     tenant: Name
     session: Name
     version: Version
+
+    @classmethod
+    def from_canonical(cls, data: bytes) -> Self:
+        """Read a value. It keeps its canonical JSON, since serializing it again takes longer than reading it."""
+        value = cls.model_validate_json(data)
+        vars(value)["canonical"] = data
+        return value
 
     @cached_property
     def canonical(self) -> bytes:

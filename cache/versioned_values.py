@@ -1,6 +1,5 @@
 """Versioned values in Redis, one per session: written by compare-and-set, verified on reading."""
 
-import hashlib
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
@@ -41,15 +40,6 @@ if stored and stored > tonumber(ARGV[1]) then return 0 end
 redis.call('SET', KEYS[1], ARGV[1] .. '\\n' .. ARGV[2], 'PX', ARGV[3])
 return 1
 """
-
-
-@dataclass(frozen=True)
-class Stored(Generic[ValueT]):
-    """A value with the canonical JSON it was read from, since serializing it again takes longer than reading it."""
-
-    value: ValueT
-    digest: str
-    canonical: bytes
 
 
 @dataclass(frozen=True)
@@ -95,7 +85,7 @@ class VersionedStore(Generic[ValueT]):
         self.counts["puts" if stored else "conflicts"] += 1
         return bool(stored)
 
-    async def read(self, session: str) -> Stored[ValueT] | None:
+    async def read(self, session: str) -> ValueT | None:
         """The value in Redis, or None, which counts as a miss. The caller counts the hit."""
         arguments = [self.encoding.max_stored_bytes, int(self.ttl * 1000) if self.refresh_ttl else 0]
         try:
@@ -116,20 +106,19 @@ class VersionedStore(Generic[ValueT]):
                 await self.remove(session)
             return None
 
-    def _decode(self, session: str, value: object) -> Stored[ValueT]:
+    def _decode(self, session: str, value: object) -> ValueT:
         if not isinstance(value, bytes):
             raise Undecodable("too large or not a string; the script removed it")
         version, newline, body = value.partition(b"\n")
         if not newline or len(version) >= _HEADER_BYTES or not version.isdigit():
             raise Undecodable("no version")
         plain = self.encoding.decode(body)
-        digest, canonical = plain[:_DIGEST_BYTES], plain[_DIGEST_BYTES:]
-        if hashlib.sha256(canonical).digest() != digest:
+        read = self.model.from_canonical(plain[_DIGEST_BYTES:])
+        if read.digest != plain[:_DIGEST_BYTES].hex():
             raise Undecodable("wrong digest")
-        read = self.model.model_validate_json(canonical)
         if (read.tenant, read.session, read.version) != (self.tenant, session, int(version)):
             raise Undecodable("another session's value")
-        return Stored(read, digest.hex(), canonical)
+        return read
 
     async def remove(self, session: str) -> None:
         """Delete a value. Raises ``RedisUnavailable``."""

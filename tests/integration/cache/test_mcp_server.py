@@ -29,6 +29,7 @@ async def mcp(cache: ContextCache, feed: Feed) -> AsyncGenerator[Mcp]:
 async def call(mcp: Mcp, tool: str, **arguments: object) -> JsonObject:
     result = await mcp.call_tool(tool, dict(arguments))
     assert result.structured_content
+    assert [json.loads(block.model_dump()["text"]) for block in result.content] == [result.structured_content]
     return result.structured_content
 
 
