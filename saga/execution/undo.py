@@ -46,7 +46,9 @@ async def undo_step(ledger: Ledger, step: Step, *, healing: bool = False, actor:
         await _find_result(step)
         undone = await call_undo(step, attempt=attempt)
     except ToolBusy as busy:
-        step.compensation = Compensation.FAILED if healing or not heal_for else Compensation.PENDING
+        # After it has given way in a deadlock, there is time left for another attempt.
+        is_over = (step.healing is None or step.healing.is_over) if healing else not heal_for
+        step.compensation = Compensation.FAILED if is_over else Compensation.PENDING
         step.undo_error = str(busy)
     except ActivityError as error:
         _record_failure(step, error, may_heal=bool(heal_for or step.wait))
@@ -137,7 +139,7 @@ def _record_failure(step: Step, error: ActivityError, *, may_heal: bool) -> None
 
 
 async def _lock_again(ledger: Ledger, step: Step, within: timedelta) -> None:
-    """Take the locks of all outstanding undos at once. A recovery has them already; a revocation may have to wait."""
+    """Take the locks of all outstanding undos. A recovery has them already; a revocation may have to wait."""
     if step.call.locks:
         pending = [step, *(other for other in ledger.steps if other.compensation is Compensation.PENDING)]
         await ledger.locks.acquire((other for other in pending if other.call.execution == step.call.execution), within)

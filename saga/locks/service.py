@@ -130,13 +130,15 @@ async def _last_table() -> LockTable:
             if signal.signal_name == RELEASE_LOCKS:
                 releases.append(await decode(client.data_converter, signal.input, Release))
         start = events[0].workflow_execution_started_event_attributes
+        # A reset has created it, so its table is out of date.
         if start.original_execution_run_id != run.run_id:
             continue
         # Temporal refuses to query a run that was closed before its first task.
         if any(event.HasField("workflow_task_completed_event_attributes") for event in events):
             table = await run.query(LocksWorkflow.table)
         else:
-            table = await decode(client.data_converter, start.input, LockTable | None)
+            (given,) = await client.data_converter.decode(start.input.payloads)
+            table = LockTable.model_validate(given) if given else None
         if table:
             for release in releases:
                 table.release(release)

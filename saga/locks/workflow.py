@@ -44,24 +44,23 @@ class LocksWorkflow:
 
     @workflow.init
     def __init__(self, table: LockTable | None) -> None:
-        is_reset = workflow.info().run_id != workflow.info().original_execution_run_id
-        self._table = None if recorded_answer("reset to its first task", answer=is_reset) else table
+        self._table = table
         self._releases: list[Release] = []
         self._waits: list[Wait] = []
         self._unconfirmed: set[str] = set()
         self._answering: set[asyncio.Task[None]] = set()
-        # The seed changes at the point of a reset, before the events that the reset applies again.
-        workflow.register_random_seed_callback(self._forget)
 
     @workflow.run
     async def run(self, table: LockTable | None) -> None:
         """Run forever."""
-        self._advance()
+        if table := self._valid_table():
+            self._advance(table)
+        # A cancel only starts a new history.
         with suppress(asyncio.CancelledError):
             length = workflow.info().get_current_history_length
             await workflow.wait_condition(lambda: not self._table or length() > _MAX_EVENTS)
         await workflow.wait_condition(lambda: not self._table or not self._answering)
-        table = self._table or await workflow.execute_local_activity(
+        kept: LockTable = self._valid_table() or await workflow.execute_local_activity(
             LAST_TABLE,
             result_type=LockTable,
             start_to_close_timeout=timedelta(seconds=10),
@@ -69,25 +68,25 @@ class LocksWorkflow:
             local_retry_threshold=timedelta(seconds=1),
         )
         for release in self._releases:
-            _apply(release, table)
-        workflow.continue_as_new(table)
+            _apply(release, kept)
+        workflow.continue_as_new(kept)
 
     @workflow.update(name="countermand.request_locks")
     def request(self, request: Request) -> Answer | None:
         """Answer at once, or with None if there is no table yet. A request that has to wait is granted by a signal."""
-        if not self._table:
+        if not (table := self._valid_table()):
             return None
         self._unconfirmed.discard(request.id)
-        self._table.add(request, workflow.time())
-        held = Answer(request=request.id, state="granted", table=self._table.id)
-        return self._advance(asking=request.id).get(request.id, held)
+        table.add(request, workflow.time())
+        held = Answer(request=request.id, state="granted", table=table.id)
+        return self._advance(table, asking=request.id).get(request.id, held)
 
     @workflow.signal(name=RELEASE_LOCKS)
     def release(self, release: Release) -> None:
         """Release locks, and withdraw requests."""
-        if self._table:
-            _apply(release, self._table)
-            self._advance()
+        if table := self._valid_table():
+            _apply(release, table)
+            self._advance(table)
         else:
             self._releases.append(release)
 
@@ -101,13 +100,15 @@ class LocksWorkflow:
         """Who waits for whom."""
         return self._waits
 
-    def _forget(self, _seed: int) -> None:
-        self._table = None
-        self._unconfirmed.clear()
+    def _valid_table(self) -> LockTable | None:
+        """The table, unless a reset has set it back. That can have happened before any workflow task."""
+        info = workflow.info()
+        question = f"reset before event {info.get_current_history_length()}"
+        if self._table and recorded_answer(question, answer=info.run_id != info.original_execution_run_id):
+            self._table, self._waits = None, []
+        return self._table
 
-    def _advance(self, asking: str = "") -> dict[str, Answer]:
-        if not (table := self._table):
-            return {}
+    def _advance(self, table: LockTable, asking: str = "") -> dict[str, Answer]:
         table.waiting = {key: one for key, one in table.waiting.items() if one.until > workflow.now() or key == asking}
         answers = table.advance()
         self._waits = [answer.wait for answer in answers.values() if answer.wait]
@@ -124,7 +125,8 @@ class LocksWorkflow:
             await workflow.get_external_workflow_handle(request.workflow_id).signal(ANSWER, answer)
         except FailureError:
             # The waiter is gone. If it has asked again meanwhile, it may have made its call, which a recovery undoes.
-            if request.id in self._unconfirmed:
+            # After a reset, it may have had this signal from the earlier run.
+            if request.id in self._unconfirmed and self._valid_table():
                 self.release(Release(keys=(request.id,), at=request.at))
         finally:
             self._unconfirmed.discard(request.id)

@@ -197,6 +197,25 @@ async def test_a_revocation_takes_the_lock_again(env: SagaEnv) -> None:
     assert ((await settled(env.client, report)).state, pages["a"]) == (SagaState.COMPENSATED, "")
 
 
+async def test_a_revocation_that_gives_way_in_a_deadlock_tries_again(env: SagaEnv) -> None:
+    committed = await env.run_plan(append("1"), append("1", "b"))
+    _, holds_a = await paused_after(env, append("2"))
+    other, holds_b = await paused_after(env, append("3", "b"), append("3"), REFUSED)
+
+    async def is_last_in_queue(workflow_id: str) -> bool:
+        table = await env.client.get_workflow_handle(LOCKS).query(LocksWorkflow.table)
+        return table is not None and [request.workflow_id for request in table.waiting.values()][-1:] == [workflow_id]
+
+    report = await revoke(env.client, committed.id, by="test", actor="operator:test", reason="test")
+    await until(lambda: is_last_in_queue(f"residuals/{committed.id}"))
+    holds_b.end()
+    await until(lambda: is_last_in_queue(other.id))
+    holds_a.end(fails=True)
+
+    assert ((await settled(env.client, report)).state, pages) == (SagaState.COMPENSATED, {"a": "", "b": ""})
+    assert "the test says no" in str((await other.result()).cause)
+
+
 @pytest.mark.parametrize("tool", ["append_text", "engrave"])
 async def test_a_cancelled_waiter_makes_no_call(env: SagaEnv, tool: str) -> None:
     holder, pause = await paused_after(env, append("1"))
@@ -233,13 +252,14 @@ async def terminate(client: Client) -> None:
     await client.get_workflow_handle(LOCKS).terminate()
 
 
-async def cancel(client: Client) -> None:
-    await client.get_workflow_handle(LOCKS).cancel()
-
-
 async def reset_to_the_start(client: Client) -> None:
     points, run_id = await reset_points(client, LOCKS)
     await reset(client, LOCKS, run_id, points[0])
+
+
+async def reset_to_the_middle(client: Client) -> None:
+    points, run_id = await reset_points(client, LOCKS)
+    await reset(client, LOCKS, run_id, points[len(points) // 2])
 
 
 async def reset_an_earlier_run(client: Client) -> None:
@@ -252,7 +272,7 @@ async def reset_an_earlier_run(client: Client) -> None:
     raise AssertionError("no run was terminated")
 
 
-@pytest.mark.parametrize("mistake", [terminate, cancel, reset_to_the_start, reset_an_earlier_run])
+@pytest.mark.parametrize("mistake", [terminate, reset_to_the_start, reset_to_the_middle, reset_an_earlier_run])
 async def test_an_operator_releases_no_lock_and_loses_no_release(
     env: SagaEnv, mistake: Callable[[Client], Awaitable[None]]
 ) -> None:
@@ -278,20 +298,27 @@ async def test_an_operator_releases_no_lock_and_loses_no_release(
     await decide(env.client, other.id, Decision(step_no=1, choice=Choice.GIVE_UP, by="test", reason="fine"))
 
 
-async def test_a_table_survives_runs_that_no_worker_has_served(env: SagaEnv) -> None:
+async def test_holds_and_releases_survive_runs_that_no_worker_has_served(env: SagaEnv) -> None:
     holder, pause = await paused_after(env, append("1"))
     locks = env.client.get_workflow_handle(LOCKS)
+    _, other_pause = await paused_after(env, append("x", "j"))
     table = await locks.query(LocksWorkflow.table)
+    assert table is not None
+    on_j = next(hold for hold in table.holds.values() if hold.names == ["page:j"])
     await locks.terminate()
 
     for start in (table, None):
         await env.client.start_workflow(LocksWorkflow.run, start, id=LOCKS, task_queue="unserved")
+        if start is None:
+            await locks.signal(LocksWorkflow.release, Release(keys=(on_j.id,), at=on_j.at))
         await locks.terminate()
 
     waiter = await waiting(env, append("2"), holder)
+    await env.run_plan(append("3", "j"))
     pause.end(fails=True)
+    other_pause.end()
     await waiter.result()
-    assert pages["a"] == "2"
+    assert pages == {"a": "2", "j": "x3"}
 
 
 async def test_a_deleted_table_is_not_replaced_silently(caplog: pytest.LogCaptureFixture) -> None:
