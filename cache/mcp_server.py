@@ -79,6 +79,7 @@ class ContextView(Frozen):
     source: Source
     # Clients check each result against its schema. For every field of every message, that took longer than the read.
     messages: Annotated[tuple[JsonObject, ...], WithJsonSchema({"type": "array"})]
+    state: Annotated[JsonObject, WithJsonSchema({"type": "object"})]
 
 
 class FeedPage(Frozen):
@@ -240,6 +241,7 @@ def _view(context: Context, source: Source) -> ContextView:
         session=context.session,
         version=context.version,
         digest=context.digest,
+        state=context.state,
         source=source,
         messages=context.messages,
     )

@@ -180,7 +180,7 @@ class Executor:
         try:
             await asyncio.shield(task)
         except asyncio.CancelledError:
-            must_reach_end = self._finishes_after_pivot and (step.irreversible or self.pivoted)
+            must_reach_end = self._finishes_after_pivot and ((step.irreversible and not step.locking) or self.pivoted)
             if not must_reach_end or self.cancel_cause() is None:
                 raise
             # The workflow's cancel comes too late, unless the irreversible call turns out to have had no effect.

@@ -50,9 +50,9 @@ async def test_sessions_are_listed(mcp: Mcp) -> None:
 
 
 async def test_a_cached_context_is_returned_without_asking_the_workflow(mcp: Mcp, other_worker: ContextCache) -> None:
-    newest = context(7)
+    newest = context(7).model_copy(update={"state": {"cart": [1]}})
     await other_worker.put(newest.ref, newest)
-    expected = {"session": "s1", "version": 7, "digest": newest.digest, "source": "cache"}
+    expected = {"session": "s1", "version": 7, "digest": newest.digest, "source": "cache", "state": {"cart": [1]}}
     expected |= {"messages": [{"type": "human", "content": "hello"}]}
     assert await call(mcp, "get_context", session="s1") == expected
     assert await resource(mcp, "sessions/s1/context") == expected
