@@ -60,7 +60,7 @@ async def measure(folder: Path, *, rounds: int) -> dict[str, object]:
                 await anext(run, None)
     ratios = [second / first for first, second in zip(early_ms, late_ms, strict=True)]
     figures = {"early_ms": median(early_ms), "late_ms": median(late_ms), "step_ratio": median(ratios)}
-    return {name: round(value, 2) for name, value in figures.items()} | {"rounds": {"step_ratio": ratios}}
+    return {**{name: round(value, 2) for name, value in figures.items()}, "rounds": {"step_ratio": ratios}}
 
 
 def main() -> None:

@@ -20,7 +20,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import timedelta
 from importlib import import_module
-from operator import truediv
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -154,8 +153,8 @@ async def compare(contenders: dict[str, Run], *, rounds: int, runs: int) -> dict
         for no in range(rounds)
     ]
     ratios = {
-        "p50_ratio": [*map(truediv, p50["countermand"], p50[PEER])],
-        "throughput_ratio": [*map(truediv, rate["countermand"], rate[PEER])],
+        "p50_ratio": [p50["countermand"][no] / p50[PEER][no] for no in range(rounds)],
+        "throughput_ratio": [rate["countermand"][no] / rate[PEER][no] for no in range(rounds)],
         "added_vs_dbos": added,
     }
     return {

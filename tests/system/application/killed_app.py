@@ -9,7 +9,7 @@ import uuid
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from langchain.agents import create_agent
 from langchain.agents.middleware import wrap_tool_call
@@ -115,8 +115,8 @@ def _serve_cases() -> None:
 
 def _commit_and_die(what: str) -> None:
     sagas.interceptors.append(HeldAppends())
-    result = sagas.wrap(create_agent(Scripted(script=[f"bare:{what}"]), [bare])).invoke(GO)
-    os.write(1, cast("Any", result).report.id.encode())
+    agent: Any = create_agent(Scripted(script=[f"bare:{what}"]), [bare])
+    os.write(1, sagas.wrap(agent).invoke(GO).report.id.encode())
     os.kill(os.getpid(), signal.SIGKILL)
 
 
